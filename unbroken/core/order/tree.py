@@ -7,7 +7,7 @@ A node whose sibling lies wholly beyond U passes upward unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -44,12 +44,14 @@ def span(node: Node, num_units: int) -> range:
 
 
 def cover(block: range, num_units: int) -> list[Node]:
-    """The fewest nodes that together stand for exactly the units of a contiguous block, in unit order; [] for an empty block.
+    """Return the fewest nodes that stand for exactly the units of `block`, in unit order.
 
-    At most 2 log2(U) of them. A node clipped by `num_units` counts as whole, so the last block may hold a node of high level.
+    A contiguous block needs at most 2 log2(U) nodes, and a strided one a node per unit. A node clipped by `num_units` counts as whole.
     """
-    if block.step != 1 or not 0 <= block.start <= max(block.start, block.stop) <= num_units:
-        raise ValueError(f"a block is a contiguous range within range({num_units}), not {block!r}")
+    if block.step < 1 or not 0 <= block.start <= max(block.start, block.stop) <= num_units:
+        raise ValueError(f"a block is an ascending range within range({num_units}), not {block!r}")
+    if block.step > 1:
+        return join((Node(0, unit) for unit in block), num_units)
     top = root(num_units)
     nodes: list[Node] = []
     at = block.start
@@ -84,3 +86,8 @@ def merge(nodes: Mapping[Node, T], add: Callable[[T, T], T], num_units: int) -> 
         assert node not in merged, f"{node} was given twice"
         merged[node] = value
     return merged
+
+
+def join(nodes: Iterable[Node], num_units: int) -> list[Node]:
+    """Return the nodes that `merge` would leave, in unit order."""
+    return list(merge(dict.fromkeys(nodes, 0), max, num_units))

@@ -29,11 +29,22 @@ def part(total: int, num_parts: int, index: int) -> range:
     return range(start, start + size + (index < larger))
 
 
-def blocks(num_units: int, world_size: int) -> list[range]:
-    """Units of each rank: contiguous, sizes differ by at most one; ranks beyond the number of units hold none."""
+def blocks(num_units: int, world_size: int, interleave: int = 1) -> list[range]:
+    """Return the units of each rank. No rank has more than ceil(U / W), and some may have none.
+
+    Each group of `interleave` consecutive ranks gets a contiguous run of units and deals it round-robin:
+
+        blocks(7, 4)     0 1 | 2 3 | 4 5 | 6
+        blocks(7, 4, 2)  0 2 | 1 3 | 4 6 | 5
+    """
     if num_units < 1 or world_size < 1:
         raise ValueError(f"units={num_units} and world_size={world_size} must both be at least 1")
-    return [part(num_units, world_size, rank) for rank in range(world_size)]
+    if interleave < 1 or world_size % interleave:
+        raise ValueError(f"interleave={interleave} must divide world_size={world_size}")
+    num_groups = world_size // interleave
+    rows = [part(-(-num_units // interleave), num_groups, group) for group in range(num_groups)]
+    runs = [range(num_units)[row.start * interleave : row.stop * interleave] for row in rows]
+    return [run[offset::interleave] for run in runs for offset in range(interleave)]
 
 
 def default_units(world_size: int, global_batch: int) -> int:

@@ -84,9 +84,9 @@ def test_sums_really_depend_on_the_tree() -> None:
     assert ((1.0 + 2.0**-53) + 2.0**-53) + -1.0 == 0.0
 
 
-@pytest.mark.parametrize("block", [range(-1, 2), range(0, 9), range(0, 8, 2), range(9, 9)])
+@pytest.mark.parametrize("block", [range(-1, 2), range(0, 9), range(7, 0, -1), range(9, 9)])
 def test_a_block_outside_is_refused(block: range) -> None:
-    with pytest.raises(ValueError, match="contiguous range"):
+    with pytest.raises(ValueError, match="ascending range"):
         cover(block, 8)
 
 

@@ -138,3 +138,11 @@ def test_senseless_orders_are_refused(change: dict[str, object], words: str) -> 
 def test_there_is_no_such_unit(step: int, unit: int) -> None:
     with pytest.raises(ValueError, match="there is no unit"):
         SampleOrder(100, 8, 4).unit_ids(step, unit)
+
+
+@given(num_units=st.integers(1, 200), groups=st.integers(1, 9), interleave=st.integers(1, 9))
+def test_interleaved_groups_compute_consecutive_units_in_each_round(num_units: int, groups: int, interleave: int) -> None:
+    world_size = groups * interleave
+    found, rounds = blocks(num_units, world_size, interleave), range(-(-num_units // world_size))
+    by_group = [found[first : first + interleave] for first in range(0, world_size, interleave)]
+    assert [block[k] for group in by_group for k in rounds for block in group if k < len(block)] == list(range(num_units))
