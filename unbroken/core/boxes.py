@@ -47,7 +47,7 @@ def whole(shape: Sequence[int]) -> Box:
 def misfit(region: Box, boxes: Iterable[Box]) -> str:
     """Explain why the boxes do not tile the region exactly, or return "". Empty boxes are ignored.
 
-    Costs O(n log n), plus one comparison per pair that overlaps along the longest dimension.
+    Costs O(n log n), plus one comparison per pair that overlaps along the most finely cut dimension.
     """
     found = [box for box in boxes if box.volume]
     dims = len(region.shape)
@@ -60,7 +60,7 @@ def misfit(region: Box, boxes: Iterable[Box]) -> str:
     if volume > region.volume:
         return f"its shards overlap: they hold {volume} elements, expected {region.volume}"
     if dims:
-        along = max(range(dims), key=lambda d: region.shape[d])
+        along = max(range(dims), key=lambda d: len({box.offsets[d] for box in found}))
         found.sort(key=lambda box: box.offsets[along])
         open_boxes: list[Box] = []
         for box in found:
