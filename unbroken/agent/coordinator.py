@@ -72,7 +72,7 @@ class Coordinator(NodeAgent):
             m.Refuse: self._refuse,
             m.Replace: self._replace,
             m.Status: self._status,
-            m.Note: lambda client, note: self._notes.append(note),
+            m.Note: self._note,
         }
         self._registry.persister.start()
 
@@ -216,11 +216,19 @@ class Coordinator(NodeAgent):
         self._watchdog.lose(message.ranks)
         self._status(client, m.Status())
 
+    def _note(self, client: Client, note: m.Note) -> None:
+        if note.name != "health" or self._server.worker(0) is None:
+            self._notes.append(note)
+            return
+        self._registry.write_events([_event(note, self._registry.last_applied or 0)])
+        self._server.tell(note, rank=0)  # it may ask for a snapshot
+
     def _status(self, client: Client, message: m.Status) -> None:
         if message.ends and client.rank >= 0 and self._registry.phase == "idle":
             self._copier.finish()
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
         facts["members"] = sorted([*self._server.ranks, *self._followers.ranks])
+        facts["rank_times"] = self._watchdog.rank_times()
         facts["staying"] = self._arbiter.staying
         client.send(
             m.StatusReply(

@@ -161,6 +161,7 @@ class Follower(NodeAgent):
     def _status(self, client: Client, message: m.Status) -> None:
         shared = self._directive.facts if self._directive.facts.get("generation") == self.generation else {}
         own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts, "slots_bytes": self._table.total_bytes}
+        own["rank_times"] = self._watchdog.rank_times()
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))
 
 

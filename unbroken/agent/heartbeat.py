@@ -5,7 +5,8 @@ stopped, stuck in C code or holding the GIL, and no background thread can make a
 stacks after the page. The shared file offset gives their length.
 
 The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, the number of step
-times recorded, and 1 once a peer is lost (written by the agent). The last 64 step times, in seconds, start at index 16.
+times recorded, and 1 once a peer is lost (written by the agent). The last 64 step times, in seconds, start at index 16. They are
+followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
+from statistics import median_low
 from typing import NamedTuple
 
 from unbroken.core.limits import PULSE_BYTES
@@ -23,9 +25,13 @@ from unbroken.core.os import memory_file
 
 HEAD_BYTES = 4096
 NUM_TIMES = 64
+NUM_SPLITS = 32
+MIN_SPLITS = 8
 
 _MARKS, _PHASE, _STEP, _UNIT, _STEPS, _TRACED, _NOTED, _LOST = range(8)
 _TIMES = 16
+_SPLITS = _TIMES + NUM_TIMES
+_SPLIT_FIELDS = ("compute_s", "collective_s", "loader_s", "units")
 
 
 class Phase(IntEnum):
@@ -57,14 +63,16 @@ class Reading(NamedTuple):
 class Heartbeat:
     """The rank's end. Without a page (no agent, or nobody watches) it writes into memory of its own.
 
-    Cost in the step path: a mark is a few stores, 0.2 us; a step of two units and its boundary, clocks included, 5.5 us.
+    A mark costs one clock reading and a few stores.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._map: mmap.mmap | None = None
         self._page = memoryview(bytearray(HEAD_BYTES)).cast("d")
-        self._began_s = self._paused_s = 0.0
+        self._began_s = self._paused_s = self._marked_s = 0.0
+        self._phase_s = [0.0] * len(Phase)
+        self._units: set[int] = set()
         self._is_timed = False
         self.spent_s = [0.0] * len(Phase)
         """Total time inside `within`, by phase."""
@@ -102,7 +110,11 @@ class Heartbeat:
 
     def mark(self, phase: Phase, unit: int = 0) -> None:
         """Record a heartbeat on entering `phase`."""
-        page = self._page
+        page, now_s = self._page, self._now_s()
+        self._phase_s[int(page[_PHASE])] += now_s - self._marked_s
+        self._marked_s = now_s
+        if phase is Phase.UNIT:
+            self._units.add(unit)
         page[_PHASE] = phase
         page[_UNIT] = unit
         page[_MARKS] += 1
@@ -113,16 +125,20 @@ class Heartbeat:
         tracer = sys.gettrace()  # a debugger suspends hang detection; coverage.py must not
         self._page[_TRACED] = tracer is not None and not type(tracer).__module__.startswith("coverage")
         self._began_s, self._paused_s, self._is_timed = self._now_s(), 0.0, True
+        self._marked_s, self._phase_s, self._units = self._began_s, [0.0] * len(Phase), set()
 
     def done(self) -> None:
         """The step has been applied: note how long it took, without the evaluations and saves in it."""
-        page = self._page
+        self.mark(Phase.BODY)
+        page, phase_s = self._page, self._phase_s
         if self._is_timed:
+            split = phase_s[Phase.UNIT] + phase_s[Phase.UPDATE], phase_s[Phase.COLLECTIVE], phase_s[Phase.DATA], len(self._units)
+            for index, value in enumerate(split, _SPLITS + int(page[_NOTED]) % NUM_SPLITS * len(split)):
+                page[index] = value
             page[_TIMES + int(page[_NOTED]) % NUM_TIMES] = self.step_s
             page[_NOTED] += 1
         self._is_timed = False
         page[_STEPS] += 1
-        self.mark(Phase.BODY)
 
     @contextmanager
     def within(self, phase: Phase) -> Iterator[None]:
@@ -159,6 +175,15 @@ class HeartbeatPage:
         times = tuple(t for t in page[_TIMES : _TIMES + min(noted, NUM_TIMES)] if 0 <= t < float("inf"))
         marks, step, unit, steps = (_count(page[place]) for place in (_MARKS, _STEP, _UNIT, _STEPS))
         return Reading(marks, Phase(phase), step, unit, steps, page[_TRACED] == 1, times)
+
+    def phase_times(self) -> dict[str, float] | None:
+        """Return the median compute, collective and loader time and unit count of recent steps, or None if there are too few."""
+        page, width = memoryview(self._map[:HEAD_BYTES]).cast("d"), len(_SPLIT_FIELDS)
+        steps = [page[start : start + width] for start in range(_SPLITS, _SPLITS + NUM_SPLITS * width, width)]
+        steps = [step for step in steps if any(step)]
+        if len(steps) < MIN_SPLITS:
+            return None
+        return {name: round(median_low(step[index] for step in steps), 6) for index, name in enumerate(_SPLIT_FIELDS)}
 
     def lose(self) -> None:
         """Tell the rank that another one is lost and replaced."""

@@ -130,6 +130,10 @@ class Watchdog:
         if not self._watched:
             self.activity = "stopped"
 
+    def rank_times(self) -> dict[int, dict[str, float]]:
+        """Return how each rank's recent steps divide into phases, for the health monitor."""
+        return {rank: times for rank, watched in self._watched.items() if (times := watched.page.phase_times())}
+
     def lose(self, ranks: Collection[int]) -> None:
         """Notify the survivors through their heartbeat pages that `ranks` are being replaced."""
         for rank, watched in self._watched.items():

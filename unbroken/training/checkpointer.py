@@ -153,7 +153,7 @@ class Checkpointer:
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._startup.link
-        due = self._pace.due_after(boundary) or self.evaluations.expected_after(boundary)
+        due = link.take_snapshot_request() or self._pace.due_after(boundary) or self.evaluations.expected_after(boundary)
         if self._pace.is_behind:
             due = self._pace.catch_up(due, self._snapshots.has_room())
         return Flags(stop, self._rank == 0 and due, link.lost is not None, link.poisoned_step)

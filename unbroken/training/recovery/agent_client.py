@@ -21,6 +21,7 @@ from unbroken.core.messages import (
     Hello,
     Leaving,
     Message,
+    Note,
     Refuse,
     Status,
     StatusReply,
@@ -131,6 +132,7 @@ class AgentClient:
         self.is_aloud = False
         self.agent_id = ""
         self.fenced = ""
+        self._wants_snapshot = False
 
     @classmethod
     def open(
@@ -191,6 +193,11 @@ class AgentClient:
         """Report why this rank is exiting. Best effort."""
         with contextlib.suppress(OSError, errors.UnbrokenError):
             self.send(Leaving(text=errors.describe(error)))
+
+    def take_snapshot_request(self) -> bool:
+        """Return True once after the health monitor has asked for a snapshot."""
+        wanted, self._wants_snapshot = self._wants_snapshot, False
+        return wanted
 
     def forget_poison(self) -> None:
         """Clear the reports of non-finite snapshots after a rollback."""
@@ -315,6 +322,8 @@ class AgentClient:
                     self.poison, self.poisoned_step = message.text, message.step
                 return
             warnings.warn(f"checkpoint of step {message.step} not saved, training continues: {message.text}", SaveWarning, stacklevel=4)
+        elif isinstance(message, Note):
+            self._wants_snapshot |= bool(message.facts.get("snapshot"))
         elif isinstance(message, DamageFound):
             text = f"a stored checkpoint is damaged, training continues, and the next start skips it: {message.text}"
             warnings.warn(text, CheckpointWarning, stacklevel=4)
