@@ -148,10 +148,22 @@ class Opened(Struct, frozen=True, kw_only=True, tag="opened"):
 
 
 class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
-    """This rank wants `num` slots of at least `size_bytes` each (header, index and data)."""
+    """Request `num` slots of at least `size_bytes` each. The rank allocates their pages itself.
+
+    Attributes:
+        spare_bytes: Added to the size of new slots.
+        most_bytes: If set, larger slots are not reused.
+        on_disk: How many of them are files in `directory`. The agent uses more files if memory is short.
+        frozen: Request the write-once slot for frozen tensors. With `num` 0, the reply has the rank's current one, if any.
+    """
 
     size_bytes: int
     num: int
+    spare_bytes: int = 0
+    most_bytes: int | None = None
+    on_disk: int = 0
+    directory: str = ""
+    frozen: bool = False
 
 
 class OldSlots(Struct, frozen=True, kw_only=True, tag="old_slots"):

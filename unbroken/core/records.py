@@ -49,16 +49,17 @@ class Piece(Struct, frozen=True, kw_only=True):
     offsets: tuple[Count, ...] | UnsetType = UNSET
 
 
-class Placed(Struct, frozen=True, kw_only=True):
-    """A piece and where its bytes lie inside a slot's data area."""
+class Placed(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A piece and the position of its bytes in a slot's data area. If `is_stored` is False, the bytes are in another slot."""
 
     piece: Piece
     offset: Count
     size_bytes: Count
+    is_stored: bool = True
 
 
 class SlotIndex(Struct, frozen=True, kw_only=True):
-    """The directory of one frozen snapshot of one rank."""
+    """The directory of one rank's snapshot. Ranks of a node with the same `stage` must have the same unsharded logical pieces."""
 
     generation: Count
     step: Count
@@ -66,6 +67,7 @@ class SlotIndex(Struct, frozen=True, kw_only=True):
     world_size: Count
     milestone: bool
     pieces: tuple[Placed, ...]
+    stage: Count = 0
 
 
 class ChunkRef(Struct, frozen=True, kw_only=True):

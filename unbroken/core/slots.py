@@ -1,12 +1,11 @@
-"""A memory slot: one frozen snapshot of one rank in a memory file that outlives its writer.
+"""A slot: one rank's part of a snapshot, in a mapped file that outlives the rank.
 
-    0      header, 4096 bytes: magic, format, state, hold, milestone, generation, step, rank, world size, lengths, index digest
-    4096   index: JSON of a `SlotIndex`
+    0      header: magic, format, state, hold, milestone, generation, step, rank, world size, lengths, index digest, frozen slot ids
+    4096   index: JSON of a `SlotIndex`, followed by the `Hashes` of each piece
     ...    data, starting at a multiple of 4096
 
-The trainer writes `state`, the agent writes `hold`; there is no lock between them, because either may be killed at any instruction.
-WRITING is stored before the first byte changes and READY after the last one, so that a slot is unusable or whole. Both sides
-announce first (`state`, `hold`) and look at the other's word afterwards: at least one of them sees the other and backs off.
+The worker writes `state` and the agent writes `hold`. They use no lock, because either can be killed at any time. Each sets its own word
+before it reads the other's, so at least one of them backs off. The state is WRITING before the first byte changes and READY after the last.
 """
 
 from __future__ import annotations
@@ -16,28 +15,44 @@ import mmap
 import os
 import struct
 from collections.abc import Callable, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from blake3 import blake3
+from xxhash import xxh3_128_digest
 
 from unbroken.core.errors import Damaged
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
+from unbroken.core.ports import Buffer
 from unbroken.core.records import SlotIndex
 
 State = Literal["free", "writing", "ready", "draining"]
 
 HEADER_BYTES = 4096
 ALIGN_BYTES = 4096
-FORMAT = 1
+FORMAT = 2
 MAGIC = b"unbroken/slot\0\0\0"
 
 _FREE, _WRITING, _READY = 0, 1, 2
 _STATE_WORD, _HOLD_WORD, _MILESTONE_WORD = 5, 6, 7
+_FROZEN_ID_WORD, _DEPENDS_ON_WORD, _ON_DISK_WORD = 32, 33, 34
+_HASHES = struct.Struct("16s16s")
 _FACTS = struct.Struct("<QQQQQQQ32s")
 _FACTS_OFFSET = 32
 _STEP_DIGITS_BYTES = 64
 """Room for step and generation to grow by some digits without the slot becoming too small."""
+
+
+class Hashes(NamedTuple):
+    """`checksum` verifies the stored bytes. `fingerprint` compares replicas. They are equal except for tensors on an accelerator."""
+
+    checksum: bytes
+    fingerprint: bytes
+
+
+def checksum(data: Buffer) -> bytes:
+    """Return the XXH3-128 of `data`. It runs at memory bandwidth, and slots need no protection against forgery."""
+    return xxh3_128_digest(data)
 
 
 def _align(size_bytes: int) -> int:
@@ -45,12 +60,16 @@ def _align(size_bytes: int) -> int:
 
 
 def _data_bytes(index: SlotIndex) -> int:
-    return max((p.offset + p.size_bytes for p in index.pieces), default=0)
+    return max((p.offset + p.size_bytes for p in index.pieces if p.is_stored), default=0)
+
+
+def _data_offset(index_bytes: int, num_pieces: int) -> int:
+    return _align(HEADER_BYTES + index_bytes + num_pieces * _HASHES.size)
 
 
 def slot_bytes(index: SlotIndex) -> int:
     """Size in bytes of a slot that holds a snapshot like this one, at any later step."""
-    return _align(HEADER_BYTES + len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES) + _align(_data_bytes(index))
+    return _data_offset(len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES, len(index.pieces)) + _align(_data_bytes(index))
 
 
 class Slot:
@@ -104,7 +123,26 @@ class Slot:
         generation, step, rank, world_size = self._facts()[:4]
         return generation, step, rank, world_size
 
-    def begin(self, index: SlotIndex) -> memoryview:
+    @property
+    def frozen_id(self) -> int:
+        """The id of a write-once slot for frozen tensors, or 0 for a slot for snapshots."""
+        return self._words[_FROZEN_ID_WORD]
+
+    @property
+    def depends_on(self) -> int:
+        """The `frozen_id` of the slot with this snapshot's frozen tensors, or 0."""
+        return self._words[_DEPENDS_ON_WORD]
+
+    @property
+    def is_on_disk(self) -> bool:
+        """True if the file is on disk, so that the kernel can evict its pages."""
+        return self._words[_ON_DISK_WORD] != 0
+
+    def label(self, *, frozen_id: int, is_on_disk: bool) -> None:
+        """Agent: set the properties that never change."""
+        self._words[_FROZEN_ID_WORD], self._words[_ON_DISK_WORD] = frozen_id, is_on_disk
+
+    def begin(self, index: SlotIndex, depends_on: int = 0) -> memoryview:
         """Mark the slot WRITING, write header and index, and return the writable data area.
 
         The slot must come from `pick` or never have been READY (I4). The hold word may briefly be set by an agent that then sees WRITING
@@ -112,7 +150,7 @@ class Slot:
         """
         assert not self.is_ready, "begin on a READY slot: let pick() choose the slot"
         encoded = msgspec.json.encode(index)
-        data_offset, data_bytes = _align(HEADER_BYTES + len(encoded)), _data_bytes(index)
+        data_offset, data_bytes = _data_offset(len(encoded), len(index.pieces)), _data_bytes(index)
         if data_offset + data_bytes > self.size_bytes:
             raise ValueError(
                 f"slot of {self.size_bytes} bytes is too small for {data_offset + data_bytes}: ask for slots of slot_bytes(index)"
@@ -123,6 +161,7 @@ class Slot:
         self._view[: len(MAGIC)] = MAGIC
         self._words[len(MAGIC) // 4] = FORMAT
         self._words[_MILESTONE_WORD] = index.milestone
+        self._words[_DEPENDS_ON_WORD] = depends_on
         _FACTS.pack_into(
             self._view,
             _FACTS_OFFSET,
@@ -138,9 +177,14 @@ class Slot:
         self._view[HEADER_BYTES : HEADER_BYTES + len(encoded)] = encoded
         return self._view[data_offset : data_offset + data_bytes]
 
-    def finish(self) -> None:
-        """Mark the snapshot READY. This must be the last write."""
+    def finish(self, hashes: Sequence[Hashes] | None = None) -> None:
+        """Store the hashes of the pieces and mark the slot READY. By default, they are computed from the data area."""
         assert self._words[_STATE_WORD] == _WRITING, "finish without begin"
+        start = HEADER_BYTES + self._facts()[4]
+        if hashes is None:
+            pieces, data = msgspec.json.decode(self._view[HEADER_BYTES:start], type=SlotIndex).pieces, self.data()
+            hashes = [Hashes(found, found) for found in (checksum(data[p.offset : p.offset + p.size_bytes]) for p in pieces)]
+        self._view[start : start + len(hashes) * _HASHES.size] = b"".join(_HASHES.pack(*pair) for pair in hashes)
         self._words[_STATE_WORD] = _READY
 
     def claim(self) -> bool:
@@ -179,7 +223,7 @@ class Slot:
         name = f"slot of rank {rank}, generation {generation}, step {step}"
         if index_bytes > min(MAX_JSON_BYTES, self.size_bytes - HEADER_BYTES):
             raise Damaged(name, f"index of {index_bytes} bytes does not fit into {self.size_bytes}")
-        if data_offset != _align(HEADER_BYTES + index_bytes) or data_offset + data_bytes > self.size_bytes:
+        if data_offset + data_bytes > self.size_bytes:
             raise Damaged(name, f"data of {data_bytes} bytes at {data_offset} does not fit into {self.size_bytes}")
         encoded = bytes(self._view[HEADER_BYTES : HEADER_BYTES + index_bytes])
         if blake3(encoded).digest() != digest:
@@ -192,7 +236,14 @@ class Slot:
             raise Damaged(name, "index and header name different snapshots")
         if len(index.pieces) > MAX_PIECES or _data_bytes(index) != data_bytes:
             raise Damaged(name, f"{len(index.pieces)} pieces do not fit {data_bytes} bytes of data")
+        if data_offset != _data_offset(index_bytes, len(index.pieces)):
+            raise Damaged(name, f"data at {data_offset} does not fit the length of the index")
         return index
+
+    def hashes(self, index: SlotIndex) -> list[Hashes]:
+        """Return the hashes of the pieces of `index`, which must come from `index()`."""
+        start = HEADER_BYTES + self._facts()[4]
+        return [Hashes(*pair) for pair in _HASHES.iter_unpack(self._view[start : start + len(index.pieces) * _HASHES.size])]
 
     def data(self) -> memoryview:
         """The data area, read-only, without a copy. Call `index` first: it checks the bounds."""

@@ -29,6 +29,8 @@ class Item:
 
     piece: Piece
     data: torch.Tensor | bytes
+    is_partial: bool = False
+    """A logical piece that ranks with the same parameters may lack, such as the state of a ZeRO optimizer."""
 
     @property
     def nbytes(self) -> int:

@@ -516,7 +516,14 @@ def differences(pieces: Pieces, into: Any, *, pointer: str = "", resizable: Set[
 
 
 def load_into(
-    pieces: Pieces, into: Any, *, strict: bool = True, pointer: str = "", cast: bool = False, resizable: Set[str] = frozenset()
+    pieces: Pieces,
+    into: Any,
+    *,
+    strict: bool = True,
+    pointer: str = "",
+    cast: bool = False,
+    resizable: Set[str] = frozenset(),
+    adopt: bool = False,
 ) -> LoadReport:
     """Load stored state in place. Needs temporary memory for the largest tensor, or for one object's state.
 
@@ -527,6 +534,7 @@ def load_into(
         pointer: The part of the checkpoint to load.
         cast: Convert dtypes where `torch.can_cast` allows it.
         resizable: Pointers below which the target takes the stored keys, lengths and shapes.
+        adopt: New tensors may take over the memory of the pieces, which the caller must not use again.
 
     Returns:
         What was left out.
@@ -539,7 +547,7 @@ def load_into(
     if not fillable and not structured.is_mutable(into):
         raise TypeError(f"into= is a {type(into).__name__}, which cannot be filled in place; pass a dict, list, tensor, array or module")
     order = parameter_order.recorded(pieces)
-    load = _Load(Builder(pieces), cast, resizable, order, parameter_order.named_parameters(into) if order else {})
+    load = _Load(Builder(pieces, adopt=adopt), cast, resizable, order, parameter_order.named_parameters(into) if order else {})
     load.compare(pointer, into, ())
     differs = load.missing or load.unexpected or load.mismatched
     if differs and (strict or not load.num_loaded):

@@ -6,6 +6,7 @@ contiguous), device (it comes back on the CPU), requires_grad, or being a Parame
 
 from __future__ import annotations
 
+import ctypes
 import math
 import mmap
 import sys
@@ -23,6 +24,8 @@ DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _NAMES.
 _NAME_OF = {dtype: name for name, dtype in DTYPES.items()}
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _MAX_DIMS = 64
+_HUGE_PAGE_BYTES = 2 << 20
+_libc = ctypes.CDLL(None)
 
 View = tuple[Any, ...]
 
@@ -83,6 +86,15 @@ def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
         raise ValueError("holds bytes other than 0 and 1 where booleans belong")
 
 
+def empty_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+    """Return an uninitialized CPU tensor, in huge pages if the kernel offers them. Page faults dominate the first write otherwise."""
+    out = torch.empty(shape, dtype=dtype, device="cpu")
+    if out.nbytes >= _HUGE_PAGE_BYTES:
+        before = out.data_ptr() % mmap.PAGESIZE
+        _libc.madvise(ctypes.c_void_p(out.data_ptr() - before), ctypes.c_size_t(out.nbytes + before), mmap.MADV_HUGEPAGE)
+    return out
+
+
 def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = False) -> torch.Tensor:
     """Return a contiguous CPU tensor that owns its memory. Raises ValueError, before allocating, if the bytes do not fit.
 
@@ -91,7 +103,7 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
     check(dtype, shape, data)
     if adopt and isinstance(data.obj, mmap.mmap) and not data.readonly and len(data):
         return torch.frombuffer(data, dtype=DTYPES[dtype]).view(shape)
-    out = torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
+    out = empty_host(shape, DTYPES[dtype])
     if len(data):
         out.view(-1).view(torch.uint8).numpy().data[:] = data
     return out

@@ -1,0 +1,127 @@
+"""Read one node's memory snapshot from its slots.
+
+Each rank lists all its pieces with their fingerprints, but stores only some. The bytes of the others are in the slot of a replica or in a
+slot of frozen tensors. They are looked up by name and fingerprint, so a rank can only get back the bytes that it had.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+from unbroken.core.errors import Damaged
+from unbroken.core.records import Piece
+from unbroken.core.slots import Slot, checksum
+
+
+class Staged(NamedTuple):
+    """A piece in a slot.
+
+    Attributes:
+        rank: The rank that copied it.
+        piece: Its description.
+        data: A read-only view of its bytes. Not verified yet.
+        checksum: The checksum of the bytes at capture.
+        fingerprint: Equal on all replicas of the piece.
+        slot: The slot that holds the bytes.
+    """
+
+    rank: int
+    piece: Piece
+    data: memoryview
+    checksum: bytes
+    fingerprint: bytes
+    slot: Slot
+
+    def verify(self) -> None:
+        """Raise Damaged if the bytes have changed since capture."""
+        if checksum(self.data) != self.checksum:
+            if self.slot.frozen_id:  # later snapshots would depend on it too, so make its rank stage the tensors again
+                self.slot.free()
+            raise Damaged(f"memory slot of rank {self.rank}", f"{self.piece.pointer} does not match its checksum")
+
+
+class NodeSnapshot:
+    """The snapshot of one step on one node. Only the indexes are read.
+
+    Args:
+        slots: The slots of all ranks of the node and the frozen slots that they depend on, in any order.
+
+    Raises:
+        Damaged: A slot is incomplete or corrupt, or the slots hold different steps.
+    """
+
+    def __init__(self, slots: Sequence[Slot]) -> None:
+        self._slots = {slot: slot.stamp for slot in slots}
+        self._stored: dict[tuple[Piece, bytes], dict[int, Staged]] = defaultdict(dict)
+        self._listed: dict[int, list[tuple[Piece, bytes]]] = {}
+        self._stages: dict[int, set[int]] = defaultdict(set)
+        steps = set()
+        for slot in slots:
+            index, data = slot.index(), slot.data()
+            listed = list(zip(index.pieces, slot.hashes(index), strict=True))
+            for placed, hashes in listed:
+                if placed.is_stored:
+                    view = data[placed.offset : placed.offset + placed.size_bytes]
+                    self._stored[placed.piece, hashes.fingerprint][index.rank] = Staged(index.rank, placed.piece, view, *hashes, slot)
+            if not slot.frozen_id:
+                self._listed[index.rank] = [(placed.piece, hashes.fingerprint) for placed, hashes in listed]
+                self._stages[index.stage].add(index.rank)
+                steps.add((index.step, index.generation, index.world_size, index.milestone))
+        if len(steps) != 1:
+            raise Damaged("memory slots", f"hold {len(steps)} different snapshots instead of one")
+        self.step, self.generation, self.world_size, self.milestone = steps.pop()
+        self.ranks = tuple(sorted(self._listed))
+
+    @property
+    def is_intact(self) -> bool:
+        """True if no slot has been overwritten, freed or closed."""
+        try:
+            return all(slot.is_ready and slot.stamp == stamp for slot, stamp in self._slots.items())
+        except ValueError:  # closed by another thread
+            return False
+
+    def of_rank(self, rank: int) -> list[Staged]:
+        """Return all pieces of a rank. Raises Damaged if the bytes of one are in no slot."""
+        return [self._find(rank, *listed) for listed in self._listed[rank]]
+
+    def own(self, rank: int) -> list[Staged]:
+        """Return the pieces that belong to this rank alone, such as its random state."""
+        return [self._find(rank, piece, fingerprint) for piece, fingerprint in self._listed[rank] if piece.scope == "rank"]
+
+    def shared(self) -> list[Staged]:
+        """Return each logical piece and each distinct shard once. Check `diverged` first."""
+        return [self._find(min(holders), *holders[min(holders)]) for holders in self._holders().values()]
+
+    def diverged(self) -> dict[str, list[int]]:
+        """Return the logical pieces whose replicas differ, each with the ranks that disagree with the lowest one."""
+        found: dict[str, set[int]] = defaultdict(set)
+        for holders in self._holders().values():
+            piece = holders[min(holders)][0]
+            ranks = set(holders)
+            if not piece.offsets:  # a whole tensor must not be missing on a rank of the same stage
+                ranks = ranks.union(*(stage for stage in self._stages.values() if stage & ranks))
+            first = holders.get(min(ranks))
+            found[piece.pointer] |= {rank for rank in ranks if holders.get(rank) != first}
+        return {pointer: sorted(ranks) for pointer, ranks in sorted(found.items()) if ranks}
+
+    def close(self) -> None:
+        """Close the slots. Call only if they were opened for this object."""
+        self._stored.clear()
+        for slot in self._slots:
+            slot.close()
+
+    def _holders(self) -> dict[Hashable, dict[int, tuple[Piece, bytes]]]:
+        found: dict[Hashable, dict[int, tuple[Piece, bytes]]] = defaultdict(dict)
+        for rank in self.ranks:
+            for piece, fingerprint in self._listed[rank]:
+                if piece.scope == "logical":
+                    found[piece.pointer, piece.offsets and (piece.offsets, piece.shape)][rank] = piece, fingerprint
+        return found
+
+    def _find(self, rank: int, piece: Piece, fingerprint: bytes) -> Staged:
+        copies = self._stored.get((piece, fingerprint))
+        if not copies:
+            raise Damaged(f"memory slot of rank {rank}", f"no slot holds its value of {piece.pointer}")
+        return copies.get(rank) or copies[min(copies)]
