@@ -50,7 +50,8 @@ if ATTEMPT == 0:
         first = [mark["pid"] for mark in job.wait_for_marks("start", 2)]
 
         def standing() -> list[int]:
-            return [child.pid for child in psutil.Process(job.process.pid).children() if "standby worker" in " ".join(child.cmdline())]
+            children = [one for one in psutil.process_iter(["ppid", "cmdline"]) if one.info["ppid"] == job.process.pid]
+            return [child.pid for child in children if "standby worker" in " ".join(child.info["cmdline"] or ())]
 
         wait_until(lambda: len(standing()) == 2, "two standby processes")
         standby = standing()

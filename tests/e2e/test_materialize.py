@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -97,7 +98,7 @@ def test_a_job_that_is_killed_as_a_whole_goes_on(run: Path) -> None:
         family = psutil.Process(job.pid).children(recursive=True)
         os.killpg(job.pid, signal.SIGKILL)
         for process in family:
-            if process.is_running():
+            with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         job.communicate(timeout=30)
     made = materialize(run, 9, "--nproc-per-node", "1")

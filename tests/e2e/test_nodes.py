@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 import unbroken
-from tests.rigs.nodes import Cluster, namespaces
+from tests.rigs.nodes import Cluster, namespaces, signal_all
 from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference
 
 STEPS = 24
@@ -130,13 +130,10 @@ def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, 
     with job(tmp_path, fault("stop", 0, 5, 0), workers=1, env={"TORTURE_SLEEP": "0.02"}) as cluster:
         old = cluster.start(0, nodes=1)
         halted(cluster, tmp_path, 1)
-        frozen = old.processes()
-        for process in frozen:
-            process.suspend()
+        frozen = old.freeze()
         assert cluster.start(0, nodes=1).wait() == 0
         log = sorted((tmp_path / "run/runs/main/log").glob("*.json"))
-        for process in frozen:
-            process.send_signal(signal.SIGCONT)
+        signal_all(frozen, signal.SIGCONT)
         assert old.wait() == 4
     assert "has taken over this run" in old.stderr
     assert sorted((tmp_path / "run/runs/main/log").glob("*.json")) == log

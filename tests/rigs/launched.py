@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import time
@@ -100,7 +101,7 @@ def launched(folder: Path, script: str, *flags: str, env: dict[str, str] | None 
         if one.process.poll() is None:
             one.process.kill()
         for process in family:
-            if process.is_running():
+            with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         one.process.wait(30)
 

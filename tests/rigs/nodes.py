@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -44,6 +45,12 @@ def namespaces() -> Iterator[list[str]]:
             subprocess.run(["ip", "netns", "del", name], check=False)
 
 
+def signal_all(processes, number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
+
+
 class Node:
     """One launcher. It has a runtime directory of its own, by which its detached agent is found too."""
 
@@ -74,13 +81,18 @@ class Node:
         launcher = psutil.Process(self.process.pid)
         return [launcher, *launcher.children(recursive=True), *self.agents()]
 
+    def freeze(self) -> set[psutil.Process]:
+        """Stop all processes. They are listed until no new one appears, because some fork or exit in the meantime."""
+        frozen: set[psutil.Process] = set()
+        while new := [process for process in self.processes() if process not in frozen]:
+            signal_all(new, signal.SIGSTOP)
+            frozen.update(new)
+        return frozen
+
     def kill(self) -> None:
         """As a power cut does: no process sees another one die."""
-        processes = self.processes()
-        for action in (psutil.Process.suspend, psutil.Process.kill):
-            for process in processes:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    action(process)
+        processes = self.freeze()
+        signal_all(processes, signal.SIGKILL)
         self.wait()
         wait_until(lambda: not any(is_alive(process.pid) for process in processes), TIMEOUT_S, "the node is dead")
 

@@ -15,6 +15,7 @@ import psutil
 
 import unbroken
 from tests.rigs.launched import WARM, Launched, launched, wait_until
+from unbroken.core.os import is_alive
 from unbroken.core.records import EventRecord, JournalLine
 
 AT = 3
@@ -142,7 +143,7 @@ def strike_job(folder: Path, strike: Strike, total: int = 400) -> Struck:
                 send(pid, signal.Signals[strike.sig])
             time.sleep(0.01 if strike.twice else 0.0)
         code = job.wait(60)
-        survivors = [str(one) for one in processes if one.is_running() and one.status() != psutil.STATUS_ZOMBIE]
+        survivors = [str(one) for one in processes if one.is_running() and is_alive(one.pid)]
         return Struck(job, code, survivors, folder / "run")
 
 
