@@ -12,9 +12,11 @@ from pathlib import Path
 
 import psutil
 import pytest
+from typer.testing import CliRunner
 
 from tests.rigs.launched import gone, is_running, launched, wait_until
 from tests.rigs.warm import run_python
+from unbroken.cli.app import app
 
 THREE = ("--nproc-per-node", "3")
 
@@ -490,3 +492,14 @@ if ATTEMPT < 2:
         assert len({mark["parent"] for mark in born}) == 1
         assert job.stderr.count("--preload: spoiler is left out: started 1 threads") == 1
         assert job.stderr.count("the warm fork server is gone") == 1
+
+
+def test_the_log_directory_of_a_script_without_a_run_has_a_report(tmp_path: Path) -> None:
+    script = "if (ATTEMPT, RANK) == (0, 1): os.kill(os.getpid(), signal.SIGKILL)"
+    with launched(tmp_path, script, *THREE, "--log-dir", str(tmp_path / "logs")) as job:
+        assert job.wait() == 0, job.stderr
+        assert f"unbroken report {tmp_path / 'logs'}" in job.stderr
+    report = json.loads(CliRunner().invoke(app, ["report", str(tmp_path / "logs"), "--json", "--price", "2"]).stdout)
+    assert [(one["kind"], one["detail"]) for one in report["incidents"]] == [("failure", "rank 1: SIGKILL")]
+    assert report["ranks"] == 3 and "upper bound" in report["notes"][0]
+    assert {cause for cause, seconds in report["lost_s"].items() if seconds} == {"startup", "restart"}

@@ -24,18 +24,26 @@ def command(
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the effective training time ratio (ETTR), the lost time by cause, and each incident."""
+    """Show the effective training time ratio (ETTR), the lost time by cause, and each incident.
+
+    DIR is a run folder, or the --log-dir of a script that only uses the launcher.
+    """
     with errors_as_exit_codes(as_json):
         from unbroken.planner import pages
         from unbroken.planner.budget import cost_of
+        from unbroken.planner.launches import ledger_of, read_launches
         from unbroken.planner.ledger import read_ledger
+        from unbroken.store.paths import RUN
 
         if budget is not None and price is None:
             raise ValueError("--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50")
         per_hour = None if price is None else planning.parsed("--price", price, to_money)
         limit = None if budget is None else planning.parsed("--budget", budget, to_money)
-        with planning.opened(directory, lineage) as repository:
-            ledger = read_ledger(repository)
+        if not Path(directory, RUN).expanduser().exists() and (launches := read_launches(directory)):
+            ledger = ledger_of(launches)
+        else:
+            with planning.opened(directory, lineage) as repository:
+                ledger = read_ledger(repository)
         cost = None if per_hour is None else cost_of(ledger, per_hour, limit, total_steps)
         if html is not None:
             html.write_text(pages.report_page(directory, ledger, cost), encoding="utf-8", errors="replace")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -49,12 +50,15 @@ def command(
 
 def _summary(outcome: Outcome) -> str:
     """Describe this launch's failures and lost time. The journal is not read after a signal, when the job must end quickly."""
+    from unbroken.planner.launches import FOLDER
     from unbroken.planner.ledger import read_ledger
     from unbroken.planner.timeline import to_unix
 
     restarts = f"{outcome.restarts} restart{'s' * (outcome.restarts != 1)} in {duration(outcome.seconds)}"
     if outcome.directory is None:
-        return f"{restarts}; the lost time is unknown because the script records no steps"
+        if outcome.log_dir is not None and Path(outcome.log_dir, FOLDER).is_dir():
+            return f"{restarts}; see `unbroken report {outcome.log_dir}`"
+        return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
     if not outcome.end_signal and not outcome.exit_code:
         with contextlib.suppress(UnbrokenError, OSError, ValueError), opened(outcome.directory) as repository:
             ledger = read_ledger(repository, since_s=to_unix(SystemClock().utc()) - outcome.seconds)

@@ -33,6 +33,7 @@ from unbroken.cluster.signals import SignalInbox
 from unbroken.core.os import HANG_EXIT_CODE, hostname, kill_group, pidfd, wait_any
 from unbroken.core.ports import Clock, stop_signals
 from unbroken.core.restart_policy import Failure, Options, Place, decide, describe, exit_code, workers_without
+from unbroken.planner.launches import LaunchRecorder
 
 LOOK_INTERVAL_S = 1.0
 """Polling interval for the launch file and, on several nodes, the rendezvous."""
@@ -66,6 +67,7 @@ class Surroundings:
 
     options: Options
     monitor: ProgressMonitor
+    launches: LaunchRecorder
     inbox: SignalInbox
     clock: Clock
     say: Callable[[str], None]
@@ -173,6 +175,7 @@ class ElasticAgent(LocalElasticAgent):
             "signals": {str(rank): describe(code) for rank, code in codes.items() if code < 0},
         }
         self._around.monitor.note("recovery", {"detect": detected_s, "respawn": respawn_s}, facts | more)
+        self._around.launches.recovered(facts)
         if self.num_restarts == 1 and self._around.monitor.directory is None:
             self._around.say(NO_RUN_WARNING)
         who = f"rank {', '.join(map(str, more['replaced']))}" if "replaced" in more else "workers"
@@ -218,6 +221,7 @@ class ElasticAgent(LocalElasticAgent):
         assert attempt is not None, "waiting for workers that were not started"
         while True:
             attempt.note_ended()
+            self._around.launches.running()
             if attempt.has_failed and self.end_signal is None:
                 self._recognise_stop(attempt)
             if attempt.has_ended or (attempt.has_failed and self.end_signal is None):
@@ -340,6 +344,8 @@ class ElasticAgent(LocalElasticAgent):
             self._around.say(line)
         self._around.inbox.install()
         self._attempt = Attempt(pids=pids, fds={local: pidfd(pid) for local, pid in pids.items()})
+        group: Any = worker_group
+        self._around.launches.started(ranks=group.workers[0].world_size, nodes=group.group_world_size, node=group.group_rank)
         return pids
 
     def _meet(self, worker_group: WorkerGroup) -> None:

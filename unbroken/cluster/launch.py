@@ -33,6 +33,7 @@ from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
 from unbroken.core.settings import find_file, gather, read_file
+from unbroken.planner.launches import LaunchRecorder
 
 LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 """Names the file in which workers record their run folder. The unique path also identifies this launch's processes."""
@@ -244,6 +245,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     around = Surroundings(
         options=command.options,
         monitor=monitor,
+        launches=LaunchRecorder(clock, command.log_dir),
         inbox=inbox,
         clock=clock,
         say=say,
@@ -283,6 +285,8 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
         reason = agent.reason or "another node closed the meeting"
         if agent.end_signal is not None and not failed and command.endpoint is None:
             reason = f"{agent.end_signal.name}: {reason}"
+    end_signal = agent.end_signal.name if agent.end_signal is not None else None
+    around.launches.ended(code, end_signal)
     return Outcome(
         exit_code=code,
         reason=reason if committed is None else f"{reason}; committed step {committed}",
@@ -292,7 +296,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
         failures=tuple(agent.history),
         log_dir=None,
         directory=directory,
-        end_signal=agent.end_signal.name if agent.end_signal is not None else None,
+        end_signal=end_signal,
         committed=committed,
         evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
     )

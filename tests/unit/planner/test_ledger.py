@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from tests.rigs.timed_run import EPOCH_S, TimedRun
+from unbroken.core.errors import Damaged
 from unbroken.planner.budget import cost_of
 from unbroken.planner.calibration import calibrate
+from unbroken.planner.launches import Launch, Round, ledger_of, read_launches
 from unbroken.planner.ledger import read_ledger
 from unbroken.planner.pages import report_page
 from unbroken.planner.quantities import Money
@@ -105,3 +108,24 @@ def test_status_from_another_host(run: TimedRun) -> None:
     assert read_status(run.repository, None, now_s).state == "dead"
     run.event("closed")
     assert read_status(run.repository, None, now_s).state == "stopped"
+
+
+def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path) -> None:
+    killed = {"rank": 2, "signals": {"2": "SIGKILL"}}
+    launches = {
+        "b": Launch(1000, [Round(1005, 1100, 4, 2), Round(1107, 1200, 4, 2, killed)], 143, "SIGTERM"),
+        "a": Launch(1500, [Round(1505, 1600, 4, 2)]),
+        "c": Launch(1700, [Round(1705, 1800, 4, 2)], 0),
+        "never started": Launch(1900, [], 4),
+    }
+    (tmp_path / "launches").mkdir()
+    for name, launch in launches.items():
+        (tmp_path / f"launches/{name}.json").write_bytes(msgspec.json.encode(launch))
+    ledger = ledger_of(read_launches(str(tmp_path)))
+    assert (ledger.wall_s, ledger.productive_s) == (800, 378)
+    assert {cause: seconds for cause, seconds in ledger.lost_s.items() if seconds} == {"queueing": 400, "startup": 15, "restart": 7}
+    assert [(one.kind, one.outage_s) for one in ledger.incidents] == [("failure", 7), ("stop", 305), ("failure", 105)]
+
+    (tmp_path / "launches/a.json").write_text("{")
+    with pytest.raises(Damaged, match=r"a\.json.*move it away"):
+        read_launches(str(tmp_path))
