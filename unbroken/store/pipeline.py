@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections import deque
@@ -25,6 +26,15 @@ STOP_S = 60.0
 
 ONE_S = 3600.0
 """Timeout for one parallel item. The operations inside have shorter timeouts of their own."""
+
+
+MAX_CPU_THREADS = 8
+"""Several ranks share a host, and eight threads hash faster than its disks read."""
+
+
+def cpu_threads() -> int:
+    """Return the number of threads to use for hashing and encoding."""
+    return min(MAX_CPU_THREADS, len(os.sched_getaffinity(0)))
 
 
 class _Ended(Exception):

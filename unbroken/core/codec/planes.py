@@ -6,12 +6,14 @@ The low bytes of trained values look random and the high bytes hardly vary, so p
 are integer differences of bit patterns, zigzag-encoded so that small ones have zero high bytes. The entropy of a sample selects the codec.
 Planes rarely repeat, so zstd's match search is minimised unless a trial shows that it helps.
 
-CPU time per GB: 0.8 s to encode and 0.4 s to decode, or 0.9 s and 0.5 s with a base. Memory: three times the chunk.
+Scratch memory is three times the chunk.
 """
 
 from __future__ import annotations
 
+import mmap
 import struct
+import threading
 from typing import NamedTuple
 
 import numpy as np
@@ -34,6 +36,9 @@ _SAMPLES, _SAMPLE_BYTES = 8, 1 << 10
 _BLOCK = 1 << 16
 """Numbers that are worked on at a time: what is made of them stays in the core's cache."""
 
+_ALIGNED_BYTES = 1 << 20
+"""Scratch buffers from this size on start at a page boundary, so that direct I/O can fill them."""
+
 _TRIAL_BYTES = 32 << 10
 _REPEATS = 0.97
 """Use match search if it shrinks a trial below this fraction of the entropy-coded size."""
@@ -55,18 +60,18 @@ class Encoded(NamedTuple):
     data: Buffer
 
 
-class Room:
-    """Scratch memory for one thread, reused across chunks and grown as needed."""
+class Room(threading.local):
+    """Scratch memory, reused across chunks and grown as needed. Each thread has its own."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, bytearray] = {}
+        self._kept: dict[str, bytearray | mmap.mmap] = {}
         self._compressors: dict[int, zstandard.ZstdCompressor] = {}
         self.decompressor = zstandard.ZstdDecompressor()
 
     def take(self, name: str, size: int) -> memoryview:
         """Return the named buffer. It still holds the data of its previous use."""
         if name not in self._kept or len(self._kept[name]) < size:
-            self._kept[name] = bytearray(size)
+            self._kept[name] = bytearray(size) if size < _ALIGNED_BYTES else mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
         return memoryview(self._kept[name])[:size]
 
     def numbers(self, name: str, count: int, width: int) -> Numbers:
@@ -143,19 +148,17 @@ class Unpacked(NamedTuple):
         for at in range(0, count, _BLOCK):
             goal = numbers[at : at + _BLOCK]
             z, t = sums[: len(goal)], ones[: len(goal)]
-            _join(z, t, self.planes, at)
+            _join(goal if self.codec == PLANES else z, self.planes, at)
             if self.codec == DIFFERENCE:
                 _unfold(z, t)
                 np.add(goal, z, out=goal)
             elif self.codec == XOR:
                 np.bitwise_xor(goal, z, out=goal)
-            else:
-                np.copyto(goal, z)
         target[count * self.width :] = self.rest
 
 
 def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> Unpacked:
-    """Decompress a chunk; this can overlap with applying the previous one. Raise ValueError for invalid input."""
+    """Decompress a chunk. Raise ValueError for invalid input."""
     parsed = _parse(codec, stored, size_bytes)
     planes = [_read_plane(one, size_bytes // parsed.width, room.decompressor) for one in parsed.planes]
     while len(planes) > 1 and isinstance(planes[-1], int) and not planes[-1]:
@@ -318,16 +321,12 @@ def _check(coded: _Coded, count: int) -> None:
         raise ValueError(f"a plane that claims other than {count} bytes")
 
 
-def _join(z: Numbers, t: Numbers, planes: list[npt.NDArray[np.uint8] | int], at: int) -> None:
-    """The numbers of these planes from `at` on."""
-    for k, plane in enumerate(reversed(planes)):
-        some = plane if isinstance(plane, int) else plane[at : at + len(z)]
-        if not k:
-            np.copyto(z, some)
-            continue
-        np.left_shift(z, 8, out=z)
-        np.copyto(t, some)
-        np.bitwise_or(z, t, out=z)
+def _join(target: Numbers, planes: list[npt.NDArray[np.uint8] | int], at: int) -> None:
+    """Interleave the planes into `target`, starting at element `at`."""
+    columns = target.view(np.uint8).reshape(-1, target.itemsize)
+    for k, plane in enumerate(planes):
+        # Widening the lowest plane is vectorised, and it clears the planes that were dropped as zero.
+        np.copyto(columns[:, k] if k else target, plane if isinstance(plane, int) else plane[at : at + len(target)])
 
 
 def _read_plane(coded: _Coded, count: int, decompressor: zstandard.ZstdDecompressor) -> npt.NDArray[np.uint8] | int:

@@ -218,6 +218,7 @@ class _Quantising(Encoder):
     """Gives the parts of a checkpoint as they will be read, and keeps what is stored of them until their chunks are asked for."""
 
     format = QUANTISED_FORMAT
+    is_parallel = False  # reading the next piece discards the chunks of this one
 
     def __init__(self, rules: Rules, tier: Tier, key: Key, bases: Sequence[Manifest]) -> None:
         super().__init__(Encoding(max_depth=LINKS), tier, key, bases)

@@ -27,11 +27,11 @@ from unbroken.store.packs.layout import Layout, Look
 from unbroken.store.packs.manifests import check_manifest, roots
 from unbroken.store.packs.packs import Chunk, Origin, write_packs
 from unbroken.store.packs.parts import FINE, AnyPart, Part
-from unbroken.store.pipeline import ahead
+from unbroken.store.pipeline import ahead, cpu_threads, side_by_side
 from unbroken.store.sealed import DERIVED_FORMAT, ENCODED_FORMAT, PLAIN_FORMAT, QUANTISED_FORMAT, SHARDED_FORMAT, SQUEEZED_FORMAT, seal
 
 AHEAD_BYTES = 16 << 20
-"""From this size on chunks are hashed and encoded in one thread and written in another."""
+"""From this size on chunks are hashed, encoded and written in separate threads."""
 
 
 class Share(NamedTuple):
@@ -142,15 +142,17 @@ class ShareWriter:
                 if known is not None:
                     found[chunk.number] = known.chunk
                     used.add(known.key)
-                elif encoder is None:
-                    yield chunk
                 else:
-                    encoded, base = encoder(chunk)
-                    if base is not None:
-                        bases[chunk.number] = base
-                    yield encoded
+                    yield chunk
 
-        chunks = unknown() if layout.size_bytes < AHEAD_BYTES else ahead(unknown())
+        def encode(chunk: Chunk) -> Chunk:
+            encoded, base = (chunk, None) if encoder is None else encoder(chunk)
+            if base is not None:
+                bases[chunk.number] = base
+            return encoded
+
+        threads = cpu_threads() + 1 if encoder is not None and encoder.is_parallel else 1
+        chunks = map(encode, unknown()) if layout.size_bytes < AHEAD_BYTES else ahead(side_by_side(unknown(), encode, threads))
         number = SQUEEZED_FORMAT if layout.is_fine else PLAIN_FORMAT if encoder is None else encoder.format
         written = write_packs(self._tier, chunks, origin, lambda: self._new_pack(hold, origin), number)
         failpoint("store.write.after_packs")

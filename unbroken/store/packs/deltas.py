@@ -100,10 +100,11 @@ class Encoder:
     """Encodes one write against the checkpoint `key`, whose manifests are `bases`. Unreadable bases are not used.
 
     A `remembered` base is copied and then verified, so concurrent changes cannot enter a chain. On a mismatch it is read from storage.
-    `format` is the pack format required.
+    `format` is the pack format required. If `is_parallel`, several threads may encode at once.
     """
 
     format = ENCODED_FORMAT
+    is_parallel = True
 
     def __init__(self, encoding: Encoding, tier: Tier, key: Key, bases: Sequence[Manifest], remembered: Remembered | None = None) -> None:
         self.key = key

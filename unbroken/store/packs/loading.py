@@ -1,28 +1,23 @@
-"""Read pieces from packs, verifying each chunk while the next is read.
+"""Read and verify pieces from packs.
 
-Large pieces are read directly into their final memory. Deltas are applied there in order while the next is decompressed, and the digest of
-the result verifies the whole chain.
-
-Loading 706 MB takes 0.7 s of CPU time across threads: 0.2 s for hashing, the rest for page faults. In a virtual machine, first touching
-memory that the host has not yet backed adds an unavoidable 2.2 s per GB.
+Large pieces are read directly into their final memory. Several threads each take one chunk at a time: they read it, apply its deltas in
+order and hash the result, which verifies the whole chain.
 """
 
 from __future__ import annotations
 
 import mmap
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from msgspec import UNSET
 
 from unbroken.core.codec.digest import digest, join_leaves, leaf_digest
 from unbroken.core.codec.halves import halve
-from unbroken.core.codec.lossy import Layer, unpack
-from unbroken.core.codec.planes import IDENTITY, Room, Unpacked
+from unbroken.core.codec.lossy import unpack
+from unbroken.core.codec.planes import IDENTITY, Room
 from unbroken.core.errors import Damaged, Permanent
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer, Tier
@@ -30,30 +25,29 @@ from unbroken.core.records import ChunkRef, Manifest, StoredPiece
 from unbroken.store.packs.derived import Place, by_master
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.packs import MAX_CHUNK_BYTES, Read, chunk_leaves, read_chunk
-from unbroken.store.pipeline import ONE_S, ahead
+from unbroken.store.pipeline import side_by_side
 from unbroken.store.sealed import unreadable
-from unbroken.store.tiers.into import ReadInto, reading
+from unbroken.store.tiers.into import reading
 from unbroken.store.tiers.prefetch import Range, foreseen
 
 AHEAD_BYTES = 16 << 20
-"""From this size on chunks are read in one thread and verified in another."""
+"""From this size on chunks are read by several threads."""
 
 OWN_PAGES_BYTES = 256 << 10
 """From this size on a piece gets memory of its own, in whole pages, and nothing is copied afterwards."""
 
 _CACHED_CHUNKS = 2
 
-_WAITING = 2
-"""Chunks or deltas to read ahead."""
+_THREADS = 8
+"""Enough to keep the device busy while some threads hash, even on two cores."""
 
-_AT_ONCE = 4
-"""Chunks that are being read. One at a time leaves the device idle while memory for the next one is made."""
+_HUGE_PAGE_BYTES = 2 << 20
 
 
 def read_pieces(tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
     """Pieces with their verified bytes, in the order of their chunks, copies right before their masters.
 
-    Memory: three chunks and two pieces, for differences some ten chunks; of an object store 72 MiB more.
+    Memory: two pieces, and per thread one chunk, or three for deltas. An object store takes 72 MiB more.
     From OWN_PAGES_BYTES on a piece is a view of memory of its own, which may be kept and written. A copy costs the reading of its master.
     """
     asked = list(wanted)
@@ -98,80 +92,51 @@ def _read_stored(tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]) 
 
 def _read_in_order(tier: Tier, manifest: Manifest, in_order: Sequence[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
     chunks = Chunks(tier, manifest)
-    is_long = sum(s.size_bytes for s in in_order) >= AHEAD_BYTES
-    arrivals = _arrivals(tier, manifest, in_order, _AT_ONCE if is_long else 0)
+    threads = _THREADS if sum(s.size_bytes for s in in_order) >= AHEAD_BYTES else 1
+
+    def read(target: _Target) -> tuple[_Target, list[bytes]]:
+        return target, [] if target.view is None else chunks.into(target.number, target.view)
+
     leaves: list[bytes] = []
-    room = Room()
-    for stored, number, view, layer, is_last, under_way in ahead(arrivals, _WAITING) if is_long else arrivals:
+    for (stored, number, view), found in side_by_side(_targets(in_order, manifest.chunks), read, threads):
         if view is None:
             yield stored, assemble(stored, chunks)
             continue
-        if layer is not None:
-            layer.apply(view, room)
-        if not is_last:
-            continue
-        if under_way is not None:
-            under_way.result(ONE_S)
-        leaves += chunks.verified(number, view)
+        leaves += found
         if number == stored.extents[-1].chunk:
-            chunk = manifest.chunks[number]
             if join_leaves(leaves) != stored.digest:
-                raise Damaged(chunk.pack, f"piece {stored.piece.pointer} does not match its digest")
+                raise Damaged(manifest.chunks[number].pack, f"piece {stored.piece.pointer} does not match its digest")
             leaves.clear()
-            assert isinstance(view.obj, mmap.mmap)
             yield stored, memoryview(view.obj)[: stored.size_bytes]
 
 
-class _Arrival(NamedTuple):
-    """An unverified chunk or delta for a piece's memory, ready once `under_way` completes. Without a view, the piece needs assembling."""
+class _Target(NamedTuple):
+    """A chunk and its position in a piece's memory. Without a view, the whole piece has to be assembled from parts of chunks."""
 
     stored: StoredPiece
     number: int = -1
     view: memoryview | None = None
-    layer: Unpacked | Layer | None = None
-    is_last: bool = True
-    under_way: Future[None] | None = None
 
 
-def _arrivals(tier: Tier, manifest: Manifest, pieces: Iterable[StoredPiece], at_once: int) -> Iterator[_Arrival]:
-    chunks = Chunks(tier, manifest)  # not the caller's, who is another thread
-    with ExitStack() as stack:
-        pack, begin = "", None
-        for stored in pieces:
-            if not _is_row(stored, manifest.chunks):
-                yield _Arrival(stored)
-                continue
-            memory, start = fresh(stored.size_bytes), 0
-            for extent in stored.extents:
-                chunk = manifest.chunks[extent.chunk]
-                end = start + extent.length
-                view = memoryview(memory)[start:end]
-                if chunk.codec != IDENTITY:
-                    with suppress(ValueError):  # safe: what then is there has not the digest, and who looks finds out why
-                        for layer in chunks.layers(extent.chunk, view):
-                            yield _Arrival(stored, extent.chunk, view, layer, is_last=False)
-                    yield _Arrival(stored, extent.chunk, view)
-                else:
-                    if chunk.pack != pack or begin is None:
-                        stack.close()
-                        pack, begin = chunk.pack, _reader(stack, tier, chunk.pack, at_once)
-                    yield _Arrival(stored, extent.chunk, view, under_way=begin(chunk, view))
-                start = end
-
-
-def _reader(stack: ExitStack, tier: Tier, pack: str, at_once: int) -> Callable[[ChunkRef, memoryview], Future[None] | None]:
-    """Return a function that reads a chunk into place, either at once or through a future."""
-    fill = partial(_fill, _open(stack, tier, pack))
-    if not at_once:
-        return fill
-    pool = stack.enter_context(ThreadPoolExecutor(at_once, thread_name_prefix="read"))
-    return partial(pool.submit, fill)
+def _targets(pieces: Iterable[StoredPiece], chunks: Sequence[ChunkRef]) -> Iterator[_Target]:
+    for stored in pieces:
+        if not _is_row(stored, chunks):
+            yield _Target(stored)
+            continue
+        memory, start = memoryview(fresh(stored.size_bytes)), 0
+        for extent in stored.extents:
+            yield _Target(stored, extent.chunk, memory[start : start + extent.length])
+            start += extent.length
 
 
 def fresh(size: int) -> mmap.mmap:
-    """Allocate new pages. Huge pages are avoided because the kernel can take 3 s per GB to assemble them."""
-    pages = -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
-    return mmap.mmap(-1, pages, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    """Allocate at least `size` bytes of new pages. Huge pages avoid most page faults, which would dominate a load."""
+    unit = _HUGE_PAGE_BYTES if size >= _HUGE_PAGE_BYTES else mmap.PAGESIZE  # Linux aligns only multiples of a huge page
+    memory = mmap.mmap(-1, -(-size // unit) * unit, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if size >= _HUGE_PAGE_BYTES:
+        with suppress(OSError, AttributeError):  # not every system has them
+            memory.madvise(mmap.MADV_HUGEPAGE, 0, size - size % unit)
+    return memory
 
 
 def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
@@ -184,19 +149,11 @@ def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
     return all(ref.codec != IDENTITY or ref.stored_bytes == ref.raw_bytes for ref in refs) and is_cut_at_leaves(stored, chunks)
 
 
-def _open(stack: ExitStack, tier: Tier, pack: str) -> ReadInto:
+def _fill(tier: Tier, chunk: ChunkRef, view: memoryview) -> None:
+    """Read a chunk's stored bytes into `view`."""
     try:
-        return stack.enter_context(reading(tier, pack))
-    except FileNotFoundError:
-        raise Damaged(pack, "missing") from None
-    except Permanent as error:
-        raise unreadable(pack, error) from error
-
-
-def _fill(read_into: ReadInto, chunk: ChunkRef, view: memoryview) -> None:
-    """Read a chunk into its place."""
-    try:
-        count = read_into(chunk.offset, view)
+        with reading(tier, chunk.pack) as read_into:
+            count = read_into(chunk.offset, view)
     except FileNotFoundError:
         raise Damaged(chunk.pack, "missing") from None
     except Permanent as error:
@@ -206,13 +163,12 @@ def _fill(read_into: ReadInto, chunk: ChunkRef, view: memoryview) -> None:
 
 
 class Chunks:
-    """The chunks of one manifest, verified; the last few are kept, since small pieces share them. For one thread at a time."""
+    """The chunks of one manifest, verified; the last few are kept, since small pieces share them. Only `into` is thread-safe."""
 
     def __init__(self, tier: Tier, manifest: Manifest) -> None:
         self.refs = manifest.chunks
         self._tier = tier
         self._room = Room()
-        self._turn = 0
         self._kept: OrderedDict[int, Read] = OrderedDict()
 
     @contextmanager
@@ -234,36 +190,31 @@ class Chunks:
         return self._kept[number]
 
     def into(self, number: int, target: memoryview) -> list[bytes]:
-        """Put the chunk into `target`, which is as long; the digests of its leaves."""
-        with suppress(ValueError):  # safe: what then is there has not the digest
-            for layer in self.layers(number, target):
-                layer.apply(target, self._room)
-        return self.verified(number, target)
+        """Read a chunk into `target`, which has its size, and return its leaf digests. Safe to call from several threads.
 
-    def layers(self, number: int, target: memoryview) -> Iterator[Unpacked | Layer]:
-        """Yield the unverified layers to apply to `target`, bases first. A raw base is read into it directly.
-
-        A layer's memory is reused a few layers later. Raises ValueError for an invalid one.
+        Raises:
+            Damaged: Names the pack of the first chunk in the delta chain that is wrong.
         """
-        for ref in _chain(self.refs, number):
-            if ref.raw_bytes != len(target) or ref.stored_bytes > MAX_CHUNK_BYTES:
-                raise ValueError("chunks of one chain that are not of one size")
-            is_plain = ref.codec == IDENTITY and ref.stored_bytes == ref.raw_bytes
-            self._turn = (self._turn + 1) % (_WAITING + 3)  # besides those that wait, one is made, one is used
-            view = target if is_plain else self._room.take(f"stored {self._turn}", ref.stored_bytes)
-            with ExitStack() as stack:
-                _fill(_open(stack, self._tier, ref.pack), ref, view)
-            if not is_plain:
-                yield unpack(ref.codec, view, len(target), self._room)
-
-    def verified(self, number: int, target: memoryview) -> list[bytes]:
-        """The digests of the leaves of what was put into `target`. Damaged names the pack of the first of the chain that is wrong."""
+        with suppress(ValueError):  # an invalid layer leaves a wrong digest, which is diagnosed below
+            for ref in _chain(self.refs, number):
+                self._apply(ref, target)
         leaves = chunk_leaves(target)
         if join_leaves(leaves) == self.refs[number].id:
             return leaves
         read = self._each_verified(_chain(self.refs, number))
-        target[:] = memoryview(read.data).cast("B")  # it was a read that went wrong once
+        target[:] = memoryview(read.data).cast("B")  # the error was transient
         return read.leaves
+
+    def _apply(self, ref: ChunkRef, target: memoryview) -> None:
+        """Decode one unverified layer of a chain onto `target`."""
+        if ref.raw_bytes != len(target) or ref.stored_bytes > MAX_CHUNK_BYTES:
+            raise ValueError("the chunks of a chain differ in size")
+        if ref.codec == IDENTITY and ref.stored_bytes == ref.raw_bytes:
+            _fill(self._tier, ref, target)
+            return
+        stored = self._room.take("stored", ref.stored_bytes)
+        _fill(self._tier, ref, stored)
+        unpack(ref.codec, stored, len(target), self._room).apply(target, self._room)
 
     def _read(self, number: int) -> Read:
         ref = self.refs[number]
