@@ -44,6 +44,40 @@ def whole(shape: Sequence[int]) -> Box:
     return Box((0,) * len(shape), tuple(shape))
 
 
+def flat_range(shape: Sequence[int], start: int, end: int) -> list[Box]:
+    """Return the boxes that hold elements [start, end) of a tensor in C order. There are at most two per dimension."""
+    if start >= end:
+        return []
+    if not shape:
+        return [whole(shape)]
+    row = math.prod(shape[1:])
+
+    def within(number: int) -> list[Box]:
+        inner = flat_range(shape[1:], max(0, start - number * row), min(row, end - number * row))
+        return [Box((number, *box.offsets), (1, *box.shape)) for box in inner]
+
+    first, stop = -(-start // row), end // row
+    if first > stop:
+        return within(stop)
+    rows = [Box((first, *(0 for _ in shape[1:])), (stop - first, *shape[1:]))] if first < stop else []
+    return [*within(first - 1), *rows, *within(stop)]
+
+
+def coalesce(boxes: Iterable[Box]) -> list[Box]:
+    """Merge disjoint boxes that together form a larger box. The result is sorted."""
+    found = list(boxes)
+    for d in reversed(range(len(found[0].shape) if len(found) > 1 else 0)):
+        lines: dict[tuple[int, ...], list[Box]] = {}
+        for box in sorted(found):
+            line = lines.setdefault((*box.offsets[:d], *box.offsets[d + 1 :], *box.shape[:d], *box.shape[d + 1 :]), [])
+            if line and line[-1].ends[d] == box.offsets[d]:
+                line[-1] = Box(line[-1].offsets, (*box.shape[:d], line[-1].shape[d] + box.shape[d], *box.shape[d + 1 :]))
+            else:
+                line.append(box)
+        found = [box for line in lines.values() for box in line]
+    return sorted(found)
+
+
 def misfit(region: Box, boxes: Iterable[Box]) -> str:
     """Explain why the boxes do not tile the region exactly, or return "". Empty boxes are ignored.
 

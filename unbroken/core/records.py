@@ -116,11 +116,44 @@ class StoredPiece(Struct, frozen=True, kw_only=True):
     derived_from: Derivation | UnsetType = UNSET
 
 
+class ShardRef(Struct, frozen=True, array_like=True):
+    """A box of a tensor and the node whose manifest holds it, in one or more pieces; an empty box is held by nobody (-1)."""
+
+    offsets: tuple[Count, ...]
+    shape: tuple[Count, ...]
+    node: Annotated[int, Meta(ge=-1)]
+
+
+class IndexedPiece(Struct, frozen=True, array_like=True):
+    """A logical piece in the index. A sharded tensor has its global shape, size and digest. `layout` is a position in `layouts`."""
+
+    piece: Piece
+    size_bytes: Count
+    digest: Digest
+    layout: Count
+
+
+class CheckpointIndex(Struct, frozen=True, kw_only=True):
+    """The contents of a checkpoint with one manifest per node.
+
+    Attributes:
+        layouts: The distinct ways in which pieces are divided among the nodes.
+        ranks: The ranks of each node.
+        packs: The packs that the nodes' manifests need, each with its minimum size.
+    """
+
+    pieces: tuple[IndexedPiece, ...]
+    layouts: tuple[tuple[ShardRef, ...], ...]
+    ranks: tuple[tuple[Count, ...], ...]
+    packs: dict[Path, Count]
+
+
 class Manifest(Struct, frozen=True, kw_only=True):
     """All pieces that one node contributes to a checkpoint. Immutable; carries its generation's nonce.
 
     `state_root` covers the logical restored pieces, `rank_roots[i]` the restored rank pieces of global rank `ranks[i]`.
     `partial`: the logical pieces here are only this node's part of them; those of all nodes together are the state.
+    From format 7, the last of the partial manifests has the `index`.
     """
 
     step: Count
@@ -134,27 +167,21 @@ class Manifest(Struct, frozen=True, kw_only=True):
     chunks: tuple[ChunkRef, ...]
     pieces: tuple[StoredPiece, ...]
     partial: Literal[True] | UnsetType = UNSET
-
-
-class ShardRef(Struct, frozen=True, array_like=True):
-    """A box of a tensor and the node whose manifest holds it, in one or more pieces; an empty box is held by nobody (-1)."""
-
-    offsets: tuple[Count, ...]
-    shape: tuple[Count, ...]
-    node: Annotated[int, Meta(ge=-1)]
+    index: CheckpointIndex | UnsetType = UNSET
 
 
 class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
     """One tensor of a sharded state, by the flat name that torch's planner gave it; its pieces lie beneath `/state/<name>`.
 
     `path` are the keys and list indices that lead to it in the nested state, where that is known. The last four fields are torch's.
+    Only format 3 stores `shards`.
     """
 
     name: Pointer
     path: tuple[str | int, ...] | None
     dtype: str
     shape: tuple[Count, ...]
-    shards: tuple[ShardRef, ...]
+    shards: tuple[ShardRef, ...] = ()
     layout: str = "strided"
     memory_format: str = "contiguous_format"
     requires_grad: bool = False
@@ -162,15 +189,15 @@ class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
 
 
 class ValueEntry(Struct, frozen=True, kw_only=True, tag="value"):
-    """Anything else in a sharded state: the tree of pieces at `/state/<name>` in the manifest of `node`."""
+    """Anything else in a sharded state: the tree of pieces at `/state/<name>`. Only format 3 uses `node`."""
 
     name: Pointer
     path: tuple[str | int, ...] | None
-    node: Count
+    node: Count = 0
 
 
 class StateIndex(Struct, frozen=True, kw_only=True):
-    """What a sharded state is made of and who wrote it: the JSON in the piece `/index` of its last manifest. No two steps share one."""
+    """The entries of a DCP checkpoint: the JSON in its piece `/index`."""
 
     step: Count
     entries: tuple[TensorEntry | ValueEntry, ...]
@@ -244,10 +271,11 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
     """Makes a checkpoint visible. Except for `time`, it is determined by the manifests and the journal.
 
     Attributes:
-        kind: "full", "incremental" (contains deltas), "sharded" (partial manifests) or "quantised" (inexact; only these have `loss`).
+        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP) or "quantised" (inexact; only these have `loss`).
         time: UTC, informational; "" from older writers.
         journal_head: Chain value of the journal line of `step`.
         journal_lines: Number of lines up to and including it.
+        indexed: The last manifest has an index.
     """
 
     step: Count
@@ -261,6 +289,7 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
     journal_lines: Count
     time: str = ""
     loss: Loss | UnsetType = UNSET
+    indexed: Literal[True] | UnsetType = UNSET
 
 
 class CondemnEntry(Struct, frozen=True, kw_only=True, tag="condemn"):

@@ -21,7 +21,6 @@ from unbroken.core.records import CommitEntry, Manifest, StoredPiece
 from unbroken.store.logs.log import Key
 from unbroken.store.packs.chains import Located, locate
 from unbroken.store.packs.loading import Chunks
-from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.packs import Chunk, Place, chunk_leaves
 from unbroken.store.sealed import ENCODED_FORMAT
 
@@ -34,7 +33,7 @@ def is_full_due(commits: Sequence[CommitEntry], step: int, now: str, every_steps
 
     True if there is none. Decided from the log, so that restarts do not matter.
     """
-    last = next((commit for commit in reversed(commits) if commit.kind == "full"), None)
+    last = next((commit for commit in reversed(commits) if commit.kind in ("full", "sharded")), None)
     if last is None:
         return True
     if every_steps is not None and step // every_steps > last.step // every_steps:
@@ -116,7 +115,7 @@ class Encoder:
             chunks, located = Chunks(tier, manifest), locate(manifest.chunks)
             for stored in manifest.pieces:
                 numbers = [extent.chunk for extent in stored.extents]
-                if stored.size_bytes > CHUNK_BYTES // 64 and is_cut_at_leaves(stored, manifest.chunks):
+                if stored.size_bytes > CHUNK_BYTES // 64 and all(e.length == manifest.chunks[e.chunk].raw_bytes for e in stored.extents):
                     name = stored.rank, stored.piece.pointer
                     starts = [0, *accumulate(extent.length for extent in stored.extents)]
                     self._olds[name] = _Old(stored, numbers, starts, chunks, located)
