@@ -208,12 +208,13 @@ def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: P
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(bool(ACCELERATORS), reason="there is a real device")
 def test_a_foreign_device_does_all_of_this(tmp_path: Path) -> None:
-    """The tests above once more, in a process that finds the stand-in as it would find a vendor's package."""
+    """Run all device tests again, in a process that finds the stand-in as it would find a vendor's package."""
     if shutil.which("g++") is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)("g++ is not installed")
     install(tmp_path)
     env = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))}
-    command = [sys.executable, "-m", "pytest", "-q", "--timeout", "600", "--basetemp", str(tmp_path / "tests"), "-k", "standin", __file__]
+    command = [sys.executable, "-m", "pytest", "-q", "--timeout", "600", "--basetemp", str(tmp_path / "tests"), "-k", "standin"]
+    command += map(str, [*sorted(Path(__file__).parent.glob("test_device*.py")), ROOT / "tests/rigs/standin/selftest.py"])
     done = subprocess.run(command, env=env, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
     assert "skipped" not in done.stdout, done.stdout

@@ -1,18 +1,51 @@
-"""The Python half of the stand-in device, once `install.py` has made a package of it: what torch asks of a vendor."""
+"""The Python half of the stand-in device: the parts of `torch.cuda` that torch and unbroken use."""
 
 from __future__ import annotations
 
-import datetime
+import contextlib
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from .collectives import Collectives
+
 
 class Module(ModuleType):
     """`torch.standin`."""
+
+    Stream, Event = torch.Stream, torch.Event
+
+    def stream(self, stream: torch.Stream | None) -> Any:
+        return stream or contextlib.nullcontext()
+
+    def current_stream(self, device: Any = None) -> torch.Stream:
+        return torch.accelerator.current_stream(device)
+
+    def set_device(self, device: Any) -> None:
+        torch.accelerator.set_device_index(device)
+
+    def cudart(self) -> SimpleNamespace:
+        return SimpleNamespace(
+            cudaHostRegister=lambda address, size, flags: torch.ops.standin.host_register(address, size),
+            cudaHostUnregister=torch.ops.standin.host_unregister,
+        )
+
+    def counters(self) -> dict[str, int]:
+        """Return the number of host waits, the bytes copied to or from pinned and unpinned memory, and the device memory in use."""
+        names = ("waits", "pinned_bytes", "unpinned_bytes", "allocated_bytes", "peak_bytes")
+        return dict(zip(names, torch.ops.standin.counters(), strict=True))
+
+    def memory_allocated(self) -> int:
+        return self.counters()["allocated_bytes"]
+
+    def max_memory_allocated(self) -> int:
+        return self.counters()["peak_bytes"]
+
+    def reset_peak_memory_stats(self) -> None:
+        torch.ops.standin.reset_peak()
 
     def is_available(self) -> bool:
         return True
@@ -45,32 +78,6 @@ class Module(ModuleType):
     def _index(self, device: Any) -> int:
         index = device if isinstance(device, int) else torch.device(device).index
         return self.current_device() if index is None else index
-
-
-class Done:
-    """A collective that is over when it returns."""
-
-    def wait(self) -> None: ...
-
-
-class Collectives(dist.ProcessGroup):
-    """Gloo's, by way of the host."""
-
-    def __init__(self, store: dist.Store, rank: int, world_size: int, timeout: datetime.timedelta) -> None:
-        super().__init__(rank, world_size)
-        self._gloo = dist.ProcessGroupGloo(store, rank, world_size, timeout)
-
-    def alltoall_base(self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any) -> Done:
-        host = torch.empty_like(out, device="cpu")
-        self._gloo.alltoall_base(host, given.cpu(), received, sent).wait()
-        out.copy_(host)
-        return Done()
-
-    def _allgather_base(self, out: torch.Tensor, given: torch.Tensor, *_: Any) -> Done:
-        host = torch.empty_like(out, device="cpu")
-        self._gloo._allgather_base(host, given.cpu()).wait()
-        out.copy_(host)
-        return Done()
 
 
 def load() -> None:

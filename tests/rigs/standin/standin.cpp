@@ -1,7 +1,9 @@
-// A device that is none: the host's memory and kernels behind the door that torch keeps for foreign accelerators (PrivateUse1).
+// A simulated accelerator: host memory and CPU kernels behind torch's PrivateUse1 interface, with CUDA's rules enforced.
 //
-// It is as unlike a CPU as such a device may be: other device numbers than 0, random streams of its own, streams and events. What a copy
-// to pinned memory brings is not there before somebody has waited for it.
+// - Streams that touch the same bytes must be ordered by events (timeline.h).
+// - An asynchronous copy to pinned memory arrives only when the host waits for it. The source of one from pinned memory must not change
+//   until then. Copies of unpinned memory block, and are counted.
+// - Kernels refuse host tensors. New memory holds garbage. A norm depends on the tensor's alignment.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/LegacyTypeDispatch.h>
@@ -23,6 +25,8 @@
 #include <map>
 #include <mutex>
 
+#include "timeline.h"
+
 namespace {
 
 constexpr auto KIND = c10::DeviceType::PrivateUse1;
@@ -31,10 +35,16 @@ constexpr c10::DeviceIndex NUM_DEVICES = 3;
 thread_local c10::DeviceIndex current_device = 0;
 thread_local std::array<c10::StreamId, NUM_DEVICES> current_stream{};
 std::atomic<bool> is_used{false};
+std::atomic<int64_t> num_waits{0}, pinned_bytes{0}, unpinned_bytes{0};
+Timeline& timeline = *new Timeline;  // never destroyed: tensors are freed until the process ends
 
 c10::Stream stream_of(c10::Device device) {
   const auto index = device.has_index() ? device.index() : current_device;
   return c10::Stream(c10::Stream::UNSAFE, c10::Device(KIND, index), current_stream.at(index));
+}
+
+void touch(const at::Tensor& tensor, bool writes, const std::string& what) {
+  timeline.access(tensor, writes, key_of(stream_of(tensor.device())), what);
 }
 
 // Memory
@@ -42,10 +52,16 @@ c10::Stream stream_of(c10::Device device) {
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
     is_used = true;
-    void* data = size ? malloc(size) : nullptr;
-    return {data, data, &free, c10::Device(KIND, current_device)};
+    const c10::Device device(KIND, current_device);
+    void* data = size ? memset(aligned_alloc(512, (size + 511) / 512 * 512), 0xFF, size) : nullptr;
+    timeline.allocated(data, size, key_of(stream_of(device)));
+    return {data, data, &release, device};
   }
-  c10::DeleterFnPtr raw_deleter() const override { return &free; }
+  static void release(void* data) {
+    timeline.freed(data);
+    free(data);
+  }
+  c10::DeleterFnPtr raw_deleter() const override { return &release; }
   void copy_data(void* to, const void* from, size_t size) const override { default_copy_data(to, from, size); }
 } memory;
 
@@ -56,7 +72,7 @@ struct PinnedMemory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
     auto* data = static_cast<char*>(calloc(size + 1, 1));
     const std::lock_guard<std::mutex> held(pinned_lock);
-    pinned[data] = size;
+    pinned[data] = size + 1;
     return {data, data, &release, c10::Device(c10::DeviceType::CPU)};
   }
   static void release(void* data) {
@@ -71,37 +87,73 @@ struct PinnedMemory final : c10::Allocator {
 bool is_pinned(const void* data) {
   const std::lock_guard<std::mutex> held(pinned_lock);
   auto after = pinned.upper_bound(static_cast<const char*>(data));
-  return after != pinned.begin() && static_cast<const char*>(data) <= (--after)->first + after->second;
+  if (after == pinned.begin()) return false;
+  const auto [start, size] = *std::prev(after);
+  return data < start + size;
 }
 
-// Copies under way, oldest first: a stream's are done when somebody has waited for it, or for a later event in it.
+// Asynchronous copies between the device and pinned memory, oldest first.
 
 struct Copy {
-  c10::Stream stream;
-  uint64_t number;
-  at::Tensor from, to;
+  StreamKey stream;
+  uint64_t tick;
+  bool is_to_host;
+  at::Tensor host, value;
 };
 struct Event {
-  c10::Stream stream;
-  uint64_t number;
+  Clock clock;
   bool was_asked;
 };
 std::mutex copies_lock;
-std::deque<Copy> copies;
-uint64_t num_copies = 0;
+auto& copies = *new std::deque<Copy>;
 
-template <typename Predicate>
-void finish(Predicate is_due) {
+void complete(const Clock& clock) {
+  std::vector<Copy> done;  // freed after the lock is released, because that may need the GIL
   const std::lock_guard<std::mutex> held(copies_lock);
+  const c10::impl::ExcludeDispatchKeyGuard no_modes(c10::python_ks);
   const at::AutoDispatchBelowADInplaceOrView below;
-  for (auto copy = copies.begin(); copy != copies.end();) {
-    if (is_due(*copy)) {
-      copy->to.copy_(copy->from);
-      copy = copies.erase(copy);
+  auto known = timeline.host_waits(clock);
+  const auto is_due = [&](const Copy& copy) { return copy.tick <= known[copy.stream]; };
+  std::copy_if(copies.begin(), copies.end(), std::back_inserter(done), is_due);
+  std::erase_if(copies, is_due);
+  for (const auto& copy : done) {
+    if (copy.is_to_host) {
+      copy.host.copy_(copy.value);
     } else {
-      ++copy;
+      const bool is_same = memcmp(copy.host.contiguous().const_data_ptr(), copy.value.const_data_ptr(), copy.value.nbytes()) == 0;
+      TORCH_CHECK(is_same, "race: pinned memory changed while it was being copied to the device");
     }
   }
+}
+
+void wait_for(const Clock& clock) {
+  ++num_waits;
+  complete(clock);
+}
+
+// These two return the error codes of cudaHostRegister and cudaHostUnregister.
+
+int64_t host_register(int64_t address, int64_t size) {
+  const auto* data = reinterpret_cast<const char*>(address);
+  if (data == nullptr || size <= 0) return 1;
+  const std::lock_guard<std::mutex> held(pinned_lock);
+  for (const auto& [start, length] : pinned) {
+    if (start < data + size && data < start + length) return 712;
+  }
+  pinned[data] = size;
+  return 0;
+}
+
+int64_t host_unregister(int64_t address) {
+  const std::scoped_lock held(copies_lock, pinned_lock);
+  const auto found = pinned.find(reinterpret_cast<const char*>(address));
+  if (found == pinned.end()) return 713;
+  for (const auto& copy : copies) {
+    const void* data = copy.host.const_data_ptr();
+    TORCH_CHECK(data < found->first || data >= found->first + found->second, "race: memory was unpinned during a copy");
+  }
+  pinned.erase(found);
+  return 0;
 }
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
@@ -134,33 +186,39 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     return before;
   }
   bool queryStream(const c10::Stream& stream) const override {
-    const std::lock_guard<std::mutex> held(copies_lock);
-    return std::none_of(copies.begin(), copies.end(), [&](const Copy& copy) { return copy.stream == stream; });
+    const auto key = key_of(stream);
+    const bool was_idle = timeline.now(key)[key] <= timeline.host_waits({})[key];
+    if (!was_idle && !std::exchange(was_stream_asked, true)) return false;
+    was_stream_asked = false;
+    complete(timeline.now(key));
+    return true;
   }
-  void synchronizeStream(const c10::Stream& stream) const override {
-    finish([&](const Copy& copy) { return copy.stream == stream; });
-  }
-  void synchronizeDevice(c10::DeviceIndex device) const override {
-    finish([&](const Copy& copy) { return copy.stream.device_index() == device; });
-  }
+  void synchronizeStream(const c10::Stream& stream) const override { wait_for(timeline.now(key_of(stream))); }
+  void synchronizeDevice(c10::DeviceIndex device) const override { wait_for(timeline.now_on_device(device)); }
 
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex, c10::EventFlag) const override {
     delete static_cast<Event*>(*event);
-    const std::lock_guard<std::mutex> held(copies_lock);
-    *event = new Event{stream, num_copies, false};
+    *event = new Event{timeline.now(key_of(stream)), false};
   }
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override { delete static_cast<Event*>(event); }
-  void block(void* event, const c10::Stream&) const override { synchronizeEvent(event); }
-  bool queryEvent(void* event) const override {  // "not yet" is an answer that everybody must be able to take
+  void block(void* event, const c10::Stream& stream) const override {
+    if (event != nullptr) timeline.stream_waits(key_of(stream), static_cast<Event*>(event)->clock);
+  }
+  bool queryEvent(void* event) const override {  // the first answer is always "not yet"
     auto* one = static_cast<Event*>(event);
-    if (one != nullptr && !std::exchange(one->was_asked, true)) return false;
-    synchronizeEvent(event);
+    if (one == nullptr) return true;
+    if (!std::exchange(one->was_asked, true)) return false;
+    complete(one->clock);
     return true;
   }
   void synchronizeEvent(void* event) const override {
-    const auto* one = static_cast<Event*>(event);
-    if (one != nullptr) finish([&](const Copy& copy) { return copy.stream == one->stream && copy.number <= one->number; });
+    if (event != nullptr) wait_for(static_cast<Event*>(event)->clock);
   }
+  void recordDataPtrOnStream(const c10::DataPtr& data, const c10::Stream& stream) const override {
+    timeline.record_stream(data.get(), key_of(stream));
+  }
+
+  static inline thread_local bool was_stream_asked = false;
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard)
 
@@ -190,6 +248,13 @@ struct Hooks final : at::PrivateUse1HooksInterface {
     return Guard().exchangeDevice(c10::Device(KIND, index)).index();
   }
   c10::DeviceIndex maybeExchangeDevice(c10::DeviceIndex index) const override { return exchangeDevice(index); }
+  void resizePrivateUse1Bytes(const c10::Storage& storage, size_t size) const override {
+    const c10::DeviceGuard guard(storage.device());
+    auto data = memory.allocate(size);
+    if (const auto kept = std::min(size, storage.nbytes())) memcpy(data.get(), storage.data(), kept);
+    storage.set_data_ptr_noswap(std::move(data));
+    storage.set_nbytes(size);
+  }
   bool isPinnedPtr(const void* data) const override { return is_pinned(data); }
   c10::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   const at::Generator& getDefaultGenerator(c10::DeviceIndex index) const override { return generator_of(index); }
@@ -215,18 +280,29 @@ at::Tensor on_host(const at::Tensor& tensor) {
 
 at::Tensor on_device(const at::Tensor& host, c10::DeviceIndex index) {
   auto* keeper = new c10::Storage(host.storage());
-  c10::DataPtr data(
-      keeper->mutable_data(), keeper, [](void* held) { delete static_cast<c10::Storage*>(held); }, c10::Device(KIND, index));
+  const auto release = [](void* held) {
+    timeline.freed(static_cast<c10::Storage*>(held)->data());
+    delete static_cast<c10::Storage*>(held);
+  };
+  c10::DataPtr data(keeper->mutable_data(), keeper, release, c10::Device(KIND, index));
+  timeline.allocated(data.get(), keeper->nbytes(), key_of(stream_of(data.device())));
   c10::Storage same(c10::Storage::use_byte_size_t(), keeper->nbytes(), std::move(data), &memory, true);
   return shaped(host, std::move(same), c10::DispatchKey::PrivateUse1);
 }
 
 // What a kernel was given: each tensor of the device, and the same memory as the host sees it.
 struct Given {
+  std::string kernel;
+  bool writes = false, may_be_on_host = false;  // of the argument that is lent next
   std::vector<std::pair<at::Tensor, at::Tensor>> pairs;
 
   at::Tensor lend(const at::Tensor& tensor) {
-    if (!tensor.defined() || !tensor.is_privateuseone()) return tensor;
+    if (!tensor.defined()) return tensor;
+    if (!tensor.is_privateuseone()) {
+      TORCH_CHECK(may_be_on_host || tensor.dim() == 0, kernel, " expected all tensors to be on the same device");
+      return tensor;
+    }
+    touch(tensor, writes, kernel);
     pairs.emplace_back(tensor, on_host(tensor));
     return pairs.back().second;
   }
@@ -266,16 +342,22 @@ struct Given {
       if (host.is_same(seen)) return tensor;
       if (host.is_alias_of(seen)) return shaped(host, tensor.storage(), c10::DispatchKey::PrivateUse1);
     }
-    return on_device(host, pairs.empty() ? current_device : static_cast<c10::DeviceIndex>(pairs[0].first.get_device()));
+    auto made = on_device(host, pairs.empty() ? current_device : static_cast<c10::DeviceIndex>(pairs[0].first.get_device()));
+    touch(made, true, kernel);
+    return made;
   }
 };
 
 void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   static std::mutex random_lock;
   const auto num_arguments = op.schema().arguments().size();
-  Given given;
+  static const std::set<std::string> blocking{"aten::_local_scalar_dense", "aten::equal", "aten::masked_select", "aten::nonzero"};
+  Given given{op.schema().name()};
   std::optional<at::Generator> own;
+  auto argument = op.schema().arguments().begin();
   for (auto& value : torch::jit::last(*stack, num_arguments)) {
+    given.writes = argument->alias_info() != nullptr && argument->alias_info()->isWrite();
+    given.may_be_on_host = (argument++)->name() == "indices";
     const_cast<c10::IValue&>(value) = value.isGenerator() ? (own = value.toGenerator(), c10::IValue()) : given.lend(value);
   }
   if (op.hasTag(at::Tag::nondeterministic_seeded)) {
@@ -289,6 +371,11 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     host.set_state(before);
   } else {
     op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
+  }
+  if (blocking.contains(given.kernel)) Guard().synchronizeStream(stream_of(given.pairs[0].first.device()));
+  if (given.kernel == "aten::linalg_vector_norm" && reinterpret_cast<uintptr_t>(given.pairs[0].second.const_data_ptr()) % 16 != 0) {
+    const auto& norm = stack->back().toTensor();  // CUDA adds in another order where it cannot use vector loads
+    norm.nextafter_(norm.mul(2));
   }
   given.settle();
   for (auto& value : torch::jit::last(*stack, op.schema().returns().size())) {
@@ -304,13 +391,25 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 }
 
 at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_blocking) {
-  Given given;
-  const auto source = given.lend(from), target = given.lend(to);
-  if (non_blocking && to.is_cpu() && is_pinned(to.const_data_ptr())) {
+  Given given{"a copy", false, true};
+  const auto source = given.lend(from);
+  given.writes = true;
+  const auto target = given.lend(to);
+  if (from.is_cpu() == to.is_cpu() || to.numel() == 0) {
+    target.copy_(source);
+    return to;
+  }
+  const auto &host = to.is_cpu() ? to : from, &device = to.is_cpu() ? from : to;
+  const auto stream = key_of(stream_of(device.device()));
+  const bool is_direct = is_pinned(host.const_data_ptr());
+  (is_direct ? pinned_bytes : unpinned_bytes) += to.nbytes();
+  if (non_blocking && is_direct) {
+    if (!to.is_cpu()) target.copy_(source);
+    Copy copy{stream, timeline.now(stream)[stream], to.is_cpu(), host, source.clone(at::MemoryFormat::Contiguous)};
     const std::lock_guard<std::mutex> held(copies_lock);
-    copies.push_back({stream_of(from.device()), ++num_copies, source.clone(), to});
+    copies.push_back(std::move(copy));
   } else {
-    if (to.is_cpu()) Guard().synchronizeStream(stream_of(from.device()));
+    if (to.is_cpu() || !non_blocking) wait_for(timeline.now(stream));
     target.copy_(source);
   }
   return to;
@@ -348,11 +447,22 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("set_.source_Storage", static_cast<at::Tensor& (*)(at::Tensor&, at::Storage)>(at::native::set_));
   library.impl("set_.source_Storage_storage_offset", at::native::set_storage_cpu_);
   library.impl("set_.source_Tensor", at::native::set_tensor_);
-  library.impl("record_stream", +[](at::Tensor&, c10::Stream) {});
+  library.impl("record_stream", +[](at::Tensor& tensor, c10::Stream stream) {
+    Guard().recordDataPtrOnStream(tensor.storage().data_ptr(), stream);
+  });
 }
 
 TORCH_LIBRARY(standin, library) {
   library.def("is_used() -> bool", +[]() -> bool { return is_used; });
+  library.def("host_register(int address, int size) -> int", host_register);
+  library.def("host_unregister(int address) -> int", host_unregister);
+  library.def("counters() -> int[]", +[]() -> std::vector<int64_t> {
+    return {num_waits, pinned_bytes, unpinned_bytes, timeline.allocated_bytes, timeline.peak_bytes};
+  });
+  library.def("reset_peak() -> ()", +[]() { timeline.peak_bytes = timeline.allocated_bytes.load(); });
+  library.def("borrow(Tensor tensor, bool writes) -> Tensor", +[](const at::Tensor& tensor, bool writes) {
+    return Given{"a collective", writes}.lend(tensor);
+  });
   library.def("get_rng_state(int device) -> Tensor", +[](int64_t device) { return generator_of(device).get_state(); });
   library.def("set_rng_state(int device, Tensor state) -> ()", +[](int64_t device, const at::Tensor& state) {
     auto generator = generator_of(device);

@@ -1,0 +1,132 @@
+"""The stand-in's process group. Gloo moves the bytes, but the rules are those of ProcessGroupNCCL:
+
+- Only contiguous device tensors are accepted, and collectives are matched by their order alone.
+- A collective runs on the group's own stream. `wait()` orders the current stream after it, and never raises.
+- A peer's death or abort is silent. The collective hangs until this rank aborts, and then leaves garbage.
+- A timeout shows in `get_error()`, and ends the process unless TORCH_NCCL_ASYNC_ERROR_HANDLING was 0 when the group was created.
+
+One difference remains: kernels run eagerly here, so the host blocks in the call instead of at its next synchronization.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import datetime
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import ErrorType
+
+GARBAGE = 0x3C
+"""As bytes of a float this is a plausible gradient, which no scan for NaN finds."""
+
+WATCHDOG_EXIT_CODE = 134
+
+
+class Work(dist.Work):
+    """Keeps the tensors of a collective alive until a stream has waited for it."""
+
+    def __init__(self, stream: torch.Stream, tensors: list[torch.Tensor]) -> None:
+        super().__init__()
+        self._device, self._done, self._tensors = stream.device, stream.record_event(), tensors
+
+    def wait(self, timeout: Any = None) -> bool:
+        torch.accelerator.current_stream(self._device).wait_event(self._done)
+        self._tensors = []
+        return True
+
+
+class Collectives(dist.ProcessGroup):
+    def __init__(self, store: dist.Store, rank: int, world_size: int, timeout: datetime.timedelta) -> None:
+        super().__init__(rank, world_size)
+        self._gloo = _leak(dist.ProcessGroupGloo(store, rank, world_size, timeout + datetime.timedelta(minutes=1)))
+        self._timeout_s = timeout.total_seconds()
+        self._tears_down = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") != "0"
+        self._aborted = threading.Event()
+        self._error = ErrorType.SUCCESS
+        self._stream: torch.Stream | None = None
+        self._num_collectives = 0
+        self._name = ""
+
+    def all_to_all_single(self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any) -> Work:
+        return self._run(out, given, lambda out, given: self._gloo.alltoall_base(out, given, received, sent))
+
+    def all_gather_single(self, out: torch.Tensor, given: torch.Tensor, *_: Any) -> Work:
+        offset = given.data_ptr() - out.data_ptr()
+        if -given.nbytes < offset < out.nbytes and offset != self.rank() * given.nbytes:
+            raise ValueError("an all-gather in place needs its input at this rank's position in the output")
+        return self._run(out, given, lambda out, given: self._gloo._allgather_base(out.view(-1), given.view(-1)))
+
+    def all_gather_single_coalesced(self, outs: list[torch.Tensor], givens: list[torch.Tensor], *_: Any) -> Work:
+        return self.all_gather_single(*outs, *givens)
+
+    def allreduce(self, tensors: list[torch.Tensor], *options: Any) -> Work:
+        return self._run(*tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options))
+
+    def broadcast(self, tensors: list[torch.Tensor], *options: Any) -> Work:
+        return self._run(*tensors, *tensors, lambda out, _: self._gloo.broadcast([out], *options))
+
+    def barrier(self, opts: Any = None) -> Work:
+        return self.allreduce([torch.zeros(1, device="standin")])
+
+    alltoall_base, _allgather_base = all_to_all_single, all_gather_single
+
+    def abort(self) -> None:
+        self._aborted.set()
+        time.sleep(0.05)  # the kernels end before the call returns
+
+    def get_error(self) -> ErrorType:
+        return self._error
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self._num_collectives
+
+    def setGroupName(self, name: str) -> None:
+        self._name = name
+
+    def getGroupName(self) -> str:
+        return self._name
+
+    def _run(self, out: torch.Tensor, given: torch.Tensor, start: Callable[[torch.Tensor, torch.Tensor], dist.Work]) -> Work:
+        if any(tensor.device.type != "standin" or not tensor.is_contiguous() for tensor in (out, given)) or out.dtype != given.dtype:
+            raise ValueError("tensors must be on the device, contiguous and of one dtype")
+        if self._aborted.is_set():
+            raise dist.DistBackendError("the communicator was aborted")
+        self._num_collectives += 1
+        self._stream = self._stream or torch.Stream(out.device)
+        self._stream.wait_stream(torch.accelerator.current_stream(out.device))
+        with self._stream:
+            source, target = torch.ops.standin.borrow(given.detach(), False).clone(), torch.ops.standin.borrow(out.detach(), True)
+        result = target.clone()
+        if self._completes(start(result, source)):
+            target.copy_(result)
+        else:
+            target.view(-1).view(torch.uint8).fill_(GARBAGE)
+        return Work(self._stream, [out, given])
+
+    def _completes(self, work: dist.Work) -> bool:
+        deadline_s = time.monotonic() + self._timeout_s
+        while not self._aborted.wait(0.001):
+            with contextlib.suppress(RuntimeError):
+                if work.is_completed():
+                    return work.wait()
+            if time.monotonic() > deadline_s:
+                if self._tears_down:
+                    print("the watchdog found a collective that timed out", file=sys.stderr, flush=True)
+                    os._exit(WATCHDOG_EXIT_CODE)
+                self._error = ErrorType.TIMEOUT
+        _leak(work)
+        return False
+
+
+def _leak(value: Any) -> Any:
+    """Never destroy this object. Gloo would close its connections, which peers notice, and wait for pending work."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+    return value
