@@ -13,6 +13,7 @@ from unbroken.agent.channel import Channel
 from unbroken.agent.slot_table import SlotTable
 from unbroken.core.messages import Message, NeedSlots, OldSlots, Slots
 from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.slots import Slot
 from unbroken.training.recovery.agent_client import AgentClient
 
 M = TypeVar("M")
@@ -36,13 +37,19 @@ def heard_on(peer: Channel) -> list[Message]:
     return found
 
 
+def flip_bit(slot: Slot, pointer: str) -> None:
+    """Corrupt a piece that the slot stores."""
+    (offset,) = [placed.offset for placed in slot.index().pieces if placed.piece.pointer == pointer and placed.is_stored]
+    slot.memory[slot._facts()[5] + offset] ^= 16
+
+
 class AgentEnd:
     """Answers by `answer`, in a thread, until closed. `table` holds the memory slots that `with_slots` hands out."""
 
     def __init__(self, answer: Answer = lambda _: (), clock: Clock | None = None) -> None:
         self.link, self._channel = line(clock)
         self.heard: list[Message] = []
-        self.table = SlotTable()
+        self.table, self.rank = SlotTable(), 0
         self._answer = answer
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -91,7 +98,7 @@ class AgentEnd:
 
     def _slots(self, message: Message) -> Iterable[Said]:
         if isinstance(message, NeedSlots | OldSlots):
-            found = self.table.find(message.slots) if isinstance(message, OldSlots) else self.table.need(0, message.size_bytes, message.num)
+            found = self.table.find(message.slots) if isinstance(message, OldSlots) else self.table.give(self.rank, message)
             yield Slots(sizes=tuple(slot.size_bytes for slot in found)), [slot.fd for slot in found]
 
 

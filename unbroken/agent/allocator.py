@@ -1,67 +1,53 @@
-"""Allocate snapshot slots incrementally between event-loop turns, because allocating tens of GB takes seconds."""
+"""Create slots in memory or, if that is short, on disk. The files start sparse, and all ranks allocate their pages in parallel."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Generator
+import os
+import shutil
+import tempfile
 
-from unbroken.agent.server import MAX_CLIENTS, Client, Server
-from unbroken.agent.slot_table import SlotTable
-from unbroken.core import messages as m
+import psutil
+
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.slots import Slot
+from unbroken.core.os import available_memory_bytes, memory_file
+from unbroken.core.slots import RESERVE_BYTES, Slot
 
-Waiting = tuple[Client, m.NeedSlots, Generator[None, None, list[Slot]]]
+
+def create_slot(rank: int, size_bytes: int, *, promised_bytes: int, directory: str, on_disk: bool, frozen_id: int) -> Slot:
+    """Create an empty slot. It has no name, so it disappears with the last process that has it open.
+
+    Args:
+        rank: The rank that will write it.
+        size_bytes: Its size.
+        promised_bytes: Memory of other slots that is not allocated yet.
+        directory: Where a slot on disk goes, or "" to allow only memory.
+        on_disk: Use the disk even if there is enough memory now.
+        frozen_id: See `Slot.frozen_id`.
+
+    Raises:
+        UnbrokenError: It fits neither in memory nor on disk.
+    """
+    available = max(0, available_memory_bytes() - promised_bytes - RESERVE_BYTES)
+    on_disk = (on_disk or size_bytes > available) and bool(directory) and size_bytes <= _disk_space(directory)
+    if on_disk:
+        with tempfile.TemporaryFile(dir=directory, prefix=".slot-") as file:
+            file.truncate(size_bytes)
+            fd = os.dup(file.fileno())
+    elif size_bytes <= available:
+        fd = memory_file(f"unbroken-{rank}", size_bytes, fill=False)
+    else:
+        raise UnbrokenError(
+            f"rank {rank} needs a snapshot slot of {size_bytes} bytes, but {available} bytes of memory are available and the run "
+            "folder has no disk space for it. Free some memory, or move the run to a larger disk"
+        )
+    slot = Slot(fd, size_bytes)
+    slot.label(frozen_id=frozen_id, is_on_disk=on_disk)
+    return slot
 
 
-class SlotAllocator:
-    """A FIFO queue of slot requests. `refusal` converts an error to a reply; `say` writes a line to the agent's log."""
-
-    def __init__(
-        self,
-        server: Server,
-        table: SlotTable,
-        allocated: Callable[[], None],
-        refusal: Callable[[Client, m.Message, Exception], m.Error],
-        say: Callable[[str], None],
-    ) -> None:
-        self._server = server
-        self._table = table
-        self._allocated = allocated
-        self._refusal = refusal
-        self._say = say
-        self._waiting: deque[Waiting] = deque()
-
-    @property
-    def is_wanted(self) -> bool:
-        """True while a request is pending."""
-        return bool(self._waiting)
-
-    def ask(self, client: Client, message: m.NeedSlots) -> None:
-        """A rank wants slots; it is answered when they are made."""
-        if len(self._waiting) >= MAX_CLIENTS:
-            raise UnbrokenError("too many ranks wait for memory: ask again later")
-        self._waiting.append((client, message, self._table.grow(client.rank, message.size_bytes, message.num)))
-
-    def turn(self) -> None:
-        """Allocate one increment, then return so that the event loop can serve other clients."""
-        if not self._waiting:
-            return
-        client, message, growing = self._waiting[0]
-        if self._server.worker(client.rank) is not client:  # it is gone
-            growing.close()
-            self._waiting.popleft()
-            return
-        try:
-            next(growing)
-            return
-        except StopIteration as done:
-            slots: list[Slot] = done.value
-        except Exception as error:  # noqa: BLE001  whatever it was, the rank is told, and the agent serves on
-            self._waiting.popleft()
-            self._server.send(client, self._refusal(client, message, error))
-            return
-        self._waiting.popleft()
-        self._allocated()
-        self._say(f"rank {client.rank} has {len(slots)} slots; all slots take {self._table.total_bytes} bytes of memory")
-        self._server.send(client, m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
+def _disk_space(directory: str) -> int:
+    """Return the free bytes, or 0 if the file system itself is in memory."""
+    path = os.path.realpath(directory)
+    kinds = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
+    nearest = max((point for point in kinds if f"{path}/".startswith(f"{point.rstrip('/')}/")), key=len, default="")
+    return 0 if kinds.get(nearest) in ("tmpfs", "ramfs") else shutil.disk_usage(path).free

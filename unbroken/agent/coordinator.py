@@ -12,7 +12,6 @@ from collections import deque
 
 from msgspec import structs
 
-from unbroken.agent.allocator import SlotAllocator
 from unbroken.agent.arbiter import RetryArbiter
 from unbroken.agent.background import BackgroundTasks
 from unbroken.agent.folder import RunFolder
@@ -50,7 +49,7 @@ class Coordinator(NodeAgent):
         server, clock = self._server, self._clock
         self._registry = SnapshotRegistry(folder, self._drained, self._tell, server.wake)
         self._table = self._registry.table
-        self._allocator = SlotAllocator(server, self._table, self._registry.settle, self._refusal, say)
+        self._slots_changed = self._registry.settle
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
         self._arbiter = RetryArbiter(server, self._followers, self._registry, clock)

@@ -428,7 +428,8 @@ class RunFolder:
         if choice.commit is not None:
             return choice.commit.state_root
         for commit in self._repository.visible() if self._repository is not None and choice.cut is not None else ():
-            if (commit.step, commit.generation) == (choice.step, choice.generation):
+            is_retaken = choice.cut is not None and choice.cut.milestone and not commit.milestone  # its state may differ
+            if (commit.step, commit.generation) == (choice.step, choice.generation) and not is_retaken:
                 return commit.state_root
         return ""
 

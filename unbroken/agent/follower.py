@@ -9,7 +9,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from msgspec import structs
 
-from unbroken.agent.allocator import SlotAllocator
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, FollowerSocket
@@ -37,7 +36,7 @@ class Follower(NodeAgent):
         super().__init__(folder, lock, listener, first_rank)
         self.generation = -1
         self._table = SlotTable()
-        self._allocator = SlotAllocator(self._server, self._table, self._report, self._refusal, say)
+        self._slots_changed = self._report
         self._watchdog = Watchdog(self, folder, self._clock)
         self._socket: FollowerSocket | None = None
         self._directive = Directive()

@@ -19,16 +19,17 @@ from msgspec import UNSET
 
 from unbroken.agent.folder import LiveJournal, RunFolder
 from unbroken.agent.peer_messages import Collect, Receipt
-from unbroken.agent.receipts import fingerprints, parts_of, replica_fingerprints
+from unbroken.agent.receipts import parts_of, replica_fingerprints
 from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.slot_table import SnapshotId
-from unbroken.agent.unshard import Shard, diverged, gathered, joined
+from unbroken.agent.unshard import gathered, joined
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, SaveFailed, Transient, UnbrokenError, Unsound, describe
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import failpoint
-from unbroken.core.records import EventRecord, Manifest, ManifestRef, RootRecord, SlotIndex
+from unbroken.core.records import EventRecord, Manifest, ManifestRef, RootRecord
 from unbroken.core.slots import Slot
+from unbroken.core.snapshot import NodeSnapshot
 from unbroken.store.logs.log import Key
 from unbroken.store.packs.deltas import Remembered
 from unbroken.store.packs.parts import AnyPart, Part
@@ -57,7 +58,7 @@ class PersistJob:
     @property
     def whole(self) -> bool:
         """True if nobody has overwritten or freed a slot."""
-        return all(slot.is_ready and slot.stamp[:2] == (self.cut.generation, self.cut.step) for slot in self.slots)
+        return all(slot.is_ready and slot.stamp[:2] == (self.cut.generation, self.cut.step) for slot in self.slots if not slot.frozen_id)
 
     @property
     def key(self) -> Key:
@@ -160,23 +161,23 @@ def drain(job: PersistJob, folder: RunFolder, last: PersistJob | None = None) ->
     `last` is the previously committed job, whose slots may still hold the base for a delta.
     """
     failpoint("drain.begin")
-    indexes = [slot.index() for slot in job.slots]
+    snapshot = NodeSnapshot(job.slots)
     remembered = None if last is None or last.repository is not job.repository else _remembered(last)
     receipts = job.collect(Collect(SnapshotId.of(job.cut)))
-    per_rank = {index.rank: parts_of(slot, index, "rank") for slot, index in zip(job.slots, indexes, strict=True)}
+    _compare_replicas(job, snapshot, receipts)
+    per_rank = {rank: parts_of(snapshot.own(rank)) for rank in snapshot.ranks}
     per_rank |= {rank: [Part(piece, memoryview(data)) for piece, data in own] for receipt in receipts for rank, own in receipt.own.items()}
     if len(per_rank) != job.cut.world_size:
         raise SaveFailed(f"only {len(per_rank)} of {job.cut.world_size} ranks still have the snapshot")
     for attempt in range(1, MAX_WRITES + 1):
         job.journal.check_folder()
         folder.check_lease()
-        manifest, ref = _write(job, indexes, per_rank, folder, remembered)
+        manifest, ref = _write(job, snapshot, per_rank, folder, remembered)
         failpoint("drain.written")
-        _compare_replicas(job, indexes, manifest, receipts)
         if not job.whole:
             raise SaveFailed("the snapshot was given up while it was being written: a newer start took its place")
         try:
-            _commit(job, indexes[0].milestone, manifest, ref, folder)
+            _commit(job, snapshot.milestone, manifest, ref, folder)
             break
         except Transient:
             if attempt == MAX_WRITES:
@@ -219,11 +220,9 @@ def _remembered(last: PersistJob) -> Remembered | None:
     try:
         if not is_there():
             return None
-        for slot in last.slots:
-            index = slot.index()
-            pieces |= {(index.rank, part.piece.pointer): part.data for part in parts_of(slot, index, "rank")}
-            if not index.rank:
-                pieces |= {(None, part.piece.pointer): part.data for part in parts_of(slot, index, "logical")}
+        snapshot = NodeSnapshot(last.slots)
+        pieces |= {(rank, staged.piece.pointer): staged.data for rank in snapshot.ranks for staged in snapshot.own(rank)}
+        pieces |= {(None, part.piece.pointer): part.data for part in parts_of(snapshot.shared())}
     except (Damaged, ValueError):  # safe: being overwritten already; then the checkpoint is read back
         return None
     return Remembered(last.key, pieces, is_there)
@@ -234,25 +233,17 @@ def _named(found: Sequence[str]) -> str:
     return f"{'; '.join(found[:MAX_NAMED])}{more}"
 
 
-def _shards(job: PersistJob, indexes: list[SlotIndex]) -> dict[str, list[Shard]]:
-    """What all ranks hold of each sharded tensor, by its pointer."""
-    slots = [(slot.data(), index) for slot, index in zip(job.slots, indexes, strict=True)]
-    return gathered(
-        (rank, p.piece, data[p.offset : p.offset + p.size_bytes])
-        for rank, (data, index) in enumerate(slots)
-        for p in index.pieces
-        if p.piece.offsets is not UNSET
-    )
-
-
 def _write(
-    job: PersistJob, indexes: list[SlotIndex], per_rank: dict[int, list[Part]], folder: RunFolder, remembered: Remembered | None
+    job: PersistJob, snapshot: NodeSnapshot, per_rank: dict[int, list[Part]], folder: RunFolder, remembered: Remembered | None
 ) -> tuple[Manifest, ManifestRef]:
     """Write the snapshot's packs and manifest. Sharded tensors are assembled one at a time, so the result is independent of the mesh.
 
     Raises Poisoned, naming the first non-finite pieces. Only rank 0's replica is checked, because the others must be identical.
     """
-    logical: list[AnyPart] = [*parts_of(job.slots[0], indexes[0], "logical"), *joined(_shards(job, indexes))]
+    shards = [staged for staged in snapshot.shared() if staged.piece.offsets is not UNSET]
+    for staged in shards:
+        staged.verify()
+    logical: list[AnyPart] = [*parts_of(snapshot.shared()), *joined(gathered(staged[:3] for staged in shards))]
     try:
         return job.repository.write(
             step=job.cut.step,
@@ -263,33 +254,26 @@ def _write(
             logical=logical,
             per_rank=dict(sorted(per_rank.items())),
             look=None if folder.rules.allow_nonfinite else poison,
-            encoding=folder.encoding(job.repository, job.cut.step, milestone=indexes[0].milestone),
+            encoding=folder.encoding(job.repository, job.cut.step, milestone=snapshot.milestone),
             remembered=remembered,
         )
     except Unsound as error:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {_named(error.faults)}") from None
 
 
-def _compare_replicas(job: PersistJob, indexes: list[SlotIndex], manifest: Manifest, receipts: list[Receipt]) -> None:
+def _compare_replicas(job: PersistJob, snapshot: NodeSnapshot, receipts: list[Receipt]) -> None:
     """Every logical piece must have the same bytes on every rank that has logical pieces at all; CheckFailed names those that do not."""
-    sharded = _shards(job, indexes)
-    written = [(p.piece, p.digest) for p in manifest.pieces if p.rank is None and p.piece.pointer not in sharded]
-    replicas = {
-        index.rank: replica_fingerprints(slot, index, in_detail=True) for slot, index in zip(job.slots[1:], indexes[1:], strict=True)
-    }
+    differing = snapshot.diverged()
+    replicas: dict[int, dict[str, str]] = {}
     remote = [found for receipt in receipts for found in receipt.digests.values()]
-    if remote and remote.count(fingerprints(written, in_detail=False)) < len(remote):
+    if remote and not differing and remote.count(replica_fingerprints(snapshot, in_detail=False)) < len(remote):
         for receipt in job.collect(Collect(SnapshotId.of(job.cut), in_detail=True)):
             replicas |= receipt.digests
-    first = fingerprints(written, in_detail=True) if replicas else {}
-    differing: dict[str, list[int]] = {}
+    first = replica_fingerprints(snapshot, in_detail=True) if replicas else {}
     for rank, here in sorted(replicas.items()):
         if here:
             for pointer in sorted(p for p in first.keys() | here.keys() if first.get(p) != here.get(p)):
                 differing.setdefault(pointer, []).append(rank)
-    for pointer, shards in sharded.items():
-        if ranks := diverged(shards):
-            differing[pointer] = ranks
     if differing:
         named = [f"{pointer} (ranks {', '.join(map(str, ranks))})" for pointer, ranks in differing.items()]
         raise CheckFailed(f"replicas have diverged at step {job.cut.step}: not the same as on rank 0: {_named(named)}")

@@ -16,19 +16,15 @@ from unbroken.agent.peer_messages import Collect, Receipt
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import SaveFailed
 from unbroken.core.limits import DRAIN_TIMEOUT_S
-from unbroken.core.records import Piece, SlotIndex
+from unbroken.core.records import Piece
 from unbroken.core.slots import Slot
+from unbroken.core.snapshot import NodeSnapshot, Staged
 from unbroken.store.packs.parts import Part
 
 
-def parts_of(slot: Slot, index: SlotIndex, scope: str) -> list[Part]:
-    """Return the unsharded pieces of one scope, "logical" or "rank", as views of the slot."""
-    data = slot.data()
-    return [
-        Part(placed.piece, data[placed.offset : placed.offset + placed.size_bytes])
-        for placed in index.pieces
-        if placed.piece.scope == scope and placed.piece.offsets is UNSET
-    ]
+def parts_of(found: Iterable[Staged]) -> list[Part]:
+    """Return the unsharded pieces as parts that are verified when they are written."""
+    return [Part(staged.piece, staged.data, staged.verify) for staged in found if staged.piece.offsets is UNSET]
 
 
 def fingerprints(pieces: Iterable[tuple[Piece, str]], *, in_detail: bool) -> dict[str, str]:
@@ -37,20 +33,21 @@ def fingerprints(pieces: Iterable[tuple[Piece, str]], *, in_detail: bool) -> dic
     return each if in_detail else {"": digest(msgspec.json.encode(each, order="sorted"))}
 
 
-def replica_fingerprints(slot: Slot, index: SlotIndex, *, in_detail: bool) -> dict[str, str]:
-    """Hash the replicated state in a slot."""
-    return fingerprints(((part.piece, digest(part.data)) for part in parts_of(slot, index, "logical")), in_detail=in_detail)
+def replica_fingerprints(snapshot: NodeSnapshot, *, in_detail: bool) -> dict[str, str]:
+    """Return the fingerprints of a node's replicated state."""
+    return fingerprints(((staged.piece, staged.fingerprint.hex()) for staged in snapshot.shared()), in_detail=in_detail)
 
 
 def make_receipt(request: Collect, slots: Iterable[Slot]) -> Receipt:
     """Build a node's receipt from its held slots. Raises SaveFailed or Damaged if a slot was given up meanwhile."""
-    receipt = Receipt(request=request)
-    for slot in slots:
-        index = slot.index()
-        receipt.digests[index.rank] = replica_fingerprints(slot, index, in_detail=request.in_detail)
-        receipt.own[index.rank] = [(part.piece, bytes(part.data)) for part in parts_of(slot, index, "rank")]
-        if not slot.is_ready or slot.stamp[:2] != (request.id.generation, request.id.step):
-            raise SaveFailed(f"the snapshot of rank {index.rank} was overwritten")
+    receipt, snapshot = Receipt(request=request), NodeSnapshot(list(slots))
+    if differing := list(snapshot.diverged()):
+        raise SaveFailed(f"replicas have diverged at step {snapshot.step}: {differing[:3]}")
+    for rank in snapshot.ranks:
+        receipt.digests[rank] = replica_fingerprints(snapshot, in_detail=request.in_detail)
+        receipt.own[rank] = [(staged.piece, bytes(staged.data)) for staged in snapshot.own(rank)]
+    if not snapshot.is_intact or (snapshot.generation, snapshot.step) != (request.id.generation, request.id.step):
+        raise SaveFailed(f"the snapshot of ranks {snapshot.ranks} was overwritten")
     return receipt
 
 

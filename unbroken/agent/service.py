@@ -17,7 +17,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from unbroken.agent.allocator import SlotAllocator
 from unbroken.agent.channel import address
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
@@ -44,7 +43,7 @@ class NodeAgent(ABC):
     """The event loop. One thread serves all clients and never waits for one. A subclass adds its own messages to `_answers`."""
 
     _table: SlotTable
-    _allocator: SlotAllocator
+    _slots_changed: Callable[[], None]
     _watchdog: Watchdog
 
     def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
@@ -97,7 +96,6 @@ class NodeAgent(ABC):
             self._server.turn(self._patience_s())
             self._keep_place()
             self._watchdog.look()
-            self._allocator.turn()
             self._turn()
         return self._close()
 
@@ -133,8 +131,6 @@ class NodeAgent(ABC):
             self._is_lost = True
 
     def _patience_s(self) -> float:
-        if self._allocator.is_wanted:
-            return 0.0
         hurry = self._ending_since is not None or self._lonely_since is not None
         return SHORT_TICK_S if hurry else min(TICK_S, self._watchdog.patience_s)
 
@@ -219,7 +215,10 @@ class NodeAgent(ABC):
 
     def _need_slots(self, client: Client, message: m.NeedSlots) -> None:
         only_workers(client)
-        self._allocator.ask(client, message)
+        slots = self._table.give(client.rank, message)
+        self._slots_changed()
+        say(f"rank {client.rank} has {len(slots)} slots; all slots take {self._table.total_bytes} bytes of memory")
+        client.send(m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
 
     def _old_slots(self, client: Client, message: m.OldSlots) -> None:
         only_workers(client)

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections import defaultdict
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from unbroken.agent.allocator import create_slot
 from unbroken.agent.restore_plan import MemoryCut
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import SlotSource
-from unbroken.core.os import available_memory_bytes, fill_memory, memory_file
+from unbroken.core.messages import NeedSlots, SlotSource
 from unbroken.core.slots import HEADER_BYTES, Slot
 
 MAX_SLOTS_PER_RANK = 16
 """A larger request indicates a bug."""
-
-PIECE_BYTES = 64 << 20
-"""Bytes allocated at a time (10-50 ms). The agent serves other clients in between."""
-
-RESERVE_BYTES = 64 << 20
-"""Memory that must remain free after slots are allocated."""
 
 
 class SnapshotId(NamedTuple):
@@ -48,41 +44,50 @@ class SlotTable:
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
         self._given: dict[int, list[int]] = {}
+        self._frozen: dict[int, Slot] = {}
+        self._newest_frozen: dict[int, int] = {}
+        self._ids = itertools.count(1)
         self._next = 0
 
     @property
     def total_bytes(self) -> int:
-        """Memory of all slots."""
-        return sum(entry.slot.size_bytes for entry in self._entries.values())
+        """The memory of all slots that are not on disk."""
+        return sum(slot.size_bytes for slot in self._all() if not slot.is_on_disk)
 
     def need(self, rank: int, size_bytes: int, num: int) -> list[Slot]:
-        """`grow` in one go."""
-        growing = self.grow(rank, size_bytes, num)
-        while True:
-            try:
-                next(growing)
-            except StopIteration as done:
-                found: list[Slot] = done.value
-                return found
+        """Return `num` memory slots for a rank. See `give`."""
+        return self.give(rank, NeedSlots(size_bytes=size_bytes, num=num))
 
-    def grow(self, rank: int, size_bytes: int, num: int) -> Generator[None, None, list[Slot]]:
-        """Return a rank's slots, reusing those that are large enough. Raises UnbrokenError if memory is insufficient.
+    def give(self, rank: int, request: NeedSlots) -> list[Slot]:
+        """Return a rank's slots, reusing those that fit. The others remain until `sweep` finds that no cut needs them.
 
-        Slots that are not reused remain until `sweep` finds that no cut needs them. New pages cost about 0.2 s per GB, so the generator
-        yields after each increment; closing it early frees them. Run only one at a time, or the check of available memory is wrong.
+        Raises:
+            UnbrokenError: There is not enough memory or disk space.
         """
+        size_bytes, num = request.size_bytes, request.num
+        if request.frozen and not num:
+            return [self._frozen[self._newest_frozen[rank]]] if rank in self._newest_frozen else []
         if not (0 < num <= MAX_SLOTS_PER_RANK and size_bytes >= HEADER_BYTES):
             raise ValueError(f"{num} slots of {size_bytes} bytes: ask for 1 to {MAX_SLOTS_PER_RANK} of at least {HEADER_BYTES}")
+        if request.frozen:
+            slot = self._create(rank, request, on_disk=request.on_disk > 0)
+            self._frozen[slot.frozen_id], self._newest_frozen[rank] = slot, slot.frozen_id
+            return [slot]
         had = sorted(self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready)
-        kept = [number for number in had if self._entries[number].slot.size_bytes >= size_bytes][:num]
-        made = yield from self._allocate(rank, size_bytes, num - len(kept))
-        first, self._next = self._next, self._next + len(made)
-        self._entries |= {first + i: _Entry(rank, slot) for i, slot in enumerate(made)}
-        self._given[rank] = [number for number in kept if number in self._entries] + list(range(first, self._next))
-        return [self._entries[number].slot for number in self._given[rank]]
+        given = [number for number in had if size_bytes <= self._entries[number].slot.size_bytes <= (request.most_bytes or math.inf)][:num]
+        while len(given) < num:
+            self._entries[self._next] = _Entry(rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk))
+            given.append(self._next)
+            self._next += 1
+        self._given[rank] = given
+        return [self._entries[number].slot for number in given]
 
     def find(self, sources: Sequence[SlotSource]) -> list[Slot]:
-        """The named slots, in order; UnbrokenError if one does not exist (any more)."""
+        """Return the named slots, followed by the frozen slots that they depend on. Raises UnbrokenError if one no longer exists."""
+        named = self._named(sources)
+        return named + [self._frozen[slot.depends_on] for slot in named if slot.depends_on in self._frozen]
+
+    def _named(self, sources: Sequence[SlotSource]) -> list[Slot]:
         found = []
         for source in sources:
             entry = self._entries.get(source.slot)
@@ -121,7 +126,7 @@ class SlotTable:
     def hold(self, cut: MemoryCut) -> bool:
         """Keep a cut from being overwritten; False if some rank has begun to overwrite it already."""
         taken: list[Slot] = []
-        for slot in self.find(cut.slots):
+        for slot in self._named(cut.slots):
             if not slot.hold(cut.generation, cut.step):
                 for other in taken:
                     other.release()
@@ -137,7 +142,7 @@ class SlotTable:
 
     def drop(self, cut: MemoryCut) -> None:
         """Free the slots of a bad cut."""
-        for slot in self.find(cut.slots):
+        for slot in self._named(cut.slots):
             slot.free()
 
     def discard_after(self, step: int) -> None:
@@ -150,37 +155,31 @@ class SlotTable:
         """Close the slots that are neither assigned to a current rank nor part of a needed cut."""
         for rank in [rank for rank in self._given if rank >= world_size]:
             del self._given[rank]
+            self._newest_frozen.pop(rank, None)
         keep = {number for numbers in self._given.values() for number in numbers}
         keep |= {source.slot for cut in needed for source in cut.slots}
         for number in [number for number in self._entries if number not in keep]:
             self._entries.pop(number).slot.close()
+        used = {*self._newest_frozen.values(), *(entry.slot.depends_on for entry in self._entries.values() if entry.slot.is_ready)}
+        for frozen_id in self._frozen.keys() - used:
+            self._frozen.pop(frozen_id).close()
 
     def close(self) -> None:
-        """Give all memory back."""
-        for entry in self._entries.values():
-            entry.slot.close()
-        self._entries.clear()
-        self._given.clear()
+        """Close all slots."""
+        for slot in self._all():
+            slot.close()
+        for table in (self._entries, self._given, self._frozen, self._newest_frozen):
+            table.clear()
 
-    def _allocate(self, rank: int, size_bytes: int, num: int) -> Generator[None, None, list[Slot]]:
-        need_bytes, have_bytes = num * size_bytes, available_memory_bytes()
-        shortage = (
-            f"rank {rank} needs {num} memory slots of {size_bytes} bytes, {need_bytes} in all, and {have_bytes} bytes are available: "
-            "use fewer ranks per host or a smaller model"
+    def _all(self) -> list[Slot]:
+        return [*(entry.slot for entry in self._entries.values()), *self._frozen.values()]
+
+    def _create(self, rank: int, request: NeedSlots, *, on_disk: bool) -> Slot:
+        return create_slot(
+            rank,
+            request.size_bytes + request.spare_bytes,
+            promised_bytes=sum(slot.unallocated_bytes for slot in self._all() if not slot.is_on_disk),
+            directory=request.directory,
+            on_disk=on_disk,
+            frozen_id=next(self._ids) if request.frozen else 0,
         )
-        if need_bytes > 0 and need_bytes + RESERVE_BYTES > have_bytes:
-            raise UnbrokenError(shortage)
-        made: list[Slot] = []
-        try:
-            for _ in range(num):
-                made.append(Slot(memory_file(f"unbroken-{rank}", size_bytes, fill=False), size_bytes))
-                for offset in range(0, size_bytes, PIECE_BYTES):
-                    fill_memory(made[-1].fd, offset, min(PIECE_BYTES, size_bytes - offset))
-                    yield
-        except BaseException as error:  # raised again; GeneratorExit is how a caller gives up
-            for slot in made:
-                slot.close()
-            if isinstance(error, OSError):
-                raise UnbrokenError(f"{shortage} ({error})") from error
-            raise
-        return made

@@ -21,8 +21,9 @@ import msgspec
 from blake3 import blake3
 from xxhash import xxh3_128_digest
 
-from unbroken.core.errors import Damaged
+from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
+from unbroken.core.os import available_memory_bytes, fill_memory
 from unbroken.core.ports import Buffer
 from unbroken.core.records import SlotIndex
 
@@ -33,6 +34,11 @@ ALIGN_BYTES = 4096
 FORMAT = 2
 MAGIC = b"unbroken/slot\0\0\0"
 
+RESERVE_BYTES = 64 << 20
+"""Memory that must remain free after a slot is allocated."""
+
+_FILL_BYTES = 32 << 20
+_MADV_POPULATE_READ = 22
 _FREE, _WRITING, _READY = 0, 1, 2
 _STATE_WORD, _HOLD_WORD, _MILESTONE_WORD = 5, 6, 7
 _FROZEN_ID_WORD, _DEPENDS_ON_WORD, _ON_DISK_WORD = 32, 33, 34
@@ -137,6 +143,29 @@ class Slot:
     def is_on_disk(self) -> bool:
         """True if the file is on disk, so that the kernel can evict its pages."""
         return self._words[_ON_DISK_WORD] != 0
+
+    @property
+    def memory(self) -> memoryview:
+        """The whole mapping, for pinning."""
+        return self._view[:]
+
+    @property
+    def unallocated_bytes(self) -> int:
+        """How much of the file has no pages yet."""
+        return max(0, self.size_bytes - os.fstat(self.fd).st_blocks * 512)
+
+    def allocate(self) -> None:
+        """Allocate the file's pages, so that writing cannot crash the process. Raises UnbrokenError or OSError if space runs out."""
+        for offset in range(0, self.size_bytes if self.unallocated_bytes else 0, _FILL_BYTES):
+            if not self.is_on_disk and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES:
+                raise UnbrokenError(f"another process took the memory for a snapshot slot of {self.size_bytes} bytes")
+            fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
+
+    def populate(self) -> None:
+        """Map all pages at once, which is several times faster than taking a fault on the first write to each."""
+        if not self.is_on_disk:
+            with contextlib.suppress(OSError):  # needs Linux 5.14
+                self._map.madvise(_MADV_POPULATE_READ)
 
     def label(self, *, frozen_id: int, is_on_disk: bool) -> None:
         """Agent: set the properties that never change."""

@@ -67,7 +67,8 @@ class NodeSnapshot:
                     self._stored[placed.piece, hashes.fingerprint][index.rank] = Staged(index.rank, placed.piece, view, *hashes, slot)
             if not slot.frozen_id:
                 self._listed[index.rank] = [(placed.piece, hashes.fingerprint) for placed, hashes in listed]
-                self._stages[index.stage].add(index.rank)
+                if any(placed.piece.scope == "logical" for placed in index.pieces):
+                    self._stages[index.stage].add(index.rank)
                 steps.add((index.step, index.generation, index.world_size, index.milestone))
         if len(steps) != 1:
             raise Damaged("memory slots", f"hold {len(steps)} different snapshots instead of one")

@@ -51,7 +51,7 @@ def view(item: Item) -> memoryview:
     if isinstance(item.data, bytes):
         return memoryview(item.data)
     flat = item.data.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    return flat.view(-1).view(torch.uint8).numpy().data if flat.numel() else memoryview(b"")
+    return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy().data if flat.numel() else memoryview(b"")
 
 
 def has_state(value: Any) -> bool:

@@ -1,20 +1,77 @@
-"""Copy items into a memory slot. This is the only copy that blocks training.
+"""Decide which pieces a rank stages, and copy them into a slot.
 
-It costs one pass over the rank's state at memory bandwidth (9-19 GB/s into reused pages), plus 0.5 us per piece. On an accelerator each
-tensor is one synchronous transfer.
+Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its tensors, so diverged replicas are detected.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
+import numpy as np
+import torch
+from xxhash import xxh3_128
+
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.limits import SMALL_PIECE_BYTES
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Placed, SlotIndex
-from unbroken.core.slots import Slot, slot_bytes
-from unbroken.state.tree import Item, write_item
+from unbroken.core.records import Piece, Placed, SlotIndex
+from unbroken.core.slots import Hashes, Slot, checksum, slot_bytes
+from unbroken.state.device_copy import DeviceCopy
+from unbroken.state.flatten import Item, view
+
+LARGE_BYTES = 16 << 10
+"""Smaller pieces are stored by every rank in every snapshot."""
 
 _LINE_BYTES, _PAGE_BYTES = 64, 4096
+_BLOCK_BYTES = 256 << 10  # stays in a core's cache between the copy and the hash
+_THREAD_BYTES = 16 << 20
+_MAX_THREADS = 8
+_WRITTEN_BY_OPTIMIZER = ("parameter", "optimizer_state")
+
+
+class Replicas(NamedTuple):
+    """The ranks of this node, including this one, that hold the same `whole` tensors and the same `shards`."""
+
+    whole: tuple[int, ...]
+    shards: tuple[int, ...]
+
+    @classmethod
+    def among(cls, rank: int, layouts: Mapping[int, tuple[str, str]]) -> Replicas:
+        """Find a rank's replicas, given `layout_of` for each rank of its node."""
+        whole = tuple(other for other in sorted(layouts) if layouts[other][0] == layouts[rank][0])
+        return cls(whole, tuple(other for other in whole if layouts[other] == layouts[rank]))
+
+
+def layout_of(items: Sequence[Item]) -> tuple[str, str]:
+    """Return digests of the names of a rank's logical pieces, and of the positions of its shards."""
+    pieces = [item.piece for item in items if item.piece.scope == "logical" and not item.is_partial]
+    boxes = (f"{piece.pointer}{piece.offsets}{piece.shape}" for piece in pieces if piece.offsets)
+    return text_digest(*sorted(piece.pointer for piece in pieces)), text_digest(*sorted(boxes))
+
+
+def left_to_others(items: Sequence[Item], rank: int, replicas: Replicas) -> set[Piece]:
+    """Return the pieces that other ranks stage. All replicas compute the same assignment without communication.
+
+    The largest piece goes first, to the rank with the fewest bytes. Frozen tensors are assigned separately, so they keep their rank.
+    """
+    shared = [item for item in items if item.nbytes >= LARGE_BYTES and item.piece.scope == "logical" and not item.is_partial]
+    loads: dict[tuple[bool, bool], dict[int, int]] = defaultdict(lambda: defaultdict(int))
+    others = set()
+    for item in sorted(shared, key=lambda item: (-item.nbytes, item.piece.pointer)):
+        load = loads[bool(item.piece.offsets), is_frozen(item)]
+        owner = min(replicas.shards if item.piece.offsets else replicas.whole, key=load.__getitem__)
+        load[owner] += item.nbytes
+        if owner != rank:
+            others.add(item.piece)
+    return others
+
+
+def is_frozen(item: Item) -> bool:
+    """Return True for a large parameter that is not trained."""
+    return item.piece.kind == "frozen" and item.nbytes >= LARGE_BYTES
 
 
 def places(sizes: Sequence[int]) -> list[int]:
@@ -30,26 +87,118 @@ def places(sizes: Sequence[int]) -> list[int]:
     return [*starts, end]
 
 
-def plan_slot(items: Sequence[Item], *, generation: int, step: int, rank: int, world_size: int, milestone: bool) -> SlotIndex:
-    """Give every item its place in the data area."""
-    *starts, _ = places([item.nbytes for item in items])
-    placed = [Placed(piece=item.piece, offset=start, size_bytes=item.nbytes) for item, start in zip(items, starts, strict=True)]
-    return SlotIndex(generation=generation, step=step, rank=rank, world_size=world_size, milestone=milestone, pieces=tuple(placed))
+def plan_slot(
+    items: Sequence[Item],
+    *,
+    generation: int = 0,
+    step: int = 0,
+    rank: int = 0,
+    world_size: int = 1,
+    milestone: bool = False,
+    stage: int = 0,
+    elsewhere: Collection[Piece] = (),
+) -> SlotIndex:
+    """Lay out a slot. The pieces in `elsewhere` are listed but take no space. Reads no tensor data."""
+    *starts, _ = places([0 if item.piece in elsewhere else item.nbytes for item in items])
+    pieces = tuple(
+        Placed(piece=item.piece, offset=start, size_bytes=item.nbytes, is_stored=item.piece not in elsewhere)
+        for item, start in zip(items, starts, strict=True)
+    )
+    return SlotIndex(generation=generation, step=step, rank=rank, world_size=world_size, milestone=milestone, pieces=pieces, stage=stage)
 
 
 def needed_bytes(index: SlotIndex) -> int:
-    """Size of a slot that holds this snapshot."""
+    """Return the size of a slot that holds this snapshot."""
     return slot_bytes(index)
 
 
-def freeze(slot: Slot, index: SlotIndex, items: Sequence[Item]) -> None:
-    """Copy all items; the slot becomes READY last (I4)."""
-    data = slot.begin(index)
-    try:
-        for item, placed in zip(items, index.pieces, strict=True):
-            if placed.size_bytes:
-                write_item(item, data[placed.offset : placed.offset + placed.size_bytes])
-    finally:
-        data.release()
+class Capture:
+    """Copies and hashes items. Host memory is read in the constructor. Work on accelerators is completed by `finish`.
+
+    Args:
+        items: What to read.
+        targets: Where to copy each piece. Those without a target are only fingerprinted.
+        overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run in another thread.
+        copied: Called by `finish` once the tensors may be modified again.
+    """
+
+    def __init__(
+        self,
+        items: Sequence[Item],
+        targets: Mapping[Piece, memoryview],
+        *,
+        overlap: bool = False,
+        copied: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._targets, self._copied = dict(targets), copied
+        self._devices: dict[torch.device, DeviceCopy] = {}
+        on_host = []
+        for item in items:
+            piece, is_large = item.piece, item.nbytes >= LARGE_BYTES
+            if isinstance(item.data, bytes) or item.data.is_cpu or not item.nbytes or not (is_large or piece in targets):
+                on_host.append(item)
+                continue
+            device = self._devices.setdefault(item.data.device, DeviceCopy(item.data.device))
+            if is_large:
+                device.fingerprint(piece, item.data)
+            if piece in targets:
+                device.copy(piece, item.data, targets[piece], later=overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER)
+        for device in self._devices.values():
+            device.submit()
+        self._checksums = _in_threads(lambda item: _copy_and_hash(view(item), targets.get(item.piece)), on_host)
+
+    def finish(self) -> dict[Piece, Hashes]:
+        """Wait for the accelerators and return all hashes. Raises ChangedDuringCopy if an overlapped copy is inconsistent."""
+        try:
+            on_device = {piece: found for device in self._devices.values() for piece, found in device.finish().items()}
+        finally:
+            self._copied()
+        checksums = self._checksums | {piece: checksum(data) for piece, data in self._targets.items() if piece not in self._checksums}
+        return {piece: Hashes(checksums.get(piece, b""), found) for piece, found in (checksums | on_device).items()}
+
+
+def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
+    """Return the fingerprints of live items. Large tensors are read where they are, without a copy."""
+    return {piece: hashes.fingerprint for piece, hashes in Capture(items, {}).finish().items()}
+
+
+def begin_slot(slot: Slot, index: SlotIndex, depends_on: int = 0) -> dict[Piece, memoryview]:
+    """Mark the slot WRITING and return the memory of each piece that it stores."""
+    data = slot.begin(index, depends_on)
+    return {placed.piece: data[placed.offset : placed.offset + placed.size_bytes] for placed in index.pieces if placed.is_stored}
+
+
+def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) -> None:
+    """Store the hashes and mark the slot READY (I4)."""
     failpoint("capture.copied")
-    slot.finish()
+    slot.finish([hashes[placed.piece] for placed in index.pieces])
+
+
+def freeze(slot: Slot, index: SlotIndex, items: Sequence[Item]) -> None:
+    """Fill a slot and wait until it is READY."""
+    finish_slot(slot, index, Capture(items, begin_slot(slot, index)).finish())
+
+
+def _copy_and_hash(source: memoryview, target: memoryview | None) -> bytes:
+    if target is None:
+        return checksum(source)
+    if len(source) <= _BLOCK_BYTES:
+        target[:] = source
+        return checksum(source)
+    hasher, out, values = xxh3_128(), np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8)
+    for start in range(0, len(source), _BLOCK_BYTES):
+        block = slice(start, start + _BLOCK_BYTES)
+        out[block] = values[block]  # numpy releases the GIL
+        hasher.update(source[block])
+    return hasher.digest()
+
+
+def _in_threads(read: Callable[[Item], bytes], items: Sequence[Item]) -> dict[Piece, bytes]:
+    """Apply `read` to all items, with as many threads as torch would use."""
+    large = [item for item in items if item.nbytes > _BLOCK_BYTES]
+    threads = min(torch.get_num_threads(), _MAX_THREADS, sum(item.nbytes for item in large) // _THREAD_BYTES)
+    found = {}
+    if threads > 1:
+        with ThreadPoolExecutor(threads, "unbroken-capture") as pool:
+            found = {item.piece: value for item, value in zip(large, pool.map(read, large), strict=True)}
+    return found | {item.piece: read(item) for item in items if item.piece not in found}

@@ -8,10 +8,13 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
+from unbroken.core.os import hostname
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import Capacity
-from unbroken.health.doctor.requirements import Needs
+from unbroken.health.doctor.findings import size
+from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.training.config import RunConfig, told_strange_variables
+from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.startup import Startup
 
@@ -22,8 +25,14 @@ GRADES = {
 """What a grade of the data means to the user."""
 
 
-def announce(startup: Startup, plan: Plan, gradient_bytes: int, slot_bytes: int) -> None:
-    """Log the banner on rank 0. The sizes are per rank."""
+def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
+    """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
+    if memory.disk_bytes and startup.exchange.rank == startup.start.nodes.first_rank:
+        logger.warning(
+            f"{hostname()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
+            f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
+            f"{startup.directory}. This is slower. To avoid it, raise the job's memory limit"
+        )
     if startup.exchange.rank != 0:
         return
     config = startup.config
@@ -35,8 +44,7 @@ def announce(startup: Startup, plan: Plan, gradient_bytes: int, slot_bytes: int)
     if (idle := startup.exchange.world_size - startup.num_units) > 0:
         ranks = f"{idle} of {startup.exchange.world_size} ranks"
         logger.info(f"{ranks} have nothing to compute: units={startup.num_units} was fixed when the run was created")
-    memory = f"{NUM_SLOTS} slots of {mebibytes(slot_bytes)} and {mebibytes(gradient_bytes)} for gradients"
-    logger.info(f"{config.interval}; memory per rank: {memory}")
+    logger.info(f"{config.interval}; {describe_memory(memory)}")
     if plan.source == "fresh":
         warn_of_unsaved_plateau(startup.stack.parts)
     if config.origins:
@@ -44,9 +52,9 @@ def announce(startup: Startup, plan: Plan, gradient_bytes: int, slot_bytes: int)
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
-        logger.info(told_copies(config, slot_bytes))
+        logger.info(told_copies(config, memory.state_bytes))
     if startup.room is not None:
-        tell_needs(startup.room, config, startup.exchange.world_size, slot_bytes, gradient_bytes)
+        report_disk(startup.room, config, memory.state_bytes)
     if startup.source.grade == "equal-world-size" and getattr(startup.source, "is_followed", False):
         logger.info(f"exact resume requires the same number of ranks ({startup.exchange.world_size})")
     elif startup.source.grade != "exact":
@@ -57,20 +65,20 @@ def announce(startup: Startup, plan: Plan, gradient_bytes: int, slot_bytes: int)
         warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
 
 
-def tell_needs(room: Capacity, config: RunConfig, ranks: int, slot_bytes: int, gradient_bytes: int) -> None:
-    """Log the run's memory and disk requirements, and warn in advance if the host does not meet them."""
-    needs = Needs(
-        slot_bytes=slot_bytes,
-        gradient_bytes=gradient_bytes,
-        state_bytes=slot_bytes,
-        ranks=ranks,
-        keep=config.keep + (config.keep_hours or 0) + (config.keep_best.num if config.keep_best is not None else 0),
-    )
-    found = room.judge(needs)
-    logger.info(f"needs {'; '.join(one.seen for one in found)}")
-    for one in found:
-        if one.remedy:
-            logger.warning(f"{one.name}: {one.remedy}")
+def describe_memory(memory: MemoryPlan) -> str:
+    """Describe the memory that the run adds on this node."""
+    parts = f"{size(memory.snapshot_bytes)} for snapshots, {size(memory.host_bytes - memory.snapshot_bytes)} for gradients"
+    text = f"adds {size(memory.host_bytes)} of host memory on this node ({parts}; {size(memory.available_bytes)} available)"
+    return f"{text} and {size(memory.device_bytes)} per device" if memory.device_bytes else text
+
+
+def report_disk(room: Capacity, config: RunConfig, state_bytes: int) -> None:
+    """Log the disk space that this node's checkpoints need, and warn if the folder does not have it."""
+    keep = config.keep + (config.keep_hours or 0) + (config.keep_best.num if config.keep_best is not None else 0)
+    found = judge_disk(Needs(state_bytes=state_bytes, keep=keep), room.free_bytes, room.stored_bytes)
+    logger.info(f"needs {found.seen}")
+    if found.remedy:
+        logger.warning(f"{found.name}: {found.remedy}")
 
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:

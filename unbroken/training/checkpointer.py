@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,13 +16,16 @@ from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenErro
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, MAX_ATTEMPTS, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan, Refuse, Verdict
+from unbroken.core.messages import Plan, Refuse, Status, StatusReply, Verdict
+from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock, position
 from unbroken.core.records import EventRecord
 from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import AutoInterval
+from unbroken.state.freeze import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
@@ -115,7 +119,9 @@ class Checkpointer:
         self._rank, world_size = startup.exchange.rank, startup.exchange.world_size
         self._pace = SnapshotSchedule(startup.config.interval, clock, counters.step)
         self._journal = JournalClient(startup.link, plan, self._rank, world_size)
-        self._snapshots = Snapshots(startup.link, clock, self._rank, world_size, plan.generation)
+        self._snapshots = Snapshots(
+            startup.link, clock, self._rank, world_size, plan.generation, directory=os.path.abspath(startup.directory)
+        )
         self.reporter = Reporter(startup, plan, self._rank)
         self.evaluations = LongEvaluations()
         self._timer = EvaluationTimer(startup.watchdog.heartbeat, clock.monotonic())
@@ -140,15 +146,26 @@ class Checkpointer:
         """Steps applied since the newest snapshot."""
         return self._counters.step - max(0, self._saved_step)
 
-    def start(self) -> int:
-        """Reserve the snapshot slots and journal the startup. Returns the size of one slot in bytes."""
-        self._snapshots.reserve(self._startup.expected_slot_bytes(self._counters))
+    def reserve(self, gradient_bytes: int, node_ranks: Sequence[int]) -> MemoryPlan:
+        """Divide the staging among the ranks of this node, plan its memory, and get the slots. Call on all ranks."""
+        startup, snapshots, items = self._startup, self._snapshots, self._pieces()
+        layouts = startup.exchange.share(layout_of(items), tuple[str, str])
+        snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
+        future = future_moments(startup.stack.parts.optimizers.values()) if self._counters.step == 0 else []
+        own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes)
+        held = startup.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
+        needs = startup.exchange.share((own, available_memory_bytes() + held), tuple[RankMemory, int])
+        snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks))
+        snapshots.reserve(own.slot_bytes)
+        return snapshots.memory
+
+    def start(self) -> None:
+        """Journal the startup."""
         self._journal.start(self._startup.latest_moments(), **start_facts(self._startup))
         origin = self._plan.options.get("started_from")
         if self._plan.source == "fresh" and origin:
             told = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
             self.note("started_from", step=0, taken=", ".join(origin["taken"]), **told)
-        return self._snapshots.slot_bytes
 
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
@@ -193,6 +210,7 @@ class Checkpointer:
             self._again.boundary(self._counters)
             put_off = put_off or not self._again.keeps(self._counters.step)
         self._startup.link.poll()
+        self._settle(wait=False)
         self.reporter.send(self._journal, self._counters.step, wait=False)
         self.reporter.committed(self._startup.link.committed)
         first, stop = self._counters.step == 0, any(rank.stop for rank in told)
@@ -206,7 +224,7 @@ class Checkpointer:
             self.save(wanted[0] or milestone, wanted[1])
         elif first or urgent or (self._pace.due and not put_off):
             periodic_s = SLOT_WAIT_S if self._pace.is_behind else LEAVE_WAIT_S
-            self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s)
+            self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s, overlap=not (first or urgent))
         if (stop or last) and not is_lost:
             self._look_again(milestone, wait=not stop)
         if not first:
@@ -282,6 +300,7 @@ class Checkpointer:
         after a stop request, when time is short.
         """
         try:
+            self._settle(wait=True)
             is_alone = whole and self._startup.exchange.world_size == 1
             if is_alone and not self._is_durable():
                 self._replaces_agent()
@@ -316,8 +335,15 @@ class Checkpointer:
                 link.wait_for_step(self._unconfirmed[0], wait_s, milestone=self._unconfirmed[1])
         return link.has_committed(*self._unconfirmed)
 
-    def _snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False) -> bool:
+    def _settle(self, *, wait: bool) -> None:
+        """Forget the newest snapshot if its background copy has failed."""
+        if not self._snapshots.settle(wait=wait):
+            self._journal.event("snapshot_skipped", self._saved_step)
+            self._saved_step, self._unconfirmed = -1, None
+
+    def _snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False) -> bool:
         """True if this step is in memory, or durable, now."""
+        self._settle(wait=True)
         if self._saved_step == self._counters.step and not milestone:
             return True
         if self._again is not None and not self._again.keeps(self._counters.step):
@@ -332,7 +358,7 @@ class Checkpointer:
             warnings.warn(f"no snapshot at step {self._counters.step}, training continues: {error}", SaveWarning, stacklevel=4)
             self._journal.event("save_failed", self._counters.step, reason=str(error))
             return False
-        taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s)
+        taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
         if taken is None:
             self._journal.event("snapshot_skipped", self._counters.step)
             if self._startup.link.lost is None and not self._snapshots.has_room():

@@ -162,14 +162,15 @@ class Session:
         arm_from_environment(self.exchange.rank, plan.generation, startup.phase)
         position[:] = [counters.step + 1, plan.generation]
         startup.moments["align"] = startup.clock.monotonic()
-        announce(startup, plan, gradient_bytes, startup.expected_slot_bytes(counters))  # before the allocation, which may fail
+        node_ranks = next(ranks for ranks in startup.start.nodes.groups if self.exchange.rank in ranks)
+        announce(startup, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
         self.checkpointer.start()
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""
         self.is_closed = self.is_superseded = True
         atexit.unregister(self._at_exit)
-        self.checkpointer.reporter.end(complete=False)
+        self.checkpointer.leave()
         self._release()
 
     def _release(self) -> None:

@@ -38,8 +38,7 @@ from unbroken.training.recovery.attempts import attempt, set_attempt, tell_launc
 from unbroken.training.recovery.collective import in_turn, together
 from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
-from unbroken.training.recovery.restore import Counters, Restorer, digests, fact_items
-from unbroken.training.recovery.snapshots import expected_bytes
+from unbroken.training.recovery.restore import Counters, Restorer, fact_items
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.step.clipping import CLIP_VERSION
 from unbroken.training.step.exchange import Exchange, fails_by_itself, is_world_untouched, join_world, leave_world
@@ -266,20 +265,14 @@ class Startup:
         self._sheet["/naming"] = (self.stack.naming(), *self._sheet["/naming"][1:])
         return fact_items(self._sheet)
 
-    def expected_slot_bytes(self, counters: Counters) -> int:
-        """Bytes of one memory slot, before there is any."""
-        return expected_bytes(self.stack, [*self.pieces(counters), *self.facts()])
-
     def phase(self) -> str:
         """What the agent does: "idle" or "draining"."""
         return self.link.ask(Status(), StatusReply)[0].phase
 
     def changed_parameters(self) -> list[str]:
         """Names of the parameters that are not what the generation was opened with. Cost: a pass over all parameters."""
-        before = self.start.opened_with
         items = [i for i in self.pieces(self.start.counters) if i.piece.kind in ("parameter", "frozen")]
-        now = digests(items)
-        return [p.removeprefix("/model/parameters/") for p in sorted(now) if before.get(p) != now[p]]
+        return [p.removeprefix("/model/parameters/") for p in sorted(self.start.changed(items))]
 
     def latest_moments(self) -> dict[str, float]:
         """When each phase of the start ended on the last rank; all ranks call it."""
@@ -293,11 +286,8 @@ class Startup:
         return {name: max(moments[name] for moments in told) for name in self.moments}
 
     def _look_around(self) -> Capacity | None:
-        """Measure free memory and disk space on rank 0. No rank allocates slots yet, because opening the generation waits for all."""
-        if self.exchange.rank != 0:
-            return None
-        held = self.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes")
-        return look_around(self.directory, held if isinstance(held, int) else 0)
+        """Measure the free disk space on rank 0."""
+        return None if self.exchange.rank else look_around(self.directory, 0)
 
     def _birth_facts(self) -> dict[str, Any]:
         """Return the options to store if the run is new. An existing run keeps its stored ones."""

@@ -146,47 +146,18 @@ def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str
 def test_memory_that_cannot_be_had_is_an_error_with_a_remedy(directory: str) -> None:
     job = FakeJob(directory, 1)
     job.start()
-    with pytest.raises(Told, match=r"needs 2 memory slots of 1125899906842624 bytes.*fewer ranks"):
+    with pytest.raises(Told, match=r"slot of 1125899906842624 bytes.*Free some memory"):
         job.ranks[0].need_slots(1 << 50)
     job.save()
 
 
-SLOW_MEMORY = """
-import unbroken.agent.slot_table as memory
-real, memory.PIECE_BYTES = memory.fill_memory, 1 << 20
-def slow(*place):
-    time.sleep(0.1)
-    real(*place)
-memory.fill_memory = slow
-"""
-
-
-def test_others_are_answered_while_large_slots_are_made(directory: str) -> None:
-    with prepared_agent(directory, SLOW_MEMORY):
-        job = FakeJob(directory, 2)
-        job.start()
-        job.ranks[0].send(m.NeedSlots(size_bytes=2 << 20, num=2))
-        answer, fds = job.ranks[0].expect_with_fds(m.Slots)
-        assert (answer.sizes, len(fds)) == ((2 << 20, 2 << 20), 2)
-        for fd in fds:
-            os.close(fd)
-        job.ranks[1].send(m.NeedSlots(size_bytes=300 << 20, num=2))  # 600 pieces, made one per turn
-        for _ in range(2):
-            assert status(directory).facts["members"] == [0, 1]
-        with pytest.raises(TimeoutError):
-            job.ranks[1].channel.receive(0.01)
-
-
-def test_memory_that_is_being_made_for_a_worker_that_is_gone_is_given_back(directory: str) -> None:
-    with prepared_agent(directory, SLOW_MEMORY) as pid:
-        job = FakeJob(directory, 2)
-        job.start()
-        before = len(memory_files(pid))
-        job.ranks[1].send(m.NeedSlots(size_bytes=100 << 20, num=2))
-        until(lambda: len(memory_files(pid)) > before, "it is being made")
-        job.ranks[1].vanish()
-        until(lambda: len(memory_files(pid)) <= before, "it is given back", 30)
-        job.ranks[0].need_slots()
+def test_the_agent_leaves_the_slow_allocation_of_pages_to_the_ranks(directory: str) -> None:
+    job = FakeJob(directory, 1)
+    job.start()
+    job.ranks[0].send(m.NeedSlots(size_bytes=100 << 20, num=1))
+    _, (fd,) = job.ranks[0].expect_with_fds(m.Slots)
+    assert os.fstat(fd).st_blocks * 512 <= 2 << 20
+    os.close(fd)
 
 
 # -- crash of the agent --------------------------------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def test_a_held_cut_is_held_on_all_ranks_or_none(table: SlotTable) -> None:
 
 
 def test_memory_that_cannot_be_had_is_an_error_with_bytes_and_remedy(table: SlotTable) -> None:
-    with pytest.raises(UnbrokenError, match=r"2 memory slots of 1152921504606846976 bytes.*fewer ranks"):
+    with pytest.raises(UnbrokenError, match=r"slot of 1152921504606846976 bytes.*Free some memory"):
         table.need(0, 1 << 60, 2)
     assert table.total_bytes == 0
 

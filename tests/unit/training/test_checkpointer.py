@@ -485,11 +485,13 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(half: Callable[
 
 def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(half: Callable[..., Half]) -> None:
     one = half()
-    slot_bytes = one.checkpointer.start()
+    slot_bytes = one.checkpointer.reserve(0, [0]).snapshot_bytes // 2
+    one.checkpointer.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
     one.checkpointer.note("stopped", step=0, signal="SIGTERM")
     one.agent.link.send(Status())
     one.agent.wait_for(Status)
+    one.agent.wait_for(Status, 2)
     assert one.journalled() == ["start", "stopped"]
 
 

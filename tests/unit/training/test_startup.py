@@ -24,6 +24,7 @@ from unbroken.state.tree import rebuild
 from unbroken.store.tiers.memory import MemoryTier
 from unbroken.training.banner import announce
 from unbroken.training.config import resolve
+from unbroken.training.memory_plan import RankMemory, plan_memory
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
 from unbroken.training.startup import (
     Startup,
@@ -174,45 +175,48 @@ def test_each_moment_is_the_last_ranks() -> None:
 # -- what the user is told -----------------------------------------------------------------------------------------------------
 
 
+MEMORY = plan_memory([RankMemory(slot_bytes=1 << 20, buffer_bytes=3 << 20)], 1 << 30)
+
+
 def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: pytest.CaptureFixture[str]) -> None:
     def rank(exchange: Exchange) -> None:
         made = startup(exchange)
         made.num_units = 4
         made.start.differences = ("threads: 1 -> 2",) if exchange.rank else ()
         made.start.notes = ("streams start anew",)
-        announce(made, Plan(generation=1, step=4, source="memory", options={"threads": 1}, notes=("step 5 was damaged",)), 3 << 20, 1 << 19)
+        announce(made, Plan(generation=1, step=4, source="memory", options={"threads": 1}, notes=("step 5 was damaged",)), MEMORY)
 
     all_ranks(3, rank)
     err = capsys.readouterr().err
     assert err.startswith("unbroken: runs/x: step 4 from memory, generation 1; 4 units per step on 3 ranks, 1 thread each\n")
-    assert "2 slots of 0.5 MiB and 3.0 MiB for gradients" in err
+    assert "adds 5.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients; 1.0 GiB available)" in err
     assert err.endswith("unbroken: step 5 was damaged\nunbroken: streams start anew\n")
 
 
 def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(capsys: pytest.CaptureFixture[str]) -> None:
     made, plan = startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1})
     made.room = Capacity(available_bytes=2 << 20, held_bytes=1 << 20, free_bytes=9 << 20, stored_bytes=0)
-    announce(made, plan, 1 << 20, 1 << 20)
+    announce(made, plan, MEMORY)
     err = capsys.readouterr().err
-    assert "unbroken: needs 3.0 MiB of memory for 1 ranks, 3.0 MiB are available; up to 4.0 MiB on disk for 4 checkpoints" in err
+    assert "unbroken: needs up to 4.0 MiB on disk for 4 checkpoints" in err
     assert "does not fit" not in err
     made.room = Capacity(available_bytes=1 << 20, held_bytes=0, free_bytes=3 << 20, stored_bytes=0)
-    announce(made, plan, 1 << 20, 1 << 20)
+    announce(made, plan, plan_memory(MEMORY.ranks, 1 << 20))
     err = capsys.readouterr().err
-    assert "needs 3.0 MiB of memory for 1 ranks, 1.0 MiB are available; up to 4.0 MiB on disk" in err
-    assert "unbroken: memory of the run: this does not fit: fewer ranks per host" in err
+    assert "needs up to 4.0 MiB on disk" in err
+    assert "0 of 2 slots stay in memory, and 2.1 MiB are staged on disk" in err
     assert "unbroken: disk of the run: this does not fit: free space" in err
 
 
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
     made.config = replace(made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3"))
-    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), 0, 0)
+    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
     assert "unbroken: keep=5 from UNBROKEN_KEEP, units=2 from /a/unbroken.toml:3\n" in capsys.readouterr().err
 
 
 def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
-    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), 0, 0)
+    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
     assert "runs/x: a fresh start, generation 0" in capsys.readouterr().err
 
 
@@ -220,11 +224,11 @@ def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) ->
     made = startup()
     made.start.differences = ("a: 1 -> 2", "b: 3 -> 4")
     with pytest.warns(EnvironmentChanged) as caught:
-        announce(made, Plan(generation=1, step=4, source="disk", options={"threads": 1}), 0, 0)
+        announce(made, Plan(generation=1, step=4, source="disk", options={"threads": 1}), MEMORY)
     assert [str(w.message).rpartition("may differ: ")[2] for w in caught] == ["a: 1 -> 2", "b: 3 -> 4"]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        announce(startup(), Plan(generation=1, step=4, source="disk", options={"threads": 1}), 0, 0)
+        announce(startup(), Plan(generation=1, step=4, source="disk", options={"threads": 1}), MEMORY)
 
 
 def test_what_was_never_opened_can_be_closed() -> None:
@@ -271,7 +275,7 @@ def test_grades_that_limit_the_claim_are_explained(capsys: pytest.CaptureFixture
     made = startup()
     loader = torch.utils.data.DataLoader(TensorDataset(torch.zeros(8)), batch_size=2)
     made.source = as_source(loader, units=2)
-    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), 0, 0)
+    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
     assert "exact resume is limited: this loader keeps its own order" in capsys.readouterr().err
 
 
@@ -283,6 +287,6 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
     monkeypatch.setenv("UNBROKEN_KEEEP", "5")
     if by_launcher:
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", "x")
-    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), 0, 0)
+    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
     told = "unbroken: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
     assert (told in capsys.readouterr().err) is not by_launcher

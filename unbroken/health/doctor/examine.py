@@ -123,11 +123,5 @@ def _what_is_there(directory: str) -> tuple[Finding, Needs | None]:
     if not commits:
         return checks.folder("a run without a checkpoint", ""), None
     newest, keep = commits[-1], found.facts.options.get("keep")
-    needs = Needs(
-        slot_bytes=newest.size_bytes,
-        gradient_bytes=0,
-        state_bytes=newest.size_bytes,
-        ranks=max(found.log.state.generations, key=lambda g: g.number).world_size,
-        keep=keep if isinstance(keep, int) else KEEP_NEWEST,
-    )
+    needs = Needs(state_bytes=newest.size_bytes, keep=keep if isinstance(keep, int) else KEEP_NEWEST)
     return checks.folder(f"a run with {len(commits)} checkpoints, the newest of step {newest.step}", ""), needs

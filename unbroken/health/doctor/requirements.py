@@ -9,28 +9,15 @@ from unbroken.health.doctor.findings import Finding, judged, size
 
 
 class Needs(Struct, frozen=True, kw_only=True):
-    """Bytes on this host. `slot_bytes` and `gradient_bytes` are those of one rank, `state_bytes` one checkpoint on disk.
+    """The resources of a run with checkpoints of `state_bytes`. The disk holds the newest `keep` and the one being written."""
 
-    Memory: two snapshots of every rank in the agent, and the gradients set aside in every rank; what training itself needs comes on top.
-    Disk: the newest `keep` checkpoints and the one being written, each stored whole at worst (what did not change is stored once), and
-    milestones on top.
-    """
-
-    slot_bytes: int
-    gradient_bytes: int
     state_bytes: int
-    ranks: int
     keep: int
 
     @property
-    def slots_bytes(self) -> int:
-        """Memory of the agent's slots."""
-        return self.ranks * NUM_SLOTS * self.slot_bytes
-
-    @property
     def memory_bytes(self) -> int:
-        """All of it."""
-        return self.slots_bytes + self.ranks * self.gradient_bytes
+        """The memory of the snapshot slots, if one node holds the whole state."""
+        return NUM_SLOTS * self.state_bytes
 
     @property
     def disk_bytes(self) -> int:
@@ -41,9 +28,9 @@ class Needs(Struct, frozen=True, kw_only=True):
 def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Finding:
     """Does it fit? `held_bytes` of the slots exist already and are not in `available_bytes` any more."""
     room = available_bytes + held_bytes
-    seen = f"{size(needs.memory_bytes)} of memory for {needs.ranks} ranks, {size(room)} are available"
+    seen = f"{size(needs.memory_bytes)} of memory for snapshots, {size(room)} are available"
     fits = needs.memory_bytes <= room
-    return judged("memory of the run", seen, warning="" if fits else "this does not fit: fewer ranks per host, or a smaller model")
+    return judged("memory of the run", seen, warning="" if fits else "this does not fit: snapshots will be staged on disk, which is slower")
 
 
 def judge_disk(needs: Needs, free_bytes: int, stored_bytes: int = 0) -> Finding:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from unbroken.agent.channel import Channel, connect
@@ -110,7 +110,7 @@ class Patience:
 
 
 class AgentClient:
-    """One connection, owned by the training thread. Not thread-safe.
+    """One connection, owned by the training thread. Other threads may only `send`.
 
     Attributes:
         lost: Why the agent is unavailable, or None.
@@ -131,6 +131,7 @@ class AgentClient:
         self.is_silent = False
         self.is_aloud = False
         self.agent_id = ""
+        self.before_close: Callable[[], object] = lambda: None
         self.fenced = ""
         self._wants_snapshot = False
 
@@ -291,6 +292,7 @@ class AgentClient:
 
     def close(self) -> None:
         """Disconnect. Safe if the agent is gone."""
+        self.before_close()
         with contextlib.suppress(OSError):  # the agent may be gone
             self._channel.send(Bye(), ())
         self._channel.close()

@@ -1,7 +1,7 @@
 """Restore a run: connect to the agent, agree on a plan, load, verify and open a generation.
 
-Every rank reads the planned step. A damaged source leads to a new plan before any live object is changed. After loading, the live state is
-hashed, and its root is compared across ranks and with the saved root (I3, I5).
+Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live state is hashed and compared with
+what was saved (I3, I5).
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, FindSlots, Hello, Opened, Plan, Rules, Wait
 from unbroken.core.ports import Clock, Tier, environment
 from unbroken.core.records import MAIN_LINEAGE, Piece
+from unbroken.core.slots import Hashes
+from unbroken.state.flatten import view
 from unbroken.state.training_state import Pieces, TrainingState
-from unbroken.state.tree import Item, flatten, rebuild, write_item
+from unbroken.state.tree import Item, flatten, rebuild
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far
 from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.memory import check_copied, from_memory, loaders_in, mismatched, require_sound
 from unbroken.training.recovery.nodes import RELATIVE, Nodes
 from unbroken.training.recovery.once import Once
-from unbroken.training.recovery.sources import Loaded, check_frozen, from_disk, from_memory, is_loaders, loaders, require_sound
+from unbroken.training.recovery.sources import Loaded, from_disk, is_loaders, loaders
 from unbroken.training.step.anomalies import Watch
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.global_digests import whole_digests
@@ -101,7 +104,9 @@ class Restorer:
     stored: Mapping[str, tuple[Piece, bytes]] = field(default_factory=dict)
     root: str = ""
     origin: dict[str, Any] = field(default_factory=dict)
-    opened_with: Mapping[str, str] = field(default_factory=dict)
+    _hashes: dict[str, Hashes] = field(default_factory=dict)
+    _verified: set[str] = field(default_factory=set)
+    _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
     _digests: dict[str, str] = field(default_factory=dict)
     _own: bool = False
 
@@ -146,19 +151,18 @@ class Restorer:
 
         `adopt` checks the run's stored options before any state is changed.
         """
+        is_modified = False
         while plan.source != "fresh":
             loaded, found = together(self.exchange, lambda plan=plan: self._read(link, plan))  # type: ignore[misc]
             told = self.exchange.share(found, _Found)
-            if plan.source == "memory" and self.stack.is_sharded and not any(f.path for f in told):
-                found = self._check_shards(plan, loaded)
-                told = self.exchange.share(found, _Found)
             faults = self._faults(loaded, told)
             if not faults:
                 assert loaded is not None
-                self._restore(plan, loaded, adopt)
-                return plan
+                is_modified, faults = True, self._restore(plan, loaded, adopt)
             if loaded is not None:
                 loaded.close()
+            if not faults:
+                return plan
             is_unreadable = all(f.is_unreadable for f in faults)
             bad = Bad(
                 step=plan.step,
@@ -168,21 +172,31 @@ class Restorer:
                 reason="; ".join(sorted({f"{f.path}: {f.reason}{f.where}" for f in faults}))[:MAX_REASON_CHARS],
             )
             plan = self._from_rank_0(link, bad)
+        if is_modified:
+            raise NoCheckpoint(f"{self.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
         adopt(plan)
         return plan
 
     def open(self, link: AgentClient, plan: Plan, items: list[Item]) -> str:
         """Prove that all ranks hold what was stored, then open the generation; the state root."""
-        live = {i.piece.pointer: (i.piece, digest(_bytes(i))) for i in items if _is_checked(i.piece)}
-        together(self.exchange, lambda: self._check_loaded(live))
-        root = self._agree_on_root([*self._wholes(live, items).values()])
+        items = [item for item in items if _is_checked(item.piece)]
+        is_known = plan.source == "memory" and bool(plan.state_root)  # the agent computed the root from bytes with the same checksums
+        live = {} if is_known else {item.piece.pointer: (item.piece, digest(view(item))) for item in items}
+        together(self.exchange, lambda: self._check_loaded(items, live))
+        root = plan.state_root if is_known else self._agree_on_root([*self._wholes(live, items).values()])
         if plan.state_root and plan.state_root != root:
             raise CheckFailed(f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}")
         self.root = root
-        self.opened_with = {pointer: found for pointer, (_, found) in live.items()}
+        self._digests = {pointer: found for pointer, (_, found) in live.items()}
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=root, differences=self.differences, origin=self.origin)
         self._open_generation(link, plan, opened)
         return root
+
+    def changed(self, items: list[Item]) -> list[str]:
+        """Return the pointers of the items whose bytes differ from those that the generation was opened with."""
+        if self._hashes:
+            return mismatched(items, self._hashes)
+        return [pointer for pointer, found in digests(items).items() if self._digests.get(pointer) != found]
 
     def continue_from(self, link: AgentClient, plan: Plan) -> Plan:
         """Open a generation on a plan without loading it: the live state descends from it. Raises Fenced if it does not."""
@@ -200,7 +214,7 @@ class Restorer:
         found = []
         for pointer in sorted(set(own) | set(live)):
             before = _value(stored[pointer]) if pointer in stored else None
-            now = _value((live[pointer].piece, _bytes(live[pointer]))) if pointer in live else None
+            now = _value((live[pointer].piece, view(live[pointer]))) if pointer in live else None
             if before != now and before is not _CONTAINER and now is not _CONTAINER:
                 found.append(_short(f"{pointer[1:]}: ", before, now))
         joined = sorted({d for part in self.exchange.share(found, list[str]) for d in part})
@@ -234,33 +248,21 @@ class Restorer:
                 if all(source.rank != rank for source in slots):
                     raise Damaged(f"memory slot of rank {rank}", f"no longer holds step {plan.step}")
                 plan = msgspec.structs.replace(plan, slots=slots)
-            loaded = from_disk(self.tier, plan, rank, self.lineage, shares) if is_stored else from_memory(link, plan, rank, shares)
-            if "stripes" in plan.options.get("data", {}):  # this rank's may have been another's
-                loaded.loaders = loaders(link, self.tier, plan, self.lineage)
             if is_stored:
-                return loaded, _Found(root=loaded.root)
-            if not self.rules.allow_nonfinite:
+                loaded = from_disk(self.tier, plan, rank, self.lineage, shares)
+            else:
+                loaded = from_memory(link, plan, rank, shares, copy_first=bool(plan.state_root))
+            if "stripes" in plan.options.get("data", {}):  # this rank's may have been another's
+                loaded.loaders = loaders(self.tier, plan, self.lineage) if loaded.snapshot is None else loaders_in(loaded.snapshot)
+            if not is_stored and not self.rules.allow_nonfinite:
                 require_sound(loaded, plan, rank)
-            if self.stack.is_sharded:  # its root takes all ranks
-                return loaded, _Found()
-            check_frozen(loaded, self.tier, plan, rank, self.lineage)
-            return loaded, _Found(root=loaded.root)
+            return loaded, _Found(root=loaded.root if is_stored or not self.stack.is_sharded else "")
         except Damaged as error:
             if loaded is not None:
                 loaded.close()
             # another node's view of the shared folder may be stale, so only the writer's node can condemn a checkpoint
             is_unreadable = isinstance(error, Unreadable) or self.nodes.first_rank != 0
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
-
-    def _check_shards(self, plan: Plan, loaded: Loaded | None) -> _Found:
-        """Compute the root of a sharded memory snapshot across all ranks, and compare it with the committed root."""
-        assert loaded is not None
-        loaded.wholes = whole_digests(self.exchange, loaded.pieces.values())
-        try:
-            check_frozen(loaded, self.tier, plan, self.exchange.rank, self.lineage)
-        except Damaged as error:
-            return _Found(path=error.path, reason=error.reason)
-        return _Found(root=loaded.root)
 
     def _wholes(self, live: Mapping[str, tuple[Piece, str]], items: list[Item]) -> dict[str, tuple[Piece, str]]:
         """Return `live` with shards replaced by their full tensors' digests, which are equal on all ranks."""
@@ -280,8 +282,10 @@ class Restorer:
         wrong = self._differing({p: loaded.wholes[p][1] if p in loaded.wholes else d for p, d in logical.items()})
         return [_Found(path="memory slots", reason=f"{len(wrong)} pieces are not the same on all ranks, first {wrong[:3]}")]
 
-    def _restore(self, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> None:
-        def put_back() -> None:
+    def _restore(self, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> list[_Found]:
+        """Load the live objects. Returns the damage that any rank found while verifying the copies."""
+
+        def put_back() -> _Found:
             adopt(plan)
             self.stack.restore(loaded.pieces, own_streams=loaded.own)
             self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
@@ -290,8 +294,16 @@ class Restorer:
             self.once.restore(loaded.pieces)
             if not loaded.own:
                 self.stack.streams.start_anew(plan.generation, self.exchange.rank)
+            try:
+                self._verified = check_copied(loaded, self.stack.collect({}, {}, {})) if loaded.unverified else set()
+            except Damaged as error:
+                return _Found(path=error.path, reason=error.reason)
+            return _Found()
 
-        together(self.exchange, put_back)
+        if faults := self._faults(loaded, self.exchange.share(together(self.exchange, put_back), _Found)):
+            return faults
+        self._hashes = loaded.hashes
+        self._forms = {pointer: (piece.dtype, piece.shape) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
         self._own = loaded.own
         self._digests = {p: value for p, value in loaded.digests.items() if _is_checked(loaded.pieces[p][0])}
         self.stored = {p: (piece, bytes(data)) for p, (piece, data) in loaded.pieces.items() if piece.role == "compared"}
@@ -300,7 +312,7 @@ class Restorer:
             self.notes += (f"random streams of ranks {gone} of the checkpoint are not continued: there are fewer ranks now",)
         if not all(self.exchange.share(loaded.own, bool)):
             self.notes += (f"ranks beyond the {plan.stored_world_size} of the checkpoint start random streams of their own",)
-        loaded.close()
+        return []
 
     def _from_rank_0(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
         """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
@@ -318,10 +330,15 @@ class Restorer:
             if self.clock.monotonic() >= deadline_s:
                 raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {told}")
 
-    def _check_loaded(self, live: Mapping[str, tuple[Piece, str]]) -> None:
-        """Raise CheckFailed unless every live piece equals the stored one."""
-        wrong = sorted(p for p, known in self._digests.items() if p not in live or live[p][1] != known)
-        wrong += sorted(live.keys() - self._digests.keys()) if self._digests and self._own else []
+    def _check_loaded(self, items: list[Item], live: Mapping[str, tuple[Piece, str]]) -> None:
+        """Raise CheckFailed unless every live piece equals the stored one. `live` has their digests, if they came from disk."""
+        items = [item for item in items if self._forms and (self._own or item.piece.scope == "logical")]
+        forms = {item.piece.pointer: (item.piece.dtype, item.piece.shape) for item in items}
+        if self._hashes:
+            changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
+        else:
+            changed = [pointer for pointer in forms if live[pointer][1] != self._digests.get(pointer)]
+        wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
             raise CheckFailed(
                 f"{len(wrong)} pieces are not what was stored, first {wrong[:3]}: an object changed its state while being loaded "
@@ -367,12 +384,6 @@ def _short(name: str, before: Any, now: Any) -> str:
     return name + " -> ".join(text if len(text) <= room else text[: room - 1] + "…" for text in (f"{before}", f"{now}"))
 
 
-def _bytes(item: Item) -> bytes:
-    buffer = bytearray(item.nbytes)
-    write_item(item, memoryview(buffer))
-    return bytes(buffer)
-
-
 def _value(stored: tuple[Piece, Any]) -> Any:
     piece, data = stored
     if piece.kind == "container" or piece.dtype in ("py:dict", "py:list", "py:tuple"):
@@ -382,7 +393,7 @@ def _value(stored: tuple[Piece, Any]) -> Any:
 
 def digests(items: Iterable[Item]) -> dict[str, str]:
     """Digest by pointer of live pieces."""
-    return {item.piece.pointer: digest(_bytes(item)) for item in items}
+    return {item.piece.pointer: digest(view(item)) for item in items}
 
 
 def fact_items(facts: Mapping[str, Any]) -> list[Item]:

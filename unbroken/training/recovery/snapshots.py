@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import threading
 import warnings
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec import structs
+
 from unbroken.core.errors import SaveWarning, UnbrokenError
-from unbroken.core.limits import MILESTONE_WAIT_S, NUM_SLOTS, SMALL_PIECE_BYTES
+from unbroken.core.limits import DRAIN_TIMEOUT_S, MILESTONE_WAIT_S, NUM_SLOTS
+from unbroken.core.log import logger
 from unbroken.core.messages import NeedSlots, Ready, Slots
 from unbroken.core.ports import Clock, failpoint
-from unbroken.core.slots import Slot, pick
-from unbroken.state import sharded
-from unbroken.state.freeze import freeze, needed_bytes, plan_slot
-from unbroken.state.model_state import form_of
-from unbroken.state.training_state import TrainingState
+from unbroken.core.records import Piece, SlotIndex
+from unbroken.core.slots import Hashes, Slot, pick
+from unbroken.state.device_copy import BackgroundCopy, DeviceOutOfMemory, pin
+from unbroken.state.freeze import Capture, Replicas, begin_slot, finish_slot, is_frozen, left_to_others, needed_bytes, plan_slot
 from unbroken.state.tree import Item
+from unbroken.training.memory_plan import MemoryPlan, spare_bytes
 from unbroken.training.recovery.agent_client import AgentClient, Patience
+from unbroken.training.recovery.frozen import FrozenSlot
+
+_MAX_UNUSED_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -29,9 +37,17 @@ class Taken:
 
 
 class Snapshots:
-    """This rank's slots. `take` is in the step path on snapshot steps: one copy of the rank's share, no collective."""
+    """This rank's slots. Uses no collectives. `directory` takes the slots that do not fit in memory.
 
-    def __init__(self, link: AgentClient, clock: Clock, rank: int, world_size: int, generation: int) -> None:
+    Attributes:
+        replicas: The ranks that share the staging with this one. By default it stages everything.
+        memory: Where the slots go. By default they are in memory if the agent finds room.
+    """
+
+    def __init__(self, link: AgentClient, clock: Clock, rank: int, world_size: int, generation: int, *, directory: str = "") -> None:
+        self.replicas = Replicas((rank,), (rank,))
+        self.memory = MemoryPlan(ranks=(), available_bytes=0)
+        self._directory = directory
         self._link = link
         self._clock = clock
         self._rank = rank
@@ -39,6 +55,10 @@ class Snapshots:
         self._generation = generation
         self._slots: list[Slot] = []
         self._milestone = (-1, 0.0)  # the last one's step, and until when it is waited for
+        self._unpin: dict[Slot, Callable[[], object] | None] = {}
+        self._frozen = FrozenSlot(rank, self._request_frozen)
+        self._background: BackgroundCopy | None = None
+        self._may_overlap = True
         self.slot_bytes = 0
 
     def move(self, link: AgentClient, generation: int) -> None:
@@ -46,15 +66,17 @@ class Snapshots:
         self.close()
         self._link, self._generation = link, generation
 
-    def reserve(self, size_bytes: int) -> None:
-        """Have slots of at least this size; makes new ones only when those at hand are too small."""
-        if self._slots and self.slot_bytes >= size_bytes:
+    def reserve(self, size_bytes: int, *, shrink: bool = False) -> None:
+        """Get slots of at least this size, reusing those of an earlier process. With `shrink`, replace slots that are much larger."""
+        most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
+        if self._slots and size_bytes <= self.slot_bytes <= (most_bytes or self.slot_bytes):
             return
-        answer, fds = self._link.ask(NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS), Slots)
-        for slot in self._slots:
-            slot.close()
-        self._slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
-        self.slot_bytes = min(answer.sizes)
+        self._close_slots()
+        spare, on_disk = spare_bytes(size_bytes), self.memory.slots_on_disk
+        self._slots = self._request(
+            NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
+        )
+        self.slot_bytes = min(slot.size_bytes for slot in self._slots)
 
     def has_room(self) -> bool:
         """Could a snapshot start now? Looks only; `pick` would claim a slot."""
@@ -62,39 +84,122 @@ class Snapshots:
         free = (slot for slot in self._slots if not slot.held and not (slot.is_ready and (ready == 1 or self._is_awaited(slot))))
         return not self._slots or next(free, None) is not None
 
-    def take(self, stack_items: list[Item], step: int, *, milestone: bool, wait_s: float) -> Taken | None:
-        """Freeze the items; None, with one warning, when no slot gets free within `wait_s` or the agent has gone."""
+    def take(self, items: list[Item], step: int, *, milestone: bool, wait_s: float, overlap: bool = False) -> Taken | None:
+        """Take a snapshot. A failure is a warning and never ends training (I9).
+
+        Args:
+            items: This rank's state.
+            step: The step that it belongs to.
+            milestone: Keep its checkpoint forever.
+            wait_s: How long to wait for a free slot.
+            overlap: Return while an accelerator's tensors are still being copied. `settle` reports the outcome.
+
+        Returns:
+            The timings, or None if there is no snapshot.
+        """
         began = self._clock.monotonic()
+        self.settle()
         failpoint("capture.begin")
-        index = plan_slot(
-            stack_items, generation=self._generation, step=step, rank=self._rank, world_size=self._world_size, milestone=milestone
-        )
         try:
+            others = left_to_others(items, self._rank, self.replicas)
+            frozen = list(filter(is_frozen, items))
+            staged = self._frozen.stage([item for item in frozen if item.piece not in others]) if frozen or self._frozen.id else {}
+            index = plan_slot(
+                items,
+                generation=self._generation,
+                step=step,
+                rank=self._rank,
+                world_size=self._world_size,
+                milestone=milestone,
+                stage=self._world_size + self._rank if any(item.is_partial for item in items) else self.replicas.whole[0],
+                elsewhere=others | staged.keys(),
+            )
             size = needed_bytes(index)
-            self.reserve(size if not self._slots else max(size, size + size // 16 if size > self.slot_bytes else size))
+            self.reserve(size, shrink=step > 0)
             slot = self._wait_for_slot(wait_s)
             if slot is None:
                 warnings.warn(f"no snapshot at step {step}: the one before is still being written", SaveWarning, stacklevel=3)
                 return None
             copying = self._clock.monotonic()
-            freeze(slot, index, stack_items)
+            self._fill(slot, index, items, staged, overlap=self._prepare(slot, items) and overlap and self._may_overlap)
             copied = self._clock.monotonic()
             self._milestone = (step, copied + MILESTONE_WAIT_S) if milestone else self._milestone
-            self._link.send(
-                Ready(generation=self._generation, step=step, rank=self._rank, slot=self._slots.index(slot), milestone=milestone)
-            )
-        except (UnbrokenError, OSError) as error:
-            # the agent has gone, does not answer, or has no memory for a state that has grown: a save never ends training (I9)
+        except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
             warnings.warn(f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=3)
             return None
         failpoint("capture.ready")
         return Taken(step, copied - copying, self._clock.monotonic() - began, size)
 
+    def settle(self, *, wait: bool = True) -> bool:
+        """Collect the outcome of a background copy. If it failed, warn, stop overlapping copies, and return False."""
+        background = self._background
+        if background is None or not (wait or background.result.done()):
+            return True
+        error = background.result.exception(DRAIN_TIMEOUT_S)
+        background.hook.remove()
+        self._background = None
+        if error is not None:
+            self._may_overlap = False
+            text = f"no snapshot at step {background.step}: {error}. From now on, training waits while a snapshot is copied"
+            warnings.warn(text, SaveWarning, stacklevel=3)
+        return error is None
+
     def close(self) -> None:
-        """Unmap the slots; their content stays with the agent."""
+        """Unmap the slots. Their content stays with the agent."""
+        self.settle()
+        self._close_slots()
+        self._frozen.close()
+
+    def _fill(self, slot: Slot, index: SlotIndex, items: Sequence[Item], staged: Mapping[Piece, Hashes], *, overlap: bool) -> None:
+        copied, targets = threading.Event(), begin_slot(slot, index, self._frozen.id)
+        capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
+        ready = Ready(
+            generation=index.generation, step=index.step, rank=index.rank, slot=self._slots.index(slot), milestone=index.milestone
+        )
+
+        def finish() -> None:
+            finish_slot(slot, index, {**staged, **capture.finish()})
+            self._link.send(ready)
+
+        if overlap:
+            self._background = BackgroundCopy(index.step, finish, copied)
+            self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
+        else:
+            finish()
+
+    def _prepare(self, slot: Slot, items: Sequence[Item]) -> bool:
+        """Map a slot's pages before its first use, and pin them for an accelerator. Returns True if it is pinned."""
+        if slot not in self._unpin:
+            slot.populate()
+            device = next((item.data.device for item in items if not isinstance(item.data, bytes) and not item.data.is_cpu), None)
+            self._unpin[slot] = None if device is None or slot.is_on_disk else pin(slot.memory, device)
+        return self._unpin[slot] is not None
+
+    def _close_slots(self) -> None:
         for slot in self._slots:
+            if unpin := self._unpin.pop(slot, None):
+                unpin()
             slot.close()
         self._slots = []
+
+    def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
+        return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
+
+    def _request(self, request: NeedSlots) -> list[Slot]:
+        answer, fds = self._link.ask(structs.replace(request, directory=self._directory), Slots)
+        slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+        if sum(slot.is_on_disk for slot in slots) > request.on_disk:
+            logger.warning(
+                f"rank {self._rank}: host memory is short, so snapshots are staged on disk in {self._directory}, which is slower"
+            )
+        try:
+            for slot in slots:
+                slot.allocate()
+        except (UnbrokenError, OSError):
+            for slot in slots:
+                slot.close()
+            raise
+        return slots
 
     def _is_awaited(self, slot: Slot) -> bool:
         """Return True for a milestone whose outcome is unknown. It must not be overwritten, as the agent may not have held it yet.
@@ -115,18 +220,3 @@ class Snapshots:
             patience.look()
             self._clock.sleep(0.002)
         return slot
-
-
-def expected_bytes(stack: TrainingState, items: list[Item]) -> int:
-    """Size to reserve before the first step: what is there now, and two moments per parameter where an optimizer has none yet."""
-    size = sum(_placed_bytes(i.nbytes) for i in items) + (1 << 20)
-    for optimizer in stack.parts.optimizers.values():
-        if not getattr(optimizer, "state", None):
-            own = [sharded.local(p) for g in optimizer.param_groups for p in g["params"] if form_of(p) is not None]
-            size += 2 * sum(_placed_bytes(p.numel() * p.element_size()) + 512 for p in own)
-    return size
-
-
-def _placed_bytes(size_bytes: int) -> int:
-    """At most what a piece of this size takes up in a slot with its place in the index, the gap before it included."""
-    return size_bytes + 512 + (4096 if size_bytes > SMALL_PIECE_BYTES else 0)

@@ -118,20 +118,20 @@ def test_every_check_is_judged_in_each_way_that_it_can_end() -> None:
     assert names - {"python"} <= {name for name, status in judged if status in ("warning", "problem")}
 
 
-NEEDS = Needs(slot_bytes=10 * MIB, gradient_bytes=5 * MIB, state_bytes=8 * MIB, ranks=4, keep=3)
+NEEDS = Needs(state_bytes=8 * MIB, keep=3)
 
 
-def test_a_run_needs_two_slots_and_gradients_per_rank_and_one_checkpoint_more_than_it_keeps() -> None:
-    assert (NEEDS.slots_bytes, NEEDS.memory_bytes, NEEDS.disk_bytes) == (80 * MIB, 100 * MIB, 32 * MIB)
+def test_a_run_needs_two_snapshots_and_one_checkpoint_more_than_it_keeps() -> None:
+    assert (NEEDS.memory_bytes, NEEDS.disk_bytes) == (16 * MIB, 32 * MIB)
 
 
 @pytest.mark.parametrize(
-    ("available", "held", "status"), [(100, 0, "ok"), (99, 0, "warning"), (20, 80, "ok"), (19, 80, "warning"), (0, 0, "warning")]
+    ("available", "held", "status"), [(16, 0, "ok"), (15, 0, "warning"), (6, 10, "ok"), (5, 10, "warning"), (0, 0, "warning")]
 )
 def test_memory_fits_or_not(available: int, held: int, status: str) -> None:
     found = judge_memory(NEEDS, available * MIB, held * MIB)
     assert found.status == status
-    assert found.seen.startswith("100.0 MiB of memory for 4 ranks, ")
+    assert found.seen.startswith("16.0 MiB of memory for snapshots, ")
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import threading
 from collections import OrderedDict
@@ -15,7 +14,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from tests.rigs.agent_end import AgentEnd, Said
+from tests.rigs.agent_end import AgentEnd, Said, flip_bit
 from tests.rigs.stack_run import StackRun, items_of, plan_for
 from tests.rigs.step_rank import CPU, raw, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
@@ -77,7 +76,7 @@ class Job(nn.Module):
 
     def __init__(self, value: float = 0.5) -> None:
         super().__init__()
-        self.layer = nn.Linear(20, 20)
+        self.layer = nn.Linear(70, 70)
         self.register_buffer("seen", torch.zeros(3))
         with torch.no_grad():
             for tensor in (*self.parameters(), *self.buffers()):
@@ -265,11 +264,7 @@ def frozen(agent: AgentEnd, run: StackRun, ranks: int = 1) -> Plan:
 
 def flip(agent: AgentEnd, plan: Plan, rank: int, pointer: str) -> None:
     """Change one bit of a piece in a rank's slot."""
-    (slot,) = agent.table.find(plan.slots[rank : rank + 1])
-    (place,) = [placed.offset for placed in slot.index().pieces if placed.piece.pointer == pointer]
-    offset = slot._facts()[5] + place
-    (byte,) = os.pread(slot.fd, 1, offset)
-    os.pwrite(slot.fd, bytes([byte ^ 16]), offset)
+    flip_bit(agent.table.find(plan.slots)[rank], pointer)
 
 
 def saved_run(directory: Path) -> tuple[StackRun, CommitEntry]:
@@ -293,9 +288,33 @@ def test_I3_a_bit_that_flips_in_memory_is_found_and_the_disk_taken(tmp_path: Pat
     assert starting(Exchange(CPU), stack_of(model), tmp_path).load(agent.link, memory, accept) == disk
     (bad,) = agent.wait_for(Bad)
     assert (bad.step, bad.stored_generation) == (3, 0)
-    assert "memory slot of rank 0: the state of step 3 in it has root" in bad.reason
-    assert f"stored was {commit.state_root[:16]}" in bad.reason
+    assert f"memory slot of rank 0: {WEIGHT} does not match its checksum" in bad.reason
     assert same_bits(tensors_of(model), tensors_of(Job(3.0)))
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_I3_a_tensor_that_changes_during_a_memory_restore_is_found(
+    tmp_path: Path, agents: Callable[..., AgentEnd], is_committed: bool
+) -> None:
+    run, commit = saved_run(tmp_path)
+    agent = agents()
+    plan = replace(frozen(agent, run), state_root=commit.state_root * is_committed)
+    model = Job()
+    stack = stack_of(model)
+    stack.parts.optimizers[""].register_load_state_dict_post_hook(lambda _: model.layer.weight.data.add_(1))
+    start = starting(Exchange(CPU), stack, tmp_path)
+    start.load(agent.link, plan, accept)
+    with pytest.raises(CheckFailed, match=rf"1 pieces are not what was stored, first \['{WEIGHT}'"):
+        start.open(agent.link, plan, items_of(stack, 3))
+
+
+def test_I10_weights_from_a_damaged_slot_never_start_a_fresh_run(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+    run, commit = saved_run(tmp_path)
+    agent = agents(lambda m: [FRESH] if isinstance(m, Bad) else [])
+    plan = replace(frozen(agent, run), state_root=commit.state_root)
+    flip(agent, plan, 0, WEIGHT)
+    with pytest.raises(NoCheckpoint, match="memory snapshot is damaged"):
+        starting(Exchange(CPU), stack_of(Job()), tmp_path).load(agent.link, plan, accept)
 
 
 def test_I3_a_bit_that_flips_in_what_is_the_ranks_own_is_found(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
@@ -305,7 +324,7 @@ def test_I3_a_bit_that_flips_in_what_is_the_ranks_own_is_found(tmp_path: Path, a
     memory = replace(frozen(agent, run), state_root=commit.state_root)
     flip(agent, memory, 0, "/rng/torch/cpu")
     assert starting(Exchange(CPU), stack_of(Job()), tmp_path).load(agent.link, memory, accept) == disk
-    assert "what is the rank's own of step 3 in it has root" in agent.wait_for(Bad)[0].reason
+    assert "/rng/torch/cpu does not match its checksum" in agent.wait_for(Bad)[0].reason
 
 
 @pytest.mark.parametrize("state", ["whole", "manifest gone", "not on disk"])
@@ -320,8 +339,7 @@ def test_a_good_snapshot_in_memory_is_taken_whatever_the_disk_says(tmp_path: Pat
     assert same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
-def test_I3_snapshots_in_memory_that_differ_between_ranks_are_planned_around(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
-    """Nothing of the step is on disk yet, so nobody knows which rank is right: the cut is bad, and the next one is taken."""
+def test_I3_an_uncommitted_snapshot_is_verified_too(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
     run, commit = saved_run(tmp_path)
     older = plan_for(commit, world_size=1)
     run.train(1)
@@ -342,7 +360,7 @@ def test_I3_snapshots_in_memory_that_differ_between_ranks_are_planned_around(tmp
 
     assert all_ranks(2, rank) == [older] * 2
     (bad,) = agent.wait_for(Bad)
-    assert f"1 pieces are not the same on all ranks, first ['{WEIGHT}']" in bad.reason
+    assert f"memory slot of rank 1: {WEIGHT} does not match its checksum" in bad.reason
     assert all(same_bits(tensors_of(model), tensors_of(Job(3.0))) for model in models)
 
 

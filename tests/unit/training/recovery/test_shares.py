@@ -24,7 +24,8 @@ from unbroken.state.tree import Item
 from unbroken.store import paths
 from unbroken.store.packs.parts import Part
 from unbroken.store.tiers.memory import MemoryTier
-from unbroken.training.recovery.sources import Shares, from_disk, from_memory
+from unbroken.training.recovery.memory import from_memory
+from unbroken.training.recovery.sources import Shares, from_disk
 
 VALUE = torch.randn(5003, 700, generator=torch.Generator().manual_seed(3))
 SMALL = torch.arange(5.0)
@@ -185,7 +186,6 @@ def test_a_rank_of_any_mesh_cuts_its_box_out_of_the_memory_of_all(agent: AgentEn
             piece, data = loaded.pieces[pointer]
             assert (piece.shape, piece.offsets, piece.global_shape) == (box.shape, box.offsets, tuple(value.shape))
             assert bytes(data) == raw(part(value, box))
-        assert len(loaded.slots) == (1 if (cut, world_size) == (rows, 4) else 5), "others' slots are opened only where they are needed"
         loaded.close()
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.rigs.agent_end import AgentEnd
+from tests.rigs.agent_end import AgentEnd, flip_bit
 from tests.rigs.stack_run import StackRun, items_of, plan_for
 from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
@@ -21,7 +21,8 @@ from unbroken.state.freeze import freeze, needed_bytes, plan_slot
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.recovery.sources import from_disk, from_memory, loaders, require_sound
+from unbroken.training.recovery.memory import from_memory, loaders_in, open_snapshot, require_sound
+from unbroken.training.recovery.sources import from_disk, loaders
 
 WORLD = 3
 
@@ -95,7 +96,7 @@ def test_a_rank_that_was_not_there_gets_what_is_common_and_compares_itself_with_
 
 @pytest.mark.parametrize(("step", "generation"), [(6, 2), (5, 1)])
 def test_I5_a_slot_that_holds_another_snapshot_is_damage_not_a_source(agent: AgentEnd, step: int, generation: int) -> None:
-    with pytest.raises(Damaged, match=r"slot \d of rank 1: holds step 5"):
+    with pytest.raises(Damaged, match=r"hold step 5 of generation 2"):
         from_memory(agent.link, memory_plan(agent, step, generation), 1)
 
 
@@ -110,7 +111,7 @@ def test_I3_a_slot_whose_index_is_damaged_is_named_and_nothing_stays_open(agent:
 
 
 def test_I7_what_each_rank_kept_of_its_loader_is_found_in_memory(agent: AgentEnd) -> None:
-    found = loaders(agent.link, DiskTier("/nowhere"), memory_plan(agent))
+    found = loaders_in(open_snapshot(agent.link, memory_plan(agent)))
     assert [rebuild(pieces, "/loader") for pieces in found] == [{"at": [rank, 5]} for rank in range(WORLD)]
 
 
@@ -155,24 +156,15 @@ def test_a_rank_that_no_checkpoint_knows_reads_rank_0s_facts_only_to_compare_the
 
 def test_I7_what_each_rank_kept_of_its_loader_is_found_on_disk(stored: tuple[DiskTier, CommitEntry], agent: AgentEnd) -> None:
     tier, commit = stored
-    found = loaders(agent.link, tier, plan_for(commit))
+    found = loaders(tier, plan_for(commit))
     assert [rebuild(pieces, "/loader") for pieces in found] == [{"at": [rank, 3]} for rank in range(WORLD)]
 
 
-@pytest.mark.parametrize("lying", [False, True])
-def test_I3_another_ranks_place_in_memory_is_held_against_what_is_stored(
-    stored: tuple[DiskTier, CommitEntry], stack: TrainingState, lying: bool
-) -> None:
-    tier, commit = stored
-    holds = made_agent(stack, commit.step, commit.generation, [0, 2 if lying else 1, 2])
-    (cut,) = holds.table.cuts()
-    plan = plan_for(commit, source="memory", slots=cut.slots, world_size=WORLD)
-    if lying:
-        with pytest.raises(Damaged, match="memory slot of rank 1: what is the rank's own of step 3"):
-            loaders(holds.link, tier, plan)
-    else:
-        assert len(loaders(holds.link, tier, plan)) == WORLD
-    holds.close()
+def test_I3_another_ranks_loader_state_in_memory_is_verified(agent: AgentEnd) -> None:
+    plan = memory_plan(agent)
+    flip_bit(agent.table.find(plan.slots)[1], "/loader/at/1")
+    with pytest.raises(Damaged, match="memory slot of rank 1: /loader/at/1 does not match its checksum"):
+        loaders_in(open_snapshot(agent.link, plan))
 
 
 def test_I3_a_changed_byte_is_damage_by_the_name_of_its_pack(stored: tuple[DiskTier, CommitEntry]) -> None:

@@ -1,0 +1,167 @@
+"""The snapshots of several ranks on one node: shared staging, frozen tensors and slots on disk."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec import structs
+
+from tests.rigs.agent_end import AgentEnd, HandClock, flip_bit
+from tests.rigs.step_rank import raw
+from unbroken.agent import allocator
+from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
+from unbroken.core.messages import NeedSlots
+from unbroken.core.slots import RESERVE_BYTES, Slot
+from unbroken.core.snapshot import NodeSnapshot
+from unbroken.state.freeze import Replicas, layout_of
+from unbroken.state.tree import Item, flatten
+from unbroken.training.recovery.snapshots import Snapshots
+
+TENSOR_BYTES = 1 << 20
+
+
+class Node:
+    """Takes each snapshot with new `Snapshots` objects, as restarted workers would."""
+
+    def __init__(self, directory: Path) -> None:
+        self.agent, self.directory, self.step = AgentEnd(), str(directory), 0
+        self.slots: list[Slot] = []
+
+    def take(self, states: Sequence[list[Item]]) -> NodeSnapshot:
+        self.step += 1
+        for rank, items in enumerate(states):
+            self.agent.rank = rank
+            snapshots = Snapshots(self.agent.link, HandClock(), rank, len(states), 0, directory=self.directory)
+            snapshots.replicas = Replicas.among(rank, dict(enumerate(map(layout_of, states))))
+            assert snapshots.take(items, self.step, milestone=False, wait_s=0)
+            snapshots.close()
+        cut = self.agent.table.cuts()[0]
+        self.agent.table.sweep([cut], len(states))
+        self.slots = self.agent.table.find(cut.slots)
+        return NodeSnapshot(self.slots)
+
+    def round_trip(self, states: Sequence[list[Item]]) -> None:
+        snapshot = self.take(states)
+        assert snapshot.diverged() == {}
+        for rank, items in enumerate(states):
+            for staged, item in zip(snapshot.of_rank(rank), items, strict=True):
+                staged.verify()
+                assert (staged.piece, bytes(staged.data)) == (item.piece, raw(item))
+
+    @property
+    def copies(self) -> float:
+        """The memory of the slots, in tensors."""
+        return self.agent.table.total_bytes / TENSOR_BYTES
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    made = Node(tmp_path)
+    yield made
+    made.agent.close()
+
+
+def tensors(num: int, kind: str = "parameter", name: str = "") -> list[Item]:
+    return flatten([torch.arange(TENSOR_BYTES / 4) + i for i in range(num)], f"/{kind}{name}", kind=kind)[1:]
+
+
+@pytest.mark.parametrize("replicas", [1, 3, 8])
+def test_replicas_are_staged_once_in_equal_shares(node: Node, replicas: int) -> None:
+    node.round_trip([tensors(24)] * replicas)
+    assert node.copies <= 2.1 * 24
+    assert {len(slot.data()) for slot in node.slots} == {24 // replicas * TENSOR_BYTES}
+
+
+def test_pipeline_stages_and_replicated_shards_are_staged_once(node: Node) -> None:
+    def state(stage: str, half: int) -> list[Item]:
+        length = TENSOR_BYTES // 4
+        place = {"offsets": (half * length,), "global_shape": (2 * length,)}
+        shards = [Item(structs.replace(item.piece, **place), item.data + half) for item in tensors(2, name=stage)]
+        return shards + tensors(4, "buffer", stage)
+
+    node.round_trip([state(stage, half) for _ in range(2) for stage in "ab" for half in (0, 1)])
+    assert [len(slot.data()) for slot in node.slots] == [2 * TENSOR_BYTES] * 8
+
+
+@pytest.mark.parametrize("kind", ["parameter", "frozen"])
+@pytest.mark.parametrize("staged_by", range(3))
+def test_a_diverged_replica_is_found_whoever_stages_the_tensor(node: Node, staged_by: int, kind: str) -> None:
+    states = [tensors(3, kind) for _ in range(3)]
+    node.take(states)
+    states[2][staged_by].data.view(torch.int32)[-1] ^= 1
+    assert node.take(states).diverged() == {f"/{kind}/{staged_by}": [2]}
+
+
+def test_frozen_tensors_are_staged_once_per_run(node: Node) -> None:
+    states, ids = [tensors(9, "frozen") + tensors(1)] * 3, set()
+    for _ in range(3):
+        node.round_trip(states)
+        ids |= {slot.frozen_id for slot in node.slots[3:]}
+    assert len(ids) == 3
+    assert int(node.copies) == 9 + 2 * 1
+
+
+@pytest.mark.parametrize("num", [4, 34], ids=["slot replaced", "slot kept"])
+def test_a_frozen_tensor_that_changes_without_a_trace_is_staged_again(node: Node, num: int) -> None:
+    items = tensors(num, "frozen")
+    for _ in range(3):
+        node.round_trip([items])
+        items[1].data.numpy()[7] += 1
+    assert int(node.copies) == (3 + 2 if num == 4 else 34 + 2)
+
+
+def test_an_older_snapshot_keeps_the_frozen_tensors_that_it_had(node: Node) -> None:
+    items = tensors(2, "frozen")
+    node.take([items + tensors(1)])
+    before = raw(items[0])
+    items[0].data.add_(1)
+    node.take([items])
+    assert bytes(NodeSnapshot(node.agent.table.find(node.agent.table.cuts()[1].slots)).shared()[0].data) == before
+
+
+def test_a_corrupt_frozen_slot_is_replaced(node: Node) -> None:
+    states = [tensors(2, "frozen")]
+    snapshot = node.take(states)
+    flip_bit(node.slots[1], "/frozen/0")
+    with pytest.raises(Damaged, match="/frozen/0 does not match its checksum"):
+        snapshot.shared()[0].verify()
+    node.round_trip(states)
+
+
+def test_slots_are_reused_after_a_restart_unless_they_are_much_too_large(node: Node) -> None:
+    seen = set()
+    for length in range(4):
+        node.take([tensors(6) + flatten("x" * 5000 * length, "/text")])
+        seen |= set(node.slots)
+    assert len(seen) == 2
+    node.take([tensors(2)])
+    assert int(node.copies) == 4
+
+
+@pytest.mark.parametrize("fitting", [0, 1])
+def test_slots_that_do_not_fit_go_to_disk(
+    node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fitting: int
+) -> None:
+    monkeypatch.setattr(allocator, "available_memory_bytes", lambda: RESERVE_BYTES + fitting * 5 * TENSOR_BYTES)
+    monkeypatch.setattr(allocator.psutil, "disk_partitions", lambda **_: [])  # the test's folder may be a tmpfs
+    for _ in range(2):
+        node.round_trip([tensors(4)])
+    assert int(node.copies) == fitting * 4
+    assert "snapshots are staged on disk" in capsys.readouterr().err
+    assert os.listdir(node.directory) == []
+
+
+def test_a_tmpfs_is_no_substitute_for_memory(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(allocator, "available_memory_bytes", lambda: 0)
+    with pytest.raises(UnbrokenError, match="no disk space"):
+        node.agent.table.give(0, NeedSlots(size_bytes=8192, num=1, directory="/dev/shm"))
+
+
+def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("unbroken.core.slots.available_memory_bytes", lambda: RESERVE_BYTES)
+    with pytest.warns(SaveWarning, match="another process took the memory"):
+        assert Snapshots(node.agent.link, HandClock(), 0, 1, 0).take(tensors(4), 1, milestone=False, wait_s=0) is None

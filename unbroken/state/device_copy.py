@@ -1,0 +1,158 @@
+"""Fingerprint tensors on an accelerator, and copy them to pinned host memory.
+
+A fingerprint needs no transfer of the tensor. Each row of 64 KiB is multiplied by fixed random keys and summed modulo 2**64, which gives
+the same result in any order. A changed row keeps its sum with a probability of at most 2**-32, and never if only one word has changed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from unbroken.core.errors import SaveFailed
+from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.records import Piece
+from unbroken.core.slots import checksum
+
+BLOCK_BYTES = 32 << 20
+WORK_BLOCKS = 5
+"""Temporary device memory, in blocks: the 64-bit products of one block on each of two streams, and one copy."""
+
+DeviceOutOfMemory = torch.OutOfMemoryError
+
+_ROW_WORDS = 16 << 10
+_PORTABLE = 1  # cudaHostRegisterPortable
+
+
+class ChangedDuringCopy(SaveFailed):
+    """A tensor was modified between the step boundary and the end of its background copy."""
+
+
+def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None:
+    """Page-lock host memory. Returns the call that undoes it, to be made before unmapping, or None if the device cannot pin it."""
+    module = torch.get_device_module(device)
+    if not hasattr(module, "cudart"):
+        return None
+    runtime, address = module.cudart(), torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+    if int(runtime.cudaHostRegister(address, len(memory), _PORTABLE)) == 0:
+        return functools.partial(runtime.cudaHostUnregister, address)
+    with contextlib.suppress(RuntimeError):  # the next kernel launch reports and clears the error, and torch exposes no other way
+        torch.ones(1, device=device)
+    return None
+
+
+class DeviceCopy:
+    """One snapshot's work on one device. Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._sums: dict[Piece, list[torch.Tensor]] = {}
+        self._later: list[tuple[Piece, torch.Tensor, memoryview]] = []
+
+    def fingerprint(self, piece: Piece, tensor: torch.Tensor) -> None:
+        """Queue the fingerprint on the current stream."""
+        self._sums[piece] = [sums for block in torch.split(_flat(tensor), BLOCK_BYTES) for sums in _row_sums(block)]
+
+    def copy(self, piece: Piece, tensor: torch.Tensor, target: memoryview, *, later: bool) -> None:
+        """Queue the copy on the current stream, or leave it to `finish`. A later copy needs a fingerprint."""
+        if later:
+            self._later.append((piece, tensor.detach(), target))  # the reference keeps the allocator from reusing the memory
+        else:
+            torch.frombuffer(target, dtype=torch.uint8).copy_(_flat(tensor), non_blocking=True)
+
+    def submit(self) -> None:
+        """Order the side stream after everything that is queued on the current stream."""
+        _side_stream(self._device).wait_stream(torch.accelerator.current_stream(self._device))
+
+    def finish(self) -> dict[Piece, bytes]:
+        """Make the remaining copies on the side stream, wait for all work, and return the fingerprints.
+
+        Raises:
+            ChangedDuringCopy: What was copied does not have the fingerprint that was taken at the boundary.
+        """
+        stream = _side_stream(self._device)
+        with stream:
+            try:
+                sums = {piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later}
+            finally:
+                stream.synchronize()
+            expected, copied = _fingerprints(self._sums), _fingerprints(sums)
+        self._later.clear()
+        for piece, found in copied.items():
+            if found != expected[piece]:
+                raise ChangedDuringCopy(f"{piece.pointer} was modified outside optimizer.step() while it was being copied")
+        return expected
+
+
+class BackgroundCopy:
+    """Finishes a capture in a thread. Every `optimizer.step()` of the process waits until `copied` is set."""
+
+    def __init__(self, step: int, finish: Callable[[], None], copied: threading.Event) -> None:
+        self.step = step
+        self.result: Future[None] = Future()
+
+        def wait(*_: object) -> None:
+            copied.wait(DRAIN_TIMEOUT_S)
+
+        def run() -> None:
+            try:
+                finish()
+            except Exception as error:  # noqa: BLE001  the training thread reports it
+                self.result.set_exception(error)
+            else:
+                self.result.set_result(None)
+
+        self.hook = register_optimizer_step_pre_hook(wait)
+        threading.Thread(target=run, name="unbroken-snapshot", daemon=True).start()
+
+
+@functools.cache
+def _side_stream(device: torch.device) -> torch.Stream:
+    return torch.Stream(device)
+
+
+@functools.cache
+def _keys(device: torch.device) -> torch.Tensor:
+    random = bytearray(hashlib.shake_128(b"unbroken.fingerprint").digest(8 * _ROW_WORDS))
+    return (torch.frombuffer(random, dtype=torch.int64) | 1).to(device)
+
+
+def _flat(tensor: torch.Tensor) -> torch.Tensor:
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
+    if block.storage_offset() % 4 or len(block) % 4:
+        block = torch.cat([block, block.new_zeros(-len(block) % 4)])
+    words, keys = block.view(torch.int32), _keys(block.device)
+    rest = len(words) % _ROW_WORDS
+    if len(words) > rest:
+        yield (words[: len(words) - rest].view(-1, _ROW_WORDS) * keys).sum(1)
+    if rest:
+        yield (words[-rest:] * keys[:rest]).sum(0, keepdim=True)
+
+
+def _copy_with_sums(tensor: torch.Tensor, target: memoryview) -> list[torch.Tensor]:
+    sums: list[torch.Tensor] = []
+    host = torch.frombuffer(target, dtype=torch.uint8)
+    for live, out in zip(torch.split(_flat(tensor), BLOCK_BYTES), torch.split(host, BLOCK_BYTES), strict=True):
+        block = live.clone()  # the sums must describe exactly the bytes that reach the host
+        out.copy_(block, non_blocking=True)
+        sums += _row_sums(block)
+    return sums
+
+
+def _fingerprints(sums: Mapping[Piece, list[torch.Tensor]]) -> dict[Piece, bytes]:
+    if not sums:
+        return {}
+    on_host = torch.cat([part for parts in sums.values() for part in parts]).cpu()
+    rows = torch.split(on_host, [sum(map(len, parts)) for parts in sums.values()])
+    return {piece: checksum(values.numpy().data) for piece, values in zip(sums, rows, strict=True)}

@@ -1,0 +1,145 @@
+"""Plan the memory that a run adds on one node. The functions are pure and accept tensors on the meta device."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from msgspec import Struct, structs
+from torch.nn.parameter import is_lazy
+
+from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.records import Piece
+from unbroken.core.slots import slot_bytes
+from unbroken.state import sharded, tensors
+from unbroken.state.device_copy import BLOCK_BYTES, WORK_BLOCKS
+from unbroken.state.flatten import Item
+from unbroken.state.freeze import Replicas, is_frozen, left_to_others, plan_slot
+
+AGENT_BYTES = 256 << 20
+"""Kept free for the agent's write buffers."""
+
+HEADROOM = 0.2
+"""The fraction of the available memory that is left for what cannot be predicted, such as activations and loader workers."""
+
+_INDEX_BYTES_PER_MOMENT = 768
+
+
+class RankMemory(Struct, frozen=True, kw_only=True):
+    """One rank's needs in bytes.
+
+    Attributes:
+        slot_bytes: Each of its snapshot slots, without spare room.
+        frozen_bytes: Its slot for frozen tensors.
+        buffer_bytes: Gradient buffers in host memory.
+        device_bytes: Gradient buffers and temporaries on its accelerator.
+        growth_bytes: Host memory that training itself will still allocate for gradients and optimizer state.
+    """
+
+    slot_bytes: int = 0
+    frozen_bytes: int = 0
+    buffer_bytes: int = 0
+    device_bytes: int = 0
+    growth_bytes: int = 0
+
+
+class MemoryPlan(Struct, frozen=True, kw_only=True):
+    """Where a node's slots go. A slot on disk is a mapped file, whose pages the kernel writes out when memory is short."""
+
+    ranks: tuple[RankMemory, ...]
+    available_bytes: int
+    slots_on_disk: int = 0
+    frozen_on_disk: bool = False
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of one snapshot of the node."""
+        return sum(rank.slot_bytes + rank.frozen_bytes for rank in self.ranks)
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """The host memory of the slots."""
+        return self._size(NUM_SLOTS - self.slots_on_disk, frozen=not self.frozen_on_disk)
+
+    @property
+    def disk_bytes(self) -> int:
+        """The disk space of the slots that do not fit in memory."""
+        return self._size(self.slots_on_disk, frozen=self.frozen_on_disk)
+
+    @property
+    def host_bytes(self) -> int:
+        """The host memory of slots and gradient buffers."""
+        return self.snapshot_bytes + sum(rank.buffer_bytes for rank in self.ranks)
+
+    @property
+    def device_bytes(self) -> int:
+        """The most memory added on one accelerator."""
+        return max(rank.device_bytes for rank in self.ranks)
+
+    def _size(self, slots: int, *, frozen: bool) -> int:
+        return sum(slots * (rank.slot_bytes + spare_bytes(rank.slot_bytes)) + frozen * rank.frozen_bytes for rank in self.ranks)
+
+
+def spare_bytes(size_bytes: int) -> int:
+    """Return the room that a new slot gets for a state that grows a little."""
+    return size_bytes // 128 + (64 << 10)
+
+
+def plan_memory(ranks: Sequence[RankMemory], available_bytes: int) -> MemoryPlan:
+    """Keep as many slots in memory as fit. Frozen tensors move to disk first, because they are written only once.
+
+    Args:
+        ranks: The needs of each rank of the node.
+        available_bytes: Free host memory within the cgroup's limit, plus that of slots which already exist.
+    """
+    budget = available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in ranks)
+    best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes)
+    plans = [best, *(structs.replace(best, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
+    return next((plan for plan in plans if plan.host_bytes <= budget), plans[-1])
+
+
+def rank_memory(items: Sequence[Item], future: Sequence[Item], *, rank: int, replicas: Replicas, gradient_bytes: int) -> RankMemory:
+    """Compute one rank's needs with the same layout code that takes snapshots. Meta tensors count as being on an accelerator.
+
+    Args:
+        items: Its state. `tensor_item` describes a meta tensor.
+        future: State that does not exist yet, from `future_moments`.
+        rank: Its global rank.
+        replicas: The ranks of its node that hold the same tensors.
+        gradient_bytes: The size of its gradient buffers.
+    """
+    state = [*items, *future]
+    others = left_to_others(state, rank, replicas)
+    frozen = [item for item in items if is_frozen(item) and item.piece not in others]
+    index = plan_slot(state, elsewhere=others | {item.piece for item in frozen})
+    largest = max((item.nbytes for item in items if not _is_on_host(item)), default=0)
+    trained = [item for item in items if item.piece.kind == "parameter"]
+    return RankMemory(
+        slot_bytes=slot_bytes(index) + len(future) * _INDEX_BYTES_PER_MOMENT,
+        frozen_bytes=slot_bytes(plan_slot(frozen)) if frozen else 0,
+        buffer_bytes=0 if largest else gradient_bytes,
+        device_bytes=gradient_bytes + WORK_BLOCKS * min(largest, BLOCK_BYTES) if largest else 0,
+        growth_bytes=sum(item.nbytes for item in (*future, *trained) if _is_on_host(item)),
+    )
+
+
+def future_moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[Item]:
+    """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
+    found: list[Item] = []
+    for optimizer in optimizers:
+        for group in () if getattr(optimizer, "state", None) else optimizer.param_groups:
+            num = int(bool(group["momentum"])) if isinstance(optimizer, torch.optim.SGD) else 2 + bool(group.get("amsgrad"))
+            for parameter in [p for p in group["params"] if p.requires_grad and not is_lazy(p)] * num:
+                found.append(tensor_item(f"/optimizer/state/{len(found)}", parameter, "optimizer_state"))
+    return found
+
+
+def tensor_item(pointer: str, tensor: torch.Tensor, kind: str) -> Item:
+    """Describe a tensor, or this rank's shard of a DTensor, for planning. `kind` is "parameter", "frozen" or "optimizer_state"."""
+    local, box = sharded.local(tensor), sharded.box_of(tensor)
+    piece = Piece(pointer=pointer, dtype=tensors.name_of(local.dtype), shape=tuple(local.shape), kind=kind)
+    return Item(piece if box is None else structs.replace(piece, offsets=box.offsets, global_shape=tuple(tensor.shape)), local)
+
+
+def _is_on_host(item: Item) -> bool:
+    return isinstance(item.data, bytes) or item.data.is_cpu

@@ -1,0 +1,121 @@
+"""Read one rank's state from the memory snapshot of its node. Every piece is verified against its hash from the time of capture (I3).
+
+The large tensors of a committed snapshot are read from the slots only once: they are copied first, and `check_copied` hashes the result on
+the target device. That is safe because the checkpoint of the same step can overwrite them. Everything else is verified before it is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from unbroken.core.codec.finite import poison
+from unbroken.core.errors import Damaged
+from unbroken.core.messages import OldSlots, Plan, Slots
+from unbroken.core.ports import Buffer
+from unbroken.core.records import Piece
+from unbroken.core.slots import Hashes, Slot, checksum
+from unbroken.core.snapshot import NodeSnapshot, Staged
+from unbroken.state.flatten import Item, view
+from unbroken.state.freeze import LARGE_BYTES, fingerprints
+from unbroken.training.recovery.agent_client import AgentClient
+from unbroken.training.recovery.sources import Loaded, Shares, box_in, is_loaders, joined, whole_of
+
+_COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
+
+
+def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
+    """Map the plan's slots. Raises Damaged if they hold another step or their replicas differ."""
+    answer, fds = link.ask(OldSlots(slots=plan.slots), Slots)
+    slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+    try:
+        snapshot = NodeSnapshot(slots)
+        if (snapshot.step, snapshot.generation) != (plan.step, plan.stored_generation):
+            raise Damaged("memory slots", f"hold step {snapshot.step} of generation {snapshot.generation}, not the planned snapshot")
+        if wrong := list(snapshot.diverged()):
+            raise Damaged("memory slots", f"{len(wrong)} pieces are not the same on all ranks, first {wrong[:3]}")
+    except Damaged:
+        for slot in slots:
+            slot.close()
+        raise
+    return snapshot
+
+
+def from_memory(link: AgentClient, plan: Plan, rank: int, shares: Shares = lambda _: {}, *, copy_first: bool = False) -> Loaded:
+    """Return views of this rank's pieces. A rank that the snapshot does not have gets the shared ones.
+
+    Args:
+        link: The connection to this node's agent.
+        plan: A plan whose `slots` are this node's.
+        rank: This rank.
+        shares: The boxes that this rank needs. They are assembled if the sharding has changed.
+        copy_first: Leave the large tensors `unverified`. The caller must call `check_copied` after loading them.
+
+    Raises:
+        Damaged: The snapshot does not verify.
+    """
+    snapshot = open_snapshot(link, plan)
+    loaded = Loaded({}, own=rank in snapshot.ranks, snapshot=snapshot)
+    try:
+        staged = snapshot.of_rank(rank if loaded.own else snapshot.ranks[0])
+        staged = [one for one in staged if loaded.own or one.piece.scope == "logical" or one.piece.role == "compared"]
+        boxes = shares(whole_of(one.piece) for one in staged)
+        moved: dict[str, list[Staged]] = {one.piece.pointer: [] for one in staged if boxes.get(one.piece.pointer) != box_in(one.piece)}
+        for one in snapshot.shared() if moved else ():
+            moved.get(one.piece.pointer, []).append(one)
+        for one in staged:
+            pointer, hashes = one.piece.pointer, Hashes(one.checksum, one.fingerprint)
+            if pointer in moved:
+                loaded.pieces[pointer] = joined(pointer, boxes.get(pointer), list(map(_verified, moved[pointer])), rank)
+                found = checksum(loaded.pieces[pointer][1])
+                hashes = Hashes(found, found)
+            elif copy_first and one.piece.kind in _COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
+                loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
+            else:
+                loaded.pieces[pointer] = _verified(one)
+            if one.piece.role == "restored":
+                loaded.hashes[pointer], loaded.digests[pointer] = hashes, hashes.checksum.hex()
+    except Damaged:
+        loaded.close()
+        raise
+    return loaded
+
+
+def check_copied(loaded: Loaded, items: Sequence[Item]) -> set[str]:
+    """Verify the live tensors that were loaded from `unverified` pieces, and return the pointers of those that match.
+
+    Raises:
+        Damaged: A slot is corrupt. A tensor that differs for another reason, such as a load hook, is only left out of the result.
+    """
+    copied = [item for item in items if item.piece.pointer in loaded.unverified]
+    matching = {item.piece.pointer for item in copied} - set(mismatched(copied, loaded.hashes))
+    for pointer in loaded.unverified.keys() - matching:
+        loaded.unverified[pointer].verify()
+    return matching
+
+
+def mismatched(items: Sequence[Item], hashes: Mapping[str, Hashes]) -> list[str]:
+    """Return the pointers of the live items that do not have the given hashes."""
+    live = fingerprints(items)
+
+    def matches(item: Item) -> bool:
+        known = hashes.get(item.piece.pointer)  # the fingerprint of a tensor that has moved to an accelerator cannot be compared
+        return known is not None and (live[item.piece] in known or checksum(view(item)) == known.checksum)
+
+    return [item.piece.pointer for item in items if not matches(item)]
+
+
+def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:
+    """Return every rank's loader state, for a rank that may take over others' units. Raises Damaged if it does not verify."""
+    return [{one.piece.pointer: _verified(one) for one in snapshot.own(rank) if is_loaders(one.piece)} for rank in snapshot.ranks]
+
+
+def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
+    """Raise Damaged if an uncommitted snapshot has NaN or infinity. The agent has already scanned a committed one."""
+    for piece, data in () if plan.state_root else loaded.pieces.values():
+        if found := poison(piece, data):
+            raise Damaged(f"memory slot of rank {rank}", f"the state of step {plan.step} in it is poisoned: {found}")
+
+
+def _verified(staged: Staged) -> tuple[Piece, Buffer]:
+    staged.verify()
+    return staged.piece, staged.data
