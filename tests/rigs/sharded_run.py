@@ -30,7 +30,7 @@ from torch.utils.checkpoint import checkpoint
 import unbroken
 from tests.rigs.mixed import MasterSGD
 
-UNITS = 12
+UNITS = int(os.environ.get("SHARDED_UNITS", "7"))
 
 
 class Model(nn.Module):
@@ -120,6 +120,7 @@ def train(directory: str, steps: int, kind: str) -> None:
         lose_at_most=os.environ.get("SHARDED_INTERVAL", "3 steps"),
         total_steps=steps,
         units=UNITS,
+        grad_norm="sharded",
     )
     losses: list[str] = []
     for batch in run:

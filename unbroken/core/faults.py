@@ -26,6 +26,7 @@ FAILPOINTS = (
     "step.backward",
     "step.reduce",
     "exchange.scatter",
+    "exchange.all_reduce",
     "exchange.gather",
     "step.optimizer",
     "step.applied",

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from unbroken.data.source import Source, Unit
+from unbroken.data.source import HasExample, Source, Unit, kept_streams
 
 
 class Cursor:
@@ -16,6 +17,7 @@ class Cursor:
         self.block = block
         self._units: Iterator[Unit] = iter(())
         self._ahead: Unit | None = None
+        self._example: Unit | None = None
         self.is_broken = False
 
     def start(self, step: int, state: Mapping[str, Any]) -> None:
@@ -47,3 +49,12 @@ class Cursor:
         assert unit is not None
         assert (unit.step, unit.unit) == (step, number), f"loader gave {unit.step, unit.unit}, due was {step, number}"
         return unit
+
+    def padding(self, step: int) -> Unit:
+        """Return a unit of weight 0 with valid data. The data is loaded once and then copied, because the loop may modify it."""
+        if self._example is None:
+            if not isinstance(self._source, HasExample):
+                raise RuntimeError(f"the loader returned an empty batch in step {step}, which a sharded model cannot skip: filter it out")
+            with kept_streams():
+                self._example = self._source.example(step)
+        return Unit(step, self._example.unit, self._example.ids, 0, copy.deepcopy(self._example.data))

@@ -286,6 +286,12 @@ class OrderedSource(IndexedUnits):
         indices = _indices(self._sampler, self._order, self._block, self._step)
         return self._stream.open(indices, stream_seed(self._order.seed, self._step, self._block.start, "workers"))
 
+    def example(self, step: int) -> Unit:
+        """Load the first unit of `step`, whichever rank it belongs to, without moving the position."""
+        positions = self._order.positions(step, 0)
+        samples = zip(self._order.ids(positions).tolist(), self._order.keys(positions), strict=True)
+        return self._stream.load(UnitIndex(step, 0, [SampleKey(sample, sample_seed(*key)) for sample, key in samples]))
+
 
 def _indices(sampler: Sampler, order: SampleOrder, block: range, first_step: int) -> Iterator[UnitIndex]:
     """Split the sampler's ids into units. Their seeds come from their positions in `order`."""

@@ -10,9 +10,9 @@ import os
 import random
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -82,6 +82,14 @@ class Source(Facts, Protocol):
 
     def close(self) -> None:
         """End the workers. May be called twice."""
+
+
+@runtime_checkable
+class HasExample(Protocol):
+    """A source that can supply data to a rank without a unit."""
+
+    def example(self, step: int) -> Unit:
+        """Return any unit that has samples, without moving the position."""
 
 
 class SampleKey(int):
@@ -269,6 +277,11 @@ class UnitStream:
         )
         self._iterator = iter(loader)
         return self._units(self._iterator)
+
+    def load(self, index: UnitIndex) -> Unit:
+        """Load one unit without disturbing an open iterator. It uses new workers, because the dataset may rely on `worker_init_fn`."""
+        with closing(UnitStream(self._dataset, self._settings)) as stream:
+            return next(stream.open([index], 0))
 
     def _units(self, iterator: Iterator[Loaded]) -> Iterator[Unit]:
         while iterator is self._iterator:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 from unbroken.core.limits import MAX_UNITS
@@ -96,6 +97,11 @@ class StripedSource:
         stripe = _Stripe(loader, units=units, rank=unit, world_size=units)
         stripe.bind(units=units, block=range(unit, unit + 1), rank=unit, world_size=units)
         return stripe
+
+    def example(self, step: int) -> Unit:
+        """Load the first batch of the first stripe, without moving the position."""
+        with closing(self._open(0)) as stripe:
+            return next(stripe.units())
 
     def seek(self, step: int) -> None:
         """As for each stripe: to the current step or the next."""

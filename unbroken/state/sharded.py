@@ -6,7 +6,7 @@ DTensor is never imported here. Scripts that use it have already imported it, an
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -94,7 +94,7 @@ def fsdp_modules(models: Mapping[str, nn.Module]) -> list[Any]:
 
 def named_fsdp_modules(models: Mapping[str, nn.Module]) -> list[tuple[str, Any]]:
     """Return the FSDP2 modules that own parameters, outermost first, with their names. A root module is named after its class."""
-    known = {id(module) for module in fsdp_modules(models) if _groups(module)}
+    known = {id(module) for module in fsdp_modules(models) if param_groups(module)}
     return [(name or class_name(m), module) for m in models.values() for name, module in m.named_modules() if id(module) in known]
 
 
@@ -126,32 +126,20 @@ def innermost(tensor: Any) -> str:
 
 def data_mesh(module: Any) -> Any:
     """The mesh that `fully_shard` was given for this module: one dimension, or two, of which the first holds replicas."""
-    return _groups(module)[0].mesh_info.mesh
+    return param_groups(module)[0].mesh_info.mesh
 
 
 def num_meshes(module: Any) -> int:
     """How many meshes `fully_shard` has put this module's parameters on."""
-    return len(_groups(module))
+    return len(param_groups(module))
 
 
-def _groups(module: Any) -> list[Any]:
+def param_groups(module: Any) -> list[Any]:
+    """Return the internal parameter groups of an FSDP2 module."""
     state = module._get_fsdp_state()
     if hasattr(state, "_fsdp_param_groups"):
         return list(state._fsdp_param_groups)
     return [] if state._fsdp_param_group is None else [state._fsdp_param_group]  # older torch has at most one
-
-
-def plain_sums(module: Any) -> Callable[[], None]:
-    """Make FSDP2 sum gradients without averaging. Returns a function that undoes this."""
-    (group,) = _groups(module)
-    before = group.force_sum_reduction_for_comms, group.gradient_divide_factor
-    module.set_force_sum_reduction_for_comms(True)
-    module.set_gradient_divide_factor(1.0)
-
-    def undo() -> None:
-        group.force_sum_reduction_for_comms, group.gradient_divide_factor = before
-
-    return undo
 
 
 @torch.no_grad()

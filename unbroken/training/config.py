@@ -87,6 +87,8 @@ class Options(TypedDict, total=False):
             only some parts.
         batch_scaling: On another number of ranks, "keep" the global batch (default, exact), or scale it and the learning rate by the
             "linear" or "sqrt" rule. Fixed when the run is created.
+        grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of `clip_grad_norm_`, but must gather sharded
+            gradients. "sharded" gathers none, and is the default for a sharded model. Fixed when the run is created.
         allow_lossy: Allow a quantised checkpoint in `start_from`, or for resuming when no newer exact one is usable. The certificate then
             marks the run as inexact.
     """
@@ -114,6 +116,7 @@ class Options(TypedDict, total=False):
     start_from: str | os.PathLike[str] | dict[str, Any] | None
     allow_lossy: bool
     batch_scaling: Literal["keep", "linear", "sqrt"]
+    grad_norm: Literal["torch", "sharded"] | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,6 +150,7 @@ class RunConfig:
     start_from: StartFrom | None = None
     allow_lossy: bool = False
     batch_scaling: Literal["keep", "linear", "sqrt"] = "keep"
+    grad_norm: Literal["torch", "sharded"] | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
     """Options set outside the script, such as "keep=5 from UNBROKEN_KEEP"."""
 
@@ -399,6 +403,13 @@ RUN = Table(
             accepts='"keep", "linear" or "sqrt"',
             help="Keep the global batch on another number of ranks, or scale it with this learning-rate rule. Fixed at creation.",
             check=lambda value: one_of(value, {"keep": "", "linear": "", "sqrt": ""}),
+        ),
+        Setting(
+            name="grad_norm",
+            default=None,
+            accepts='"torch" or "sharded"',
+            help='How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a sharded model, otherwise "torch".',
+            check=lambda value: one_of(value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}),
         ),
         Setting(
             name="allow_lossy",

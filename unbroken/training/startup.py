@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -40,12 +41,12 @@ from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
 from unbroken.training.recovery.watchdog_client import WatchdogClient
-from unbroken.training.step.clipping import CLIP_VERSION
+from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.exchange import Exchange, fails_by_itself, is_world_untouched, join_world, leave_world
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
 from unbroken.training.step.roles import roles_of
 from unbroken.training.step.rounds import launch_round
-from unbroken.training.step.sharded import require_equal_units, require_known_sharding
+from unbroken.training.step.sharded import max_shards, require_known_sharding
 
 REMOVED = "the run folder has been removed or replaced: training continues unsaved, and the folder is not recreated"
 
@@ -68,11 +69,12 @@ class Startup:
     start: Restorer = field(init=False)
     watchdog: WatchdogClient = field(init=False)
     num_units: int = 0
-    clip_version: int = CLIP_VERSION
+    clip_version: int = TORCH_NORM
     lr_factor: float = 1.0
     run_id: str = ""
     done: Once = field(default_factory=Once)
     room: Capacity | None = None
+    _stored_interleave: int = 0
     _has_saved: bool = False
     _owns_world: bool = False
     _abort_monitor: AbortMonitor = field(default_factory=AbortMonitor)
@@ -294,7 +296,7 @@ class Startup:
         units = self.config.units or self.source.default_units(roles_of(self.stack, self.exchange).world_size)
         return {
             **scaling_options(self.config.batch_scaling, self.source, units, self.exchange.world_size),
-            **({"clip": CLIP_VERSION} if len({p.dtype for p in self.stack.parameters().values()}) > 1 else {}),
+            **self._step_options(),
             "units": units,
             "seed": self.stack.streams.seed,
             "threads": self.config.threads or (1 if self.device.type == "cpu" else torch.get_num_threads()),
@@ -304,6 +306,22 @@ class Startup:
             "grade": self.source.grade,
         }
 
+    def _step_options(self) -> dict[str, int]:
+        """Return the choices that depend on sharding and affect the bits, so that a resume on any mesh repeats them."""
+        is_sharded = self.stack.is_sharded and not getattr(self.source, "is_followed", False)
+        options = {"interleave": max_shards(self.stack)} if is_sharded and self.source.grade != "exact" else {}
+        if self.config.grad_norm == "sharded" or (self.config.grad_norm is None and is_sharded):
+            options["clip"] = INTEGER_NORM
+        elif len({p.dtype for p in self.stack.parameters().values()}) > 1:
+            options["clip"] = TORCH_NORM
+        return options
+
+    def interleave(self, data_ranks: int) -> int:
+        """Return how many ranks deal units round-robin (see `blocks`). Where a unit's data depends on its rank, the run keeps its deal."""
+        if self.source.grade == "exact" or (self.source.grade == "order-only" and self._stored_interleave):
+            return max_shards(self.stack)
+        return math.gcd(self._stored_interleave or 1, data_ranks)
+
     def _adopt(self, plan: Plan) -> None:
         """Adopt the options that the run was created with, and reject arguments that contradict them."""
         born, config = plan.options, self.config
@@ -311,6 +329,10 @@ class Startup:
             raise Refused(f"{self.directory} holds checkpoints of a Store, not a run: use another folder")
         mine = {"seed": config.seed, "units": config.units, "threads": config.threads, "reduce": config.reduce}
         wrong = [f"{k}: created with {born.get(k)!r}, now {v!r}" for k, v in mine.items() if v is not None and born.get(k) != v]
+        self.clip_version, self._stored_interleave = born.get("clip", 1), born.get("interleave", 0)
+        grad_norm = "sharded" if self.clip_version == INTEGER_NORM else "torch"
+        if config.grad_norm not in (None, grad_norm):
+            wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
         scaling = BatchScaling.of(born)
         if (rule := scaling.rule if scaling else "keep") != config.batch_scaling:
             wrong.append(f"batch_scaling: created with {rule!r}, now {config.batch_scaling!r}")
@@ -334,9 +356,6 @@ class Startup:
         self.num_units = scaling.units_at(self.exchange.world_size) if scaling else born["units"]
         if config.reduce == "ring":
             require_equal_shares(self.num_units, self.exchange.world_size)
-        if self.stack.is_sharded:
-            require_equal_units(self.num_units, roles_of(self.stack, self.exchange).world_size)
-        self.clip_version = born.get("clip", 1)
         self.stack.streams.seed = born["seed"]
         torch.set_num_threads(born["threads"])
 
@@ -390,7 +409,8 @@ def require_sound_parts(stack: TrainingState, exchange: Exchange, config: RunCon
 def _require_sharding(stack: TrainingState, exchange: Exchange, config: RunConfig) -> None:
     if config.reduce == "ring":
         raise Refused('reduce="ring" with a sharded model is not supported: leave it out, the default has FSDP2 reduce in a fixed order')
-    require_known_sharding(stack, roles_of(stack, exchange))
+    require_known_sharding(stack)
+    roles_of(stack, exchange)
 
 
 def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:

@@ -14,6 +14,7 @@ import torch
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
 from unbroken.core.order.ledger import unit_digest
+from unbroken.core.order.schedule import ranks_per_host
 from unbroken.core.order.units import blocks
 from unbroken.core.ports import failpoint, position
 from unbroken.data.cursor import Cursor
@@ -24,11 +25,12 @@ from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.anomalies import Action
+from unbroken.training.step.clipping import Clipper
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.micro import Batch, Micro
 from unbroken.training.step.reduce import Flags, RankFacts, Reduced, UnitFacts
 from unbroken.training.step.ring import RingUpdate
-from unbroken.training.step.roles import roles_of
+from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.sharded import ShardedUpdate
 from unbroken.training.step.undo import Undo
 from unbroken.training.step.update import Applied, Update, check_clip, passed_over, refuse_scaled
@@ -44,17 +46,15 @@ class Stepper:
         self._stack, self._streams = startup.stack, startup.stack.streams
         self._exchange, self._heartbeat = startup.exchange, startup.watchdog.heartbeat
         self._is_ring = startup.config.reduce == "ring"
-        whole, roles = full_weight(startup.source.facts(), startup.num_units), roles_of(self._stack, self._exchange)
-        if self._stack.is_sharded:
-            self._update: Update = ShardedUpdate(
-                self._stack, startup.num_units, self._exchange, whole, roles=roles, clip_version=startup.clip_version
-            )
-        else:
-            self._update = (RingUpdate if self._is_ring else Update)(self._stack, startup.num_units, self._exchange, whole)
+        roles = roles_of(self._stack, self._exchange)
+        interleave = startup.interleave(roles.world_size)
+        self._update = _make_update(startup, roles, interleave)
+        self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
+        self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, startup.clip_version)
         self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), startup.lr_factor)
         self._undo = Undo(self._stack.parts.extras)
         self._roles, rank, world_size = roles, roles.rank, roles.world_size
-        block = blocks(startup.num_units, world_size)[rank]
+        block = blocks(startup.num_units, world_size, interleave)[rank]
         startup.source.bind(units=startup.num_units, block=block, rank=rank, world_size=world_size)
         self._cursor = Cursor(startup.source, block)
         self._cursor.start(counters.step + 1, startup.start.loader_state)
@@ -77,7 +77,7 @@ class Stepper:
     @property
     def gradient_bytes(self) -> int:
         """Memory for gradients set aside."""
-        return self._update.reduction.buffers_bytes
+        return self._update.reduction.buffers_bytes + (self._sharded.added_bytes if self._sharded else 0)
 
     @property
     def was_applied(self) -> bool:
@@ -196,31 +196,54 @@ class Stepper:
             hook.remove()
 
     def _micros(self) -> Iterator[Micro]:
-        step, turn = self._counters.step + 1, self._turn
-        if turn:
+        step = self._counters.step + 1
+        if self._turn:
             self._update.own("with a closure")
         for number in self._cursor.block:
             self._heartbeat.mark(Phase.DATA, number)
             unit = self._take(step, number)
             self._heartbeat.mark(Phase.UNIT, number)
             self._digest = digest = unit_digest(unit.ids)
-            if unit.weight == 0:
-                self._update.finish_unit(number, digest, 0, None)
+            if unit.weight:
+                yield from self._compute(unit)
                 continue
-            self._update.start_unit()
-            self._streams.enter(step, number, turn)
-            position[0] = step
-            failpoint("step.forward")
-            micro = Micro(unit, self._backward, meets=self._stack.is_sharded)
-            yield micro
-            self._streams.leave()
-            if not micro.done and (self._is_ring or not micro.weight):
-                self._update.finish_unit(number, digest, micro.weight, None, unit.weight)
-            elif not micro.done:
-                raise RuntimeError(
-                    f"unit {number} of step {step} ended without micro.backward(loss): call it, not loss.backward(), once for each micro, "
-                    "before the next one is taken"
-                )
+            self._update.finish_unit(number, digest, 0, None)
+            if self._rounds_left():
+                yield from self._pad(step)
+        for _ in range(self._rounds_left()):
+            yield from self._pad(step)
+
+    def _rounds_left(self) -> int:
+        return self._sharded.rounds_left if self._sharded else 0
+
+    def _pad(self, step: int) -> Iterator[Micro]:
+        self._heartbeat.mark(Phase.DATA, self._cursor.block.stop)
+        unit = self._cursor.padding(step)
+        self._heartbeat.mark(Phase.UNIT, self._cursor.block.stop)
+        return self._compute(unit)
+
+    def _compute(self, unit: Unit) -> Iterator[Micro]:
+        """Yield one micro-batch to the loop, and check that it ran backward."""
+        self._update.start_unit()
+        self._streams.enter(unit.step, unit.unit, self._turn)
+        position[0] = unit.step
+        failpoint("step.forward")
+        micro = Micro(unit, self._backward, is_collective=self._stack.is_sharded, is_padding=not unit.weight)
+        yield micro
+        self._streams.leave()
+        if micro.done:
+            return
+        if self._rounds_left():
+            raise RuntimeError(
+                f"a micro-batch of step {unit.step} ended without micro.backward(loss): backward of a sharded model is a collective, so "
+                "call it for every micro, also for padding and at weight 0"
+            )
+        if micro.weight and not self._is_ring:
+            raise RuntimeError(
+                f"unit {unit.unit} of step {unit.step} ended without micro.backward(loss): call it, not loss.backward(), once for each "
+                "micro, before the next one is taken"
+            )
+        self._update.finish_unit(unit.unit, self._digest, micro.weight, None, unit.weight)
 
     def _take(self, step: int, number: int) -> Unit:
         """Return a unit. The first step with a second pass reloads its units; later steps keep them between passes."""
@@ -230,7 +253,7 @@ class Stepper:
             self._held.clear()
             self._cursor.repeat(step)
         if len(self._held) == len(block):
-            return self._held[number - block.start]
+            return self._held[block.index(number)]
         unit = self._cursor.take(step, number)
         if self._holds_units:
             self._held.append(unit)
@@ -241,11 +264,12 @@ class Stepper:
         samples = len(micro.ids)
         if loss is not None:
             refuse_scaled(self._stack.parts.scaler, loss)
-            last_unit = micro.unit if micro.unit == self._cursor.block[-1] else None
+            last_unit = micro.unit if micro.unit in self._cursor.block[-1:] else None
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
-        elif micro.weight:
+        elif micro.weight or self._rounds_left():
             self._update.take_over(micro.weight, samples)
-        self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
+        if not micro.is_padding:
+            self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
 
     def _enter(self) -> None:
         if self._outcome is not False:
@@ -262,7 +286,7 @@ class Stepper:
 
     def _require_all_units(self, what: str) -> None:
         done, due = len(self._update.collected), len(self._cursor.block)
-        if done != due or (self.is_own and not self._batch.begun):
+        if done != due or self._rounds_left() or (self.is_own and not self._batch.begun):
             raise RuntimeError(f"{what} after {done} of {due} units: iterate over the whole batch")
 
     def _done(self, applied: Applied, reduced: Reduced, action: Action, now_s: Callable[[], float]) -> Applied:
@@ -308,6 +332,14 @@ class Stepper:
         self._update.undo()
         self._undo.back()
         self._streams.back()
+
+
+def _make_update(startup: Startup, roles: Roles, interleave: int) -> Update:
+    common = (startup.stack, startup.num_units, startup.exchange, full_weight(startup.source.facts(), startup.num_units))
+    if startup.stack.is_sharded:
+        per_host = ranks_per_host(startup.start.nodes.groups, roles.degree)
+        return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host)
+    return RingUpdate(*common) if startup.config.reduce == "ring" else Update(*common, interleave=interleave)
 
 
 def full_weight(data: Mapping[str, Any], num_units: int) -> int:

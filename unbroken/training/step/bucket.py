@@ -30,10 +30,10 @@ class Arrived(NamedTuple):
 class Shares:
     """Who computes what: the blocks of all ranks, and the tree nodes that cover each block."""
 
-    def __init__(self, num_units: int, world_size: int) -> None:
+    def __init__(self, num_units: int, world_size: int, interleave: int = 1) -> None:
         self.num_units = num_units
         self.world_size = world_size
-        self.blocks = blocks(num_units, world_size)
+        self.blocks = blocks(num_units, world_size, interleave)
         self.covers = [cover(block, num_units) if len(block) else [] for block in self.blocks]
         self.most_nodes = max(map(len, self.covers))
 

@@ -140,6 +140,13 @@ class Exchange:
             parts[self.rank].copy_(part)
         return works
 
+    def all_reduce(self, tensor: torch.Tensor, op: Any) -> None:
+        """Reduce an integer tensor in place with the `ReduceOp` `op`."""
+        if self.world_size > 1:
+            options = dist.AllreduceOptions()
+            options.reduceOp = op
+            self._wait("exchange.all_reduce", lambda group: [group.allreduce([tensor], options)])
+
     def share(self, value: Any, as_type: Any) -> list[Any]:
         """Every rank's JSON-able `value`, in rank order. For start and recovery, not for the step path.
 

@@ -20,12 +20,16 @@ class Micro:
         ids: The ids of the samples that the loader returned.
         step: The step number, from 1.
         unit: The index of this unit in the step, from 0.
+        is_padding: This rank has no unit left, but FSDP2 needs it in the other ranks' forward and backward passes. Compute the
+            micro-batch as usual. It repeats earlier samples, its weight stays 0 and its results are discarded.
     """
 
-    __slots__ = ("_backward", "_meets", "_weight", "data", "done", "ids", "step", "unit")
+    __slots__ = ("_backward", "_is_collective", "_weight", "data", "done", "ids", "is_padding", "step", "unit")
 
-    def __init__(self, unit: Unit, backward: Callable[[Micro, torch.Tensor | None], None], *, meets: bool = False) -> None:
-        """`meets` means that backward is a collective, so it must run even for a unit of weight 0."""
+    def __init__(
+        self, unit: Unit, backward: Callable[[Micro, torch.Tensor | None], None], *, is_collective: bool = False, is_padding: bool = False
+    ) -> None:
+        """With `is_collective`, backward runs even at weight 0."""
         self.step = unit.step
         self.unit = unit.unit
         self.ids = unit.ids
@@ -33,7 +37,8 @@ class Micro:
         self.data = unit.data
         self.done = False
         self._backward = backward
-        self._meets = meets
+        self._is_collective = is_collective
+        self.is_padding = is_padding
 
     @property
     def weight(self) -> int:
@@ -60,7 +65,7 @@ class Micro:
             raise TypeError(f"micro.weight={weight!r:.100}: give a whole number, such as a count of tokens") from None
         if isinstance(weight, bool) or not 0 <= number <= MAX_WEIGHT:
             raise ValueError(f"micro.weight={weight!r:.100}: give a whole number from 0 to {MAX_WEIGHT}")
-        self._weight = number
+        self._weight = 0 if self.is_padding else number
 
     @property
     def x(self) -> Any:
@@ -96,7 +101,7 @@ class Micro:
             raise RuntimeError(
                 "micro.backward(loss): loss depends on no parameter that is trained (detached, made under no_grad, or all are frozen)"
             )
-        self._backward(self, loss if self.weight or self._meets else None)
+        self._backward(self, loss if self.weight or self._is_collective else None)
         self.done = True
 
 

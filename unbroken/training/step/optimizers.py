@@ -12,7 +12,7 @@ from unbroken.state.finite import fault_of
 from unbroken.state.optimizer_state import members
 from unbroken.state.sharded import local
 from unbroken.state.training_state import TrainingState
-from unbroken.training.step.clipping import WholeNorms
+from unbroken.training.step.clipping import Clipper
 
 Applying = Literal["no", "with a closure", "yes"]
 """Whether `optimizer.step()` is allowed. Before the reduction it is allowed only with a closure, as for LBFGS."""
@@ -32,7 +32,7 @@ class Optimizers:
         self._undone: list[Callable[[], None]] = []
         self.reads_norm = reads_norm
         self.unread: torch.Tensor | None = None
-        self.whole_norms: WholeNorms | None = None
+        self.clipper = Clipper()
         for optimizer in stack.parts.optimizers.values():
             self._undone += [hook.remove for hook in _step_hooks(optimizer, self._applying, self._ran)]
         self.touched_rows: dict[int, torch.Tensor | None] = {}
@@ -72,7 +72,7 @@ class Optimizers:
                 scaler.update()  # one norm of all gradients: it would carry the overflow of one optimizer to the others
                 return False, ""
         if clip_grad_norm is not None:
-            norm = self._clip(clip_grad_norm)
+            norm = self.clipper.clip(self.parameters, clip_grad_norm)
         if scaler is None:
             reason = self._bad_gradient() if careful else ""
             if not reason and check_norm and clip_grad_norm is not None:
@@ -107,19 +107,13 @@ class Optimizers:
             self._ran[key] = False
 
     def _bad_gradient(self) -> str:
-        found = next(self._bad_gradients(), "")
-        return found if self.whole_norms is None else self.whole_norms.agree(found)
+        return self.clipper.agree(next(self._bad_gradients(), ""))
 
     def _bad_gradients(self) -> Iterator[str]:
         for name, parameter in self._stack.parameters().items():
             found = fault_of(local(parameter.grad)) if parameter.grad is not None else ""
             if found:
                 yield f"the gradient of {name} holds {found}"
-
-    def _clip(self, most: float) -> torch.Tensor:
-        if self.whole_norms is not None:
-            return self.whole_norms.clip(most)
-        return torch.nn.utils.clip_grad_norm_(self.parameters, most)
 
     def _bad_norm(self, norm: torch.Tensor, careful: bool) -> str:
         if not (self.reads_norm or careful):

@@ -132,12 +132,13 @@ class OrderedReduction:
         *,
         num_early: int | None = None,
         bucket_bytes: int | None = None,
+        interleave: int = 1,
     ) -> None:
         self.tensors = list(tensors)
         self.num_units = num_units
         self.besides_bytes = 0  # what others keep for the same step
         self._exchange = exchange
-        shares = Shares(num_units, exchange.world_size)
+        shares = Shares(num_units, exchange.world_size, interleave)
         self._most_nodes = shares.most_nodes
         head_bytes = _head_bytes(max(map(len, shares.blocks)), len(self.tensors), inline_bytes)
         FlatLayout(self.tensors)  # refuses what cannot be summed

@@ -82,9 +82,11 @@ class Update:
     `full_weight`: samples of a full step (default: one per unit).
     """
 
-    def __init__(self, stack: TrainingState, num_units: int, exchange: Exchange, full_weight: int = 0, *, silence: bool = True) -> None:
+    def __init__(
+        self, stack: TrainingState, num_units: int, exchange: Exchange, full_weight: int = 0, *, silence: bool = True, interleave: int = 1
+    ) -> None:
         self._stack = stack
-        self._num_units = num_units
+        self._num_units, self._interleave = num_units, interleave
         self._full_weight = full_weight or num_units
         self._exchange = exchange
         self._parameters = list(stack.parameters().values())
@@ -123,10 +125,12 @@ class Update:
         exchange = self._exchange
         tensors = [*map(local, reduced), *self._buffers.floats, *(p.new_empty(p.shape[:1], dtype=torch.float32) for p in sparse)]
         inline_bytes = INLINE_BYTES if self._buffers.integers else 0
-        self.reduction = OrderedReduction(tensors, self._num_units, exchange, inline_bytes, num_early=len(reduced))
+        self.reduction = OrderedReduction(
+            tensors, self._num_units, exchange, inline_bytes, num_early=len(reduced), interleave=self._interleave
+        )
         can_overlap = exchange.device.type == "cpu" and not sparse and not self._stack.is_sharded
         early = [bucket.indices for bucket in self.reduction.buckets[:-1]] if can_overlap else []
-        is_alone = len(blocks(self._num_units, exchange.world_size)[exchange.rank]) == 1
+        is_alone = len(blocks(self._num_units, exchange.world_size, self._interleave)[exchange.rank]) == 1
         self._early = EarlyStart(reduced, early, self._leave, self._take if is_alone else None)
         self._place = {index: (number, place) for number, group in enumerate(early) for place, index in enumerate(group)}
 

@@ -17,12 +17,13 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU
 from unbroken.core.errors import Refused
+from unbroken.core.order.schedule import Schedule
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
-from unbroken.training.step.bucket import Shares
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.fsdp import OrderedReduceScatter, Round
 from unbroken.training.step.roles import Roles, roles_of
-from unbroken.training.step.sharded import OrderedReduceScatter, ShardedUpdate, _Turn, require_equal_units, require_known_sharding
+from unbroken.training.step.sharded import ShardedUpdate, added_device_bytes, require_known_sharding
 
 
 class Two(nn.Module):
@@ -70,7 +71,7 @@ def test_who_computes_which_units_follows_from_the_meshes(kind: str, expected: R
         roles = roles_of(stack, Exchange(CPU))
         assert roles == expected
         assert roles.members(3) == ([1, 3] if "tp" in kind else [0, 1, 2, 3])
-        require_known_sharding(stack, roles)
+        require_known_sharding(stack)
 
 
 @pytest.mark.parametrize("ranks", [[3, 2, 1, 0], [0, 2, 1, 3]])
@@ -98,18 +99,29 @@ def test_a_mesh_with_tensor_parallelism_outermost_is_refused() -> None:
             {"scaler": torch.amp.GradScaler("cpu")},
             "scaler= looks for overflows on one",
         ),
-        (lambda m: fully_shard(m, mesh=init_device_mesh("cpu", (4, 1), mesh_dim_names=("r", "s"))), {}, "use one dimension, or"),
     ],
 )
 def test_what_would_not_be_exact_is_refused(make: Callable[[nn.Module], nn.Module], options: dict[str, Any], text: str) -> None:
     with fake_world(0, 4), pytest.raises(Refused, match=text):
-        require_known_sharding(stack_of(make(Two()), **options), Roles(0, 4))
+        require_known_sharding(stack_of(make(Two()), **options))
 
 
-def test_ranks_must_share_the_units_out_equally() -> None:
-    require_equal_units(12, 3)
-    with pytest.raises(Refused, match=r"sharded over 3 ranks.* units=4: .*a new folder with units=6"):
-        require_equal_units(4, 3)
+def test_added_memory_follows_the_shard_and_the_largest_module_and_ignores_frozen_parameters() -> None:
+    layers = [[nn.Parameter(torch.empty(8192, 107_000, device="meta"))] for _ in range(80)]  # 70 billion parameters
+    layer, shard = layers[0][0].nbytes, 80 * layers[0][0].nbytes // 64
+    for units, world_size, extra_shards in ((1024, 1024, 0), (1024, 960, 0), (8192, 1024, 2)):
+        added = added_device_bytes(layers, Schedule(units, world_size, shards=64, per_host=8))
+        assert 2 * layer < added - extra_shards * shard < 2.5 * layer
+    schedule, adapter = Schedule(32, 8, 8, 8), nn.Parameter(torch.empty(8192, 16, device="meta"))
+    frozen = [[weight.requires_grad_(False)] for (weight,) in layers]
+    assert added_device_bytes(frozen, schedule) == 0
+    assert added_device_bytes([[*module, adapter] for module in frozen], schedule) == added_device_bytes([[adapter]] * 80, schedule)
+
+
+def test_added_memory_is_the_same_before_and_after_sharding() -> None:
+    with fake_world(3, 4):
+        plain, sharded = (added_device_bytes([model.parameters()], Schedule(16, 4, 4)) for model in (Two(), split("fsdp")))
+    assert plain == sharded > 0
 
 
 # -- a step on one of two ranks -------------------------------------------------------------------------------------------------
@@ -173,13 +185,7 @@ def test_so_is_one_of_a_module_that_others_have_gradients_in(rows: int) -> None:
 def test_a_parameter_that_no_unit_uses_has_no_gradient(update: ShardedUpdate) -> None:
     run_unit(update, 0, both=False)
     run_unit(update, 1, both=False)
-    assert [g is not None for g in update._gradients] == [True, True, False, False]
-
-
-def test_a_unit_without_backward_is_told_before_others_wait_for_it(update: ShardedUpdate) -> None:
-    run_unit(update, 0, weight=0)  # goes through backward
-    with pytest.raises(RuntimeError, match=r"unit 1 went through no backward of the sharded model.* also for one of weight 0"):
-        update.finish_unit(1, "", 0, None)
+    assert [key in update._round.gradients for key in update._sharded] == [True, True, False, False]
 
 
 def test_gradients_of_the_loops_own_backward_are_refused(update: ShardedUpdate) -> None:
@@ -203,7 +209,7 @@ def test_a_module_that_is_used_twice_in_a_unit_is_reduced_once(update: ShardedUp
     update.start_unit()
     update.backward((model(torch.ones(2, 5)) + model(model(torch.ones(2, 5)))).sum(), 1)
     update.finish_unit(0, "", 1, None)
-    assert all(module.has_seen(0) for module in update._modules)
+    assert update._round.gradients.keys() == update._sharded.keys()
 
 
 def test_after_the_run_fsdp_reduces_as_ever(update: ShardedUpdate) -> None:
@@ -218,16 +224,12 @@ def test_after_the_run_fsdp_reduces_as_ever(update: ShardedUpdate) -> None:
 
 def test_sums_are_not_rounded_to_the_type_that_is_computed_in() -> None:
     """One rank alone has nothing to reduce, and adds up in float32: so must several."""
-    module = OrderedReduceScatter("a", _Turn(Shares(4, 2), 0), None)
+    module = OrderedReduceScatter("a", [], Round(), mock.Mock())
     assert module.allocate((4,), dtype=torch.bfloat16, device=CPU).dtype == torch.float32
-    module.close()
-    assert module.allocate((4,), dtype=torch.bfloat16, device=CPU).dtype == torch.bfloat16, "after the run as torch has it"
 
 
 def test_a_module_whose_gradients_come_in_two_parts_is_refused() -> None:
-    turn = _Turn(Shares(4, 2), 0)
-    turn.unit, turn.weight = 0, 1
-    module = OrderedReduceScatter("a", turn, None)
+    module = OrderedReduceScatter("a", [], Round(is_running=True), mock.Mock())
     module(torch.ones(2), torch.ones(4), None, None)
-    with pytest.raises(RuntimeError, match=r"module a was left by backward twice in unit 0: call fully_shard\(\) on a module around"):
+    with pytest.raises(RuntimeError, match=r"module a finished backward twice in one micro-batch: call fully_shard\(\) on a module"):
         module(torch.ones(2), torch.ones(4), None, None)

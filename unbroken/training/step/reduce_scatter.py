@@ -1,0 +1,110 @@
+"""Reduce-scatter a module's gradients along the tree over units, as `core.order.schedule` plans it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+
+from unbroken.core.order.schedule import Schedule, Stage
+from unbroken.core.order.tree import Node, merge, span
+from unbroken.training.step.partial import Partial, add
+
+_subgroups: weakref.WeakValueDictionary[Stage, Any] = weakref.WeakValueDictionary()
+"""Process groups by stage of global ranks. Rollbacks and later runs in this process reuse them."""
+
+
+class ShardSums:
+    """One rank's shard of the partial sums of a flat gradient. All ranks call each method together.
+
+    Args:
+        schedule: The plan of the step.
+        rank: This data-parallel rank.
+        groups: This rank's process group for each stage.
+        shifts: The shift of each unit (see `partial`). The caller fills it in before each round.
+    """
+
+    def __init__(self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: Sequence[int]) -> None:
+        self._schedule, self._rank, self._groups, self._shifts = schedule, rank, groups, shifts
+        self._held: dict[Node, Partial] = {}
+
+    def clear(self) -> None:
+        """Discard the sums."""
+        self._held = {}
+
+    def add(self, number: int, flat: torch.Tensor) -> None:
+        """Add the unsharded gradient of round `number`. Its values are ignored if this rank has no unit in that round."""
+        schedule = self._schedule
+        nodes = {Node(0, unit): Partial(self._shifts[unit], [flat]) for unit in schedule.blocks[self._rank][number : number + 1]}
+        for stage in schedule.shard_stages:
+            shape = (schedule.shards // (stage.stride * stage.size), stage.size, flat.numel() // schedule.shards)
+            nodes = self._exchange(stage, number, _values(nodes), shape, flat)
+        self._held = merge(self._held | nodes, add, schedule.num_units)
+        if number < schedule.num_rounds - 1:
+            for partial, value in zip(self._held.values(), _values(self._held), strict=True):
+                if value._base is not None:  # a view would keep the whole receive buffer alive
+                    partial.sums[0] = value.clone()
+
+    def finish(self, out: torch.Tensor, divisor: float) -> None:
+        """Write this rank's shard of the sum over all units, divided by `divisor`, to `out`."""
+        schedule, values = self._schedule, _values(self._held)
+        self.clear()
+        padding = -out.numel() % (schedule.world_size // schedule.shards)
+        if padding:
+            values = [F.pad(value, (0, padding)) for value in values]
+        size = out.numel() + padding
+        for stage in schedule.replica_stages:
+            size //= stage.size
+            values = _values(self._exchange(stage, schedule.num_rounds - 1, values, (1, stage.size, size), out))
+        (total,) = values
+        if divisor != 1.0:
+            torch._foreach_div_([total], divisor)  # the kernel that unsharded gradients use
+        for stage in reversed(schedule.replica_stages):
+            part, total = total, total.new_empty(total.numel() * stage.size)
+            self._groups[stage]._allgather_base(total, part).wait()
+        out.copy_(total[: out.numel()])
+
+    def _exchange(
+        self, stage: Stage, number: int, values: Sequence[torch.Tensor], shape: tuple[int, int, int], like: torch.Tensor
+    ) -> dict[Node, Partial]:
+        """Send `value.view(shape)[:, i]` of each value to member i, and merge what arrives."""
+        senders, num_units = self._schedule.senders(stage, self._rank, number), self._schedule.num_units
+        nodes, size = [node for sender in senders for node in sender], shape[0] * shape[2]
+        if not nodes:
+            return {}
+        parts = [value.view(shape).transpose(0, 1) for value in values] or [like.new_empty(0)]
+        outgoing = (torch.stack(parts, dim=1) if len(parts) > 1 else parts[0]).contiguous()
+        arrived = like.new_empty(len(nodes), size)
+        received, sent = [size * len(sender) for sender in senders], [size * len(values)] * stage.size
+        self._groups[stage].alltoall_base(arrived.view(-1), outgoing.view(-1), received, sent).wait()
+        shifts = [max(self._shifts[units.start : units.stop]) for units in (span(node, num_units) for node in nodes)]
+        return merge({node: Partial(shift, [part]) for node, shift, part in zip(nodes, shifts, arrived, strict=True)}, add, num_units)
+
+
+def stage_groups(schedule: Schedule, mesh: Any, degree: int) -> dict[Stage, Any]:
+    """Return this rank's process group for each stage. Call on all ranks.
+
+    A stage that spans a dimension of the data-parallel `mesh` uses that dimension's group. `degree` is the tensor-parallel degree.
+    """
+    return {
+        stage: mesh.get_group(dim) if len(stages) == 1 else _subgroup(Stage(stage.stride * degree, stage.size))
+        for dim, stages in ((mesh.ndim - 1, schedule.shard_stages), (0, schedule.replica_stages))
+        for stage in stages
+    }
+
+
+def _subgroup(stage: Stage) -> Any:
+    group = _subgroups.get(stage)
+    if group not in dist.distributed_c10d._world.pg_map:
+        members = dict.fromkeys(stage.members(rank) for rank in range(dist.get_world_size()))
+        group, _ = dist.new_subgroups_by_enumeration([list(ranks) for ranks in members])  # type: ignore[no-untyped-call]
+        _subgroups[stage] = group
+    return group
+
+
+def _values(nodes: Mapping[Node, Partial]) -> list[torch.Tensor]:
+    return [value for partial in nodes.values() for value in partial.sums if value is not None]
