@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import signal
 import sys
 from multiprocessing import Pipe
 from types import ModuleType
@@ -16,12 +15,6 @@ from types import ModuleType
 from unbroken.cluster import forkserver, script
 from unbroken.cluster.forked import ForkedProcess, ForkServer
 from unbroken.core.preload import ONE_THREAD
-
-
-class ServerProcess(ForkedProcess):
-    def kill(self) -> None:
-        if self.poll() is None:
-            os.kill(self.pid, signal.SIGKILL)
 
 
 def prefork_server() -> None:
@@ -46,7 +39,7 @@ def prefork_server() -> None:
     def open_warm(server: ForkServer) -> None:
         ForkServer.open = open_cold
         ours.send((server._modules, dict(os.environ)))
-        server._process, server._connection = ServerProcess(pid), ours
+        server._process, server._connection = ForkedProcess(pid), ours
 
     ForkServer.open = open_warm
 

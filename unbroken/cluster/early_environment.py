@@ -26,16 +26,25 @@ _packages: set[str] = set()
 def recording(modules: Iterable[str]) -> Iterator[None]:
     """Record the variables that are read while the fork server imports `modules`."""
     _packages.update({name.partition(".")[0] for name in modules} - {"unbroken"})
+    with variables_read() as names:
+        yield
+    _read.update(names)
+
+
+@contextmanager
+def variables_read() -> Iterator[set[str]]:
+    """Collect the names that Python code looks up in `os.environ`."""
+    names: set[str] = set()
     kind: Any = type(os.environ)
     original = kind.__getitem__
 
     def getitem(self: Any, name: str) -> Any:
-        _read.add(name)
+        names.add(name)
         return original(self, name)
 
     kind.__getitem__ = getitem
     try:
-        yield
+        yield names
     finally:
         kind.__getitem__ = original
 

@@ -11,14 +11,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from typing import Any
+from multiprocessing.reduction import send_handle
+from typing import Any, NamedTuple
 
 import msgspec
 from torch.distributed.elastic.agent.server import local_elastic_agent
 from torch.distributed.elastic.multiprocessing import start_processes
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
-from unbroken.cluster.forkserver import Order, StandBy, Standing, Started
+from unbroken.cluster import imports
+from unbroken.cluster.forkserver import Extend, Order, StandBy, Standing, Started
 from unbroken.core.os import adopt_orphans, pidfd, wait_any
 from unbroken.core.ports import whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
@@ -32,6 +34,9 @@ ORDER_TIMEOUT_S = 30.0
 END_TIMEOUT_S = 30.0
 """A killed server that does not die in this time is left behind."""
 
+MAX_SUCCESSORS = 16
+"""A script that keeps importing new libraries stops being followed after this many servers."""
+
 ROOM_FOR_TITLES = 4096
 """Padding, so that process titles overwrite the command line and not the environment, which `orphans.py` reads."""
 
@@ -44,12 +49,30 @@ class ServerLost(RuntimeError):
     """The fork server does not answer any more."""
 
 
-class ForkServer:
-    """The launcher's end of a warm fork server. Used by the main thread alone."""
+class _Successor(NamedTuple):
+    """A server that is still importing `entries`."""
 
-    def __init__(self, modules: Sequence[str]) -> None:
+    process: ForkedProcess
+    connection: Connection
+    entries: list[imports.Import]
+
+
+class ForkServer:
+    """The launcher's end of a warm fork server. Use it only from the main thread.
+
+    Args:
+        modules: The modules to import before the first worker starts.
+        import_log: A file in which a worker records its further imports for `learn`, or "" to import only `modules`.
+    """
+
+    def __init__(self, modules: Sequence[str], import_log: str = "") -> None:
+        self.import_log = import_log
+        self._log_offset = 0
+        self._pending: list[imports.Import] = []
+        self._successor: _Successor | None = None
+        self._num_successors = 0
         self._modules = tuple(modules)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._connection: Connection | None = None
         self._is_ready = False
         self.has_forked = False
@@ -70,37 +93,76 @@ class ForkServer:
         """The server's process, None when there is none."""
         return self._process.pid if self._process is not None else None
 
+    @property
+    def pids(self) -> list[int]:
+        """The server, its successor and the standby processes. All of them outlive a restart."""
+        servers = (self._process, self._successor.process if self._successor else None)
+        return [*(server.pid for server in servers if server is not None), *self.standby]
+
     def warm_up(self) -> None:
-        """Wait until the server is ready, or gone: the next fork says why."""
+        """Wait until the server is ready. If it has died, the next `fork` raises."""
         with contextlib.suppress(ServerLost):
             self._warm_up()
 
+    def learn(self, context: Any, say: Callable[[str], None]) -> None:
+        """Preload the libraries that the workers of `context` have imported. Call periodically; it never waits for an import.
+
+        Learning ends at the first unsafe import, which is reported to `say`. Later libraries may rely on being imported after it.
+        """
+        if self._successor is not None and self._successor.connection.poll():
+            self._hear_successor(self._successor, say)
+        entries, self._log_offset = imports.read(self.import_log, self._log_offset)
+        self._pending += entries
+        if entries or not self._pending or self._successor is not None or not isinstance(context, ForkedContext):
+            return
+        entries, self._pending = self._pending, []
+        self._num_successors += 1
+        if self._num_successors >= MAX_SUCCESSORS:
+            self.import_log = ""
+        ours, theirs = Pipe()
+        with theirs, contextlib.suppress(ServerLost):  # the next `fork` reports it
+            request = Extend(entries=tuple(entries), argv=context.argv(0), per_worker=tuple(context.envs[0]))
+            self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
+
     def close(self) -> None:
-        """Let the server and the standby processes end; its workers have other parents."""
+        """Stop the server, its successor and the standby processes. Workers keep running."""
+        self._drop_successor()
+        self._stop()
+
+    def _hear_successor(self, successor: _Successor, say: Callable[[str], None]) -> None:
+        """Switch to a successor that is ready. If an import was unsafe, queue the ones before it for another successor."""
+        names = [entry.name for entry in successor.entries]
+        try:
+            warmed = msgspec.json.decode(successor.connection.recv_bytes(), type=Warmed)
+        except (EOFError, OSError):
+            warmed = Warmed(dropped={names[0]: "or a later import ended the fork server"}, spoiled_by=names[0])
+        if name := warmed.spoiled_by:
+            say(f"restarts will import {name} and later libraries again, because it {warmed.dropped[name]}")
+            self._drop_successor()
+            self.import_log, self._pending = "", successor.entries[: names.index(name)]
+        else:
+            self._stop()
+            self._process, self._connection, self._is_ready, self._successor = successor.process, successor.connection, True, None
+
+    def _drop_successor(self) -> None:
+        if self._successor is not None:
+            _kill(self._successor.process)
+            self._successor.connection.close()
+            self._successor = None
+
+    def _stop(self) -> None:
         if self._connection is not None:
             self._connection.close()
         if self._process is not None:
-            self._process.kill()
-            with contextlib.suppress(subprocess.TimeoutExpired):  # it sits in the kernel: init reaps it when we have ended
-                self._process.wait(END_TIMEOUT_S)
-        for pid in self.standby:  # our children, whom nobody needs any more
-            with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                os.kill(pid, signal.SIGKILL)
-                ForkedProcess(pid).wait(END_TIMEOUT_S)
+            _kill(self._process)
+        for pid in self.standby:
+            _kill(ForkedProcess(pid))
         self._process, self._connection, self._is_ready, self.standby = None, None, False, ()
 
     def fork(self, order: Order) -> int:
-        """Start one worker and become its parent; its process number. ServerLost when that cannot be."""
+        """Start one worker as a child of this process and return its pid. Raises ServerLost on failure."""
         self._warm_up()
-        adopt_orphans(True)
-        try:
-            self._say(order)
-            started = self._hear(Started, ORDER_TIMEOUT_S)
-        finally:
-            adopt_orphans(False)
-        if started.error:
-            raise ServerLost(started.error)
-        pid: int = started.pid
+        pid = self._start(order)
         self.standby = tuple(other for other in self.standby if other != pid)
         self.has_forked = True
         return pid
@@ -132,10 +194,24 @@ class ForkServer:
                 self.open()
             self._is_ready = not warmed.spoiled_by
 
-    def _say(self, order: Order | StandBy) -> None:
+    def _start(self, request: Order | Extend, attached: Connection | None = None) -> int:
+        """Have the server fork a process, adopt it, and return its pid."""
+        adopt_orphans(True)
+        try:
+            self._say(request, attached)
+            started: Started = self._hear(Started, ORDER_TIMEOUT_S)
+        finally:
+            adopt_orphans(False)
+        if started.error:
+            raise ServerLost(started.error)
+        return started.pid
+
+    def _say(self, order: Order | StandBy | Extend, attached: Connection | None = None) -> None:
         assert self._connection is not None
         try:
             self._connection.send_bytes(msgspec.json.encode(order))
+            if attached is not None:
+                send_handle(self._connection, attached.fileno(), self.pid)
         except OSError as error:
             raise ServerLost(str(error)) from error
 
@@ -149,8 +225,14 @@ class ForkServer:
             raise ServerLost(f"it ended: {type(error).__name__}") from error
 
 
+def _kill(process: subprocess.Popen[bytes] | ForkedProcess) -> None:
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # init reaps a process that is stuck in the kernel
+        process.kill()
+        process.wait(END_TIMEOUT_S)
+
+
 class ForkedProcess:
-    """What TorchElastic asks of a `Popen`. The process is our child."""
+    """An adopted child process, with the part of `Popen`'s interface that TorchElastic uses."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -163,6 +245,11 @@ class ForkedProcess:
             if found:
                 self.returncode = os.waitstatus_to_exitcode(status)
         return self.returncode
+
+    def kill(self) -> None:
+        """Send SIGKILL unless the process has exited."""
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
 
     def wait(self, timeout: float) -> int:
         """The exit code; subprocess.TimeoutExpired when it has not ended in time."""
@@ -208,13 +295,18 @@ class ForkedContext(SubprocessContext):
         self.subprocess_handlers[local].proc.poll()
         return self._fork(local, {"TORCHELASTIC_RESTART_COUNT": str(attempt)}, appends=True)
 
+    def argv(self, local: int) -> tuple[str, ...]:
+        """Return the program and arguments of a local rank."""
+        return tuple(map(str, self.args[local][len(WORKER_COMMAND) :]))
+
     def _fork(self, local: int, more: dict[str, str], *, appends: bool = False) -> int:
         order = Order(
-            argv=tuple(map(str, self.args[local][len(WORKER_COMMAND) :])),
+            argv=self.argv(local),
             env=dict(whole_environment()) | self.envs[local] | more,
             stdout=self.stdouts[local] or "",
             stderr=self.stderrs[local] or "",
             appends=appends,
+            import_log="" if local else self._server.import_log,
         )
         pid = self._server.fork(order)
         handler: Any = ForkedWorker(ForkedProcess(pid))

@@ -5,10 +5,14 @@
 Threads and an initialised accelerator do not survive a fork, so the server checks for them after each import. An offending module is
 dropped and reported. Workers are double-forked and adopted by the launcher, a subreaper, which can then wait for and signal them as its own
 children. Standby processes are forked in advance, so a restart does not wait for the forks either.
+
+An import cannot be undone. To add the libraries that the workers turn out to use, the server therefore forks a successor, which imports
+them while this server stays available. The launcher switches to the successor only if it is still safe to fork.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
@@ -16,17 +20,18 @@ import random
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
+from multiprocessing.reduction import recv_handle
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import Struct
 from setproctitle import setproctitle
 
-from unbroken.cluster import early_environment, script
+from unbroken.cluster import early_environment, imports, script
 from unbroken.cluster.standby import hold, place_of, say
 from unbroken.core.os import die_with_parent, num_threads
 from unbroken.core.ports import SystemClock
@@ -38,11 +43,15 @@ ADOPTION_TIMEOUT_S = 5.0
 GROUP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """Job-wide scheduler signals. They are meant for the workers; the server exits with the launcher."""
 
+_exported: dict[str, str] = {}
+"""Variables that a successor's imports have set. Workers get them, as if they had run the imports themselves."""
+
 
 class Order(Struct, frozen=True, kw_only=True, tag=True):
     """A request to start one worker. `argv` holds the arguments of `python -m unbroken.cluster.worker`.
 
-    An empty `stdout` or `stderr` inherits the server's stream. `appends` preserves a previous worker's output.
+    An empty `stdout` or `stderr` inherits the server's stream. `appends` preserves a previous worker's output. The worker records its
+    imports in the file `import_log`, if one is given.
     """
 
     argv: tuple[str, ...]
@@ -50,17 +59,29 @@ class Order(Struct, frozen=True, kw_only=True, tag=True):
     stdout: str = ""
     stderr: str = ""
     appends: bool = False
+    import_log: str = ""
+
+
+class Extend(Struct, frozen=True, kw_only=True, tag=True):
+    """A request to fork a successor that repeats a worker's imports. The descriptor of its connection follows.
+
+    `argv` is that worker's command line, and `per_worker` names the variables that the launcher sets for each worker.
+    """
+
+    entries: tuple[imports.Import, ...]
+    argv: tuple[str, ...]
+    per_worker: tuple[str, ...]
 
 
 class StandBy(Struct, frozen=True, kw_only=True, tag=True):
-    """Have so many standby processes; where environments are given, one for each that holds a context on its device (`standby.py`)."""
+    """A request to keep `count` standby processes. With `environments`, each holds a context on one worker's device."""
 
     count: int = 0
     environments: tuple[dict[str, str], ...] = ()
 
 
 class Waiting(NamedTuple):
-    """A standby process, and where its order goes in. `place`: the device whose context it holds, "" without one."""
+    """A standby process and the pipe for its order. `place` is the device whose context it holds, or ""."""
 
     pid: int
     end: Connection
@@ -68,13 +89,13 @@ class Waiting(NamedTuple):
 
 
 class Standing(Struct, frozen=True, kw_only=True):
-    """The standby processes there are; fewer than asked for where the system gives no more."""
+    """The current standby processes. There are fewer than requested if a fork failed."""
 
     pids: tuple[int, ...]
 
 
 class Started(Struct, frozen=True, kw_only=True):
-    """The worker's process number, or why it could not be started."""
+    """The pid of the new process, or why it could not be started."""
 
     pid: int = 0
     error: str = ""
@@ -90,6 +111,10 @@ def main(argv: list[str]) -> None:
     connection = Connection(int(argv[0]))
     with early_environment.recording(argv[1:]):
         connection.send_bytes(msgspec.json.encode(preload(argv[1:])))
+    _serve(connection, launcher, on_interrupt)
+
+
+def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
     gc.collect()
     gc.freeze()  # what is here already is never garbage: a collection in a worker must not touch, and so copy, all of it
     standby: list[Waiting] = []
@@ -103,20 +128,24 @@ def main(argv: list[str]) -> None:
 
     while True:
         try:
-            asked = msgspec.json.decode(connection.recv_bytes(), type=Order | StandBy)
+            asked = msgspec.json.decode(connection.recv_bytes(), type=Order | StandBy | Extend)
         except EOFError:
             return
         answer: Standing | Started
         if isinstance(asked, StandBy):
             _fill(standby, asked, leave, on_interrupt)
             answer = Standing(pids=tuple(one.pid for one in standby))
+        elif isinstance(asked, Extend):
+            successor = Connection(recv_handle(connection))
+            answer = fork_worker(partial(_succeed, leave, asked, successor, on_interrupt))
+            successor.close()
         else:
             answer = _call(standby, asked) or fork_worker(partial(_work, leave, asked, on_interrupt))
         connection.send_bytes(msgspec.json.encode(answer))
 
 
 def preload(modules: list[str]) -> Warmed:
-    """Import modules. What cannot be imported is left out; after one that spoils the process the server is of no use any more."""
+    """Import modules, skipping those that fail. Stop at the first that makes this process unsafe to fork."""
     dropped: dict[str, str] = {}
     for name in modules:
         try:
@@ -130,8 +159,44 @@ def preload(modules: list[str]) -> Warmed:
     return Warmed(dropped=dropped)
 
 
+def _succeed(leave: Callable[[], None], request: Extend, connection: Connection, on_interrupt: Any) -> None:
+    """Repeat a worker's imports and report the result. If all were safe, serve the launcher on `connection`."""
+    leave()
+    die_with_parent()
+    sys.argv = list(request.argv[request.argv[0] == "-m" :])
+    for name in request.per_worker:  # a scheduler may have given the launcher a RANK too
+        os.environ.pop(name, None)
+    os.environ.update(imports.SERVER_ONLY)
+    before, warmed = dict(os.environ), Warmed(dropped={})
+    with _silenced():
+        for entry in request.entries:
+            if reason := imports.repeat(entry) or unsafe():
+                warmed = Warmed(dropped={entry.name: reason}, spoiled_by=entry.name)
+                break
+    _exported.update(os.environ.items() - before.items())
+    connection.send_bytes(msgspec.json.encode(warmed))
+    if not warmed.spoiled_by:
+        _serve(connection, os.getppid(), on_interrupt)
+    os._exit(0)
+
+
+@contextlib.contextmanager
+def _silenced() -> Iterator[None]:
+    """Discard output. The worker has already printed what these imports print."""
+    saved = {number: os.dup(number) for number in (1, 2)}
+    with open(os.devnull, "wb") as null:
+        for number in saved:
+            os.dup2(null.fileno(), number)
+    try:
+        yield
+    finally:
+        for number, fd in saved.items():
+            os.dup2(fd, number)
+            os.close(fd)
+
+
 def unsafe() -> str:
-    """Why this process must not fork, "" if it may."""
+    """Return why this process must not fork, or "" if it may."""
     threads = num_threads()
     if threads > 1:
         return f"started {threads - 1} threads, which a fork does not copy"
@@ -161,7 +226,7 @@ def _fill(standby: list[Waiting], asked: StandBy, leave: Callable[[], None], on_
 
 
 def _call(standby: list[Waiting], order: Order) -> Started | None:
-    """Give the order to a process that stands by for this device, or for any; None where none lives."""
+    """Send the order to a suitable standby process. Return None if there is none."""
     for one in [one for one in standby if one.place in ("", place_of(order.env))]:
         standby.remove(one)
         try:
@@ -180,7 +245,7 @@ def _work(leave: Callable[[], None], order: Order, on_interrupt: Any) -> None:
 
 
 def _stand_by(leave: Callable[[], None], ours: Connection, orders: Connection, on_interrupt: Any, env: dict[str, str]) -> None:
-    """Wait for an order, with a context on the device that `env` means, if any; without an order, end with the launcher or the server."""
+    """Wait for an order, holding a device context if `env` is given. Exit with the launcher or the server."""
     ours.close()
     leave()
     die_with_parent()
@@ -223,10 +288,10 @@ def fork_worker(become: Callable[[], None]) -> Started:
 
 
 def _become_worker(order: Order, on_interrupt: Any) -> None:
-    """Be what `python -m unbroken.cluster.worker` would be, had it just been started with this environment."""
+    """Run the order as a newly started `python -m unbroken.cluster.worker` would."""
     signal.signal(signal.SIGINT, on_interrupt)
     os.environ.clear()
-    os.environ.update(order.env)
+    os.environ.update(order.env | _exported)
     tempfile.tempdir = None  # torch has looked it up in the server's environment
     for path, number in ((order.stdout, 1), (order.stderr, 2)):
         if path:
@@ -240,6 +305,8 @@ def _become_worker(order: Order, on_interrupt: Any) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
     if "UNBROKEN_LAUNCHER_PID" in order.env:
         early_environment.watch(order.argv)
+    if order.import_log:
+        imports.record(order.import_log, order.argv)
     script.main(list(order.argv))
 
 

@@ -1,0 +1,123 @@
+"""The fork server preloads the libraries that a worker imported, unless a restarted worker could tell the difference."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tests.rigs.launched import is_running, wait_until
+from tests.rigs.warm import search_path
+from unbroken.cluster.forked import ForkedContext, ForkedProcess, ForkServer
+from unbroken.cluster.forkserver import Order
+
+WARM = "import sys; print(*(name for name in ('first', 'odd', 'last', 'own') if name in sys.modules))"
+
+
+class Job:
+    """A fork server, a script, and a folder of installed libraries."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.said: list[str] = []
+        self.server = ForkServer((), str(folder / "imports"))
+        self._argv = (str(folder / "script.py"),)
+        self._env = dict(os.environ)
+
+    def install(self, **sources: str) -> None:
+        for name, source in sources.items():
+            (self.folder / "site-packages" / f"{name}.py").write_text(source)
+
+    def run(self, code: str) -> str:
+        (self.folder / "script.py").write_text(code)
+        out = self.folder / "out"
+        out.write_text("")
+        streams = {"stdout": str(out), "stderr": str(out), "appends": True}
+        order = Order(argv=self._argv, env=self._env, import_log=self.server.import_log, **streams)
+        ForkedProcess(self.server.fork(order)).wait(120)
+        return out.read_text().strip()
+
+    def tick(self) -> bool:
+        """Return True when there is nothing left to learn."""
+        self.server.learn(Mock(ForkedContext, envs={0: {"RANK": "0"}}, argv=lambda _: self._argv), self.said.append)
+        return not self.server._pending and self.server._successor is None
+
+    def learn(self) -> None:
+        wait_until(self.tick, "the end of learning", 120)
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "own.py").write_text("import first")
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path / 'site-packages'}:{search_path()}")
+    monkeypatch.setenv("RANK", "0")  # as Kubernetes operators do
+    made = Job(tmp_path)
+    made.install(first="def f(): pass\nclass Base: pass", odd="", last="")
+    made.server.open()
+    yield made
+    pids = made.server.pids
+    made.server.close()
+    assert not any(map(is_running, pids))
+
+
+def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: Job) -> None:
+    job.install(odd="import importlib, os\nos.environ['SET_BY_ODD'] = 'yes'\ndef lazy(): importlib.import_module('last')")
+    assert job.run(f"{WARM}; import own, odd") == ""
+    first_server = job.server.pid
+    job.learn()
+    assert job.run(f"{WARM}; import odd; odd.lazy()") == "first odd"
+    job.learn()
+    assert job.run(f"{WARM}; import os; print(os.environ['SET_BY_ODD'])") == "first odd last\nyes"
+    assert not job.said and not is_running(first_server)
+
+
+UNSAFE = {
+    "started 1 threads": ("", "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()"),
+    "reads RANK": ("", "import os; rank = os.getenv('RANK')"),
+    "reads CACHE": ("import os; os.environ['CACHE'] = 'here'", "import os; cache = os.getenv('CACHE')"),
+    "odd.py open": ("", "file = open(__file__)"),
+    "random number generator": ("", "import random; random.seed(1)"),
+    "defines odd differently": ("first.f = lambda: 1", "from first import f"),
+    "may patch a library": ("first.Base = dict", "import first\nclass Model(first.Base): pass"),
+    "imports own": ("", "import own"),
+    "raised SystemExit": ("first.ready = True", "import first, sys; hasattr(first, 'ready') or sys.exit(1)"),
+}
+
+
+@pytest.mark.parametrize("reason", UNSAFE)
+def test_preloading_ends_before_an_unsafe_import(job: Job, reason: str) -> None:
+    preparation, source = UNSAFE[reason]
+    job.install(odd=source)
+    assert job.run(f"import first\n{preparation}\nimport odd, last") == ""
+    job.learn()
+    assert job.run(WARM) == "first"
+    assert len(job.said) == 1 and "import odd" in job.said[0] and reason in job.said[0]
+
+
+@pytest.mark.parametrize("fault", ["time.sleep(600)", "os._exit(1)"])
+def test_workers_start_although_an_import_hangs_or_crashes_in_the_server(job: Job, fault: str) -> None:
+    job.install(odd=f"import os, time\nif 'RANK' not in os.environ: {fault}")
+    job.run("import odd")
+    wait_until(lambda: job.tick() or len(job.server.pids) == 2, "a successor")
+    if "exit" in fault:
+        job.learn()
+        assert "ended the fork server" in job.said[0]
+    assert job.run(f"{WARM}; print('started')") == "started"
+
+
+def test_a_failed_import_shows_only_the_programs_frames(job: Job) -> None:
+    job.install(first="raise ValueError('mine')")
+    text = job.run("import own")
+    assert text.count("File ") == 3 and "ValueError: mine" in text, text
+
+
+@pytest.mark.long
+def test_the_lazy_modules_of_transformers_are_preloaded(job: Job) -> None:
+    job.run("import transformers as t; t.Trainer; t.AutoModelForCausalLM.from_config(t.GPT2Config(n_layer=1, n_embd=12))")
+    job.learn()
+    assert not job.said
+    assert job.run("import sys; print({'transformers.trainer', 'transformers.models.gpt2.modeling_gpt2'} <= set(sys.modules))") == "True"
