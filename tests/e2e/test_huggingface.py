@@ -235,9 +235,9 @@ def test_arguments_that_cannot_be_kept_are_refused(tmp_path: Path, argument: str
 
 
 @pytest.mark.parametrize(
-    ("name", "what"), [("is_fsdp_enabled", "FSDP"), ("is_deepspeed_enabled", "DeepSpeed"), ("_run_epoch", "no _run_epoch")]
+    ("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("is_deepspeed_enabled", "DeepSpeed"), ("_run_epoch", "no _run_epoch")]
 )
-def test_sharded_models_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
+def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
     trainer = SimpleNamespace(**dict.fromkeys(NEEDED))
     if name == "_run_epoch":
         del trainer._run_epoch

@@ -69,6 +69,9 @@ class ThreadExchange(Exchange):
         if self._meeting is None:
             raise ExchangeFailed("the ranks are not connected any more")
 
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.copy_(self._swap(tensor, torch.Tensor.clone)[0])
+
     def scatter(self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None) -> torch.Tensor:
         assert frames.dtype == torch.uint8 and frames.numel() == sum(sent), "what is sent is what was announced"
         arrived = self._swap(torch.split(frames, sent), lambda theirs: theirs[self.rank].clone())

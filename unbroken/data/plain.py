@@ -25,7 +25,7 @@ class PlainLoader:
         has_workers = self._position.can_skip and loader.num_workers > 0
         self._workers = ResumableWorkers(loader) if has_workers else None
         self._saved: Mapping[str, Any] = {}
-        self._is_resplit = False
+        self._is_resplit = self._is_converted = False
         self.inexact = "" if has_workers or isinstance(loader, list | tuple) else self._position.inexact
 
     @property
@@ -43,6 +43,12 @@ class PlainLoader:
 
     def state(self) -> dict[str, Any]:
         return {"position": self._position.state(), "workers": dict(self._workers.state) if self._workers else {}}
+
+    def resplit(self, saved: Mapping[str, Any], epoch: int, done: int) -> int | None:
+        """See `PositionedLoader.resplit`."""
+        converted = self._position.resplit(saved["position"], epoch, done)
+        self._is_converted = converted is not None
+        return converted
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
         """Restore the samplers. Call it before the script's own code at the start of the epoch."""
@@ -65,7 +71,7 @@ class PlainLoader:
         reloaded = done % self._loader.num_workers if workers else 0 if position.can_skip else done
         position.enter(epoch, streams, self._saved, done - reloaded)
         batches = workers.iterate() if workers else iter(self._loader)
-        if self._is_resplit and position.can_skip:  # the sampler still needs the generators as they were at the start of the epoch
+        if self._is_resplit and position.can_skip and not self._is_converted:  # the sampler needs the generators of the epoch's start
             return islice(batches, reloaded, None)
         deque(islice(batches, reloaded), maxlen=0)
         position.catch_up(streams, now, self._saved)

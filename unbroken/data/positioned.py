@@ -19,6 +19,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.order.streams import stream_seed
+from unbroken.data.epoch_order import Dealer, Record
 from unbroken.data.order_state import OrderState, fingerprint_of
 from unbroken.data.source import seed_streams
 from unbroken.state.rng import Streams
@@ -56,6 +57,8 @@ class PositionedBatches(BatchSampler):
         self._expected: tuple[int, int, Mapping[str, Any] | None] | None = None
         self._own: Any = None
         self._is_disturbed = False
+        self.dealer = Dealer.of(inner)
+        self.epoch_order: Record = {}
         self.trace: dict[str, Any] = {}
         self.has_new_draws = False
         """Whether the sampler has used the global generators beyond the replayed position."""
@@ -99,6 +102,10 @@ class PositionedBatches(BatchSampler):
             "disturbed": {},
         }
         drawn = self._record(batches, 0) if replay is None else self._replay(replay)
+        if self.dealer is not None and "shift" in self.epoch_order and self.epoch_order["epoch"] == epoch:
+            drawn = (batch for _, batch in zip(drawn, self.dealer.batches(self.epoch_order), strict=False))  # the sampler still advances
+        elif replay is None:
+            self.epoch_order = self.dealer.record(epoch) if self.dealer else {}
         for number, batch in enumerate(drawn):
             if number < skip:
                 continue
@@ -188,6 +195,8 @@ class PositionedLoader:
         self.inexact = WORKERS if self._loader.num_workers else ""
         self._name = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
         self._batches = PositionedBatches(getattr(self._loader, self._name), self._order, None if self.inexact else seed, rank)
+        if hasattr(loader, "_fetch_batches"):  # Accelerate's dispatcher reads the batches of all ranks on the first
+            self._batches.dealer = None
         _put(self._loader, self._name, self._batches)
 
     @property
@@ -197,8 +206,30 @@ class PositionedLoader:
 
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""
-        trace = {} if self._batches is None else dict(self._batches.trace)
-        return {"at_pass": self._at_pass, "generators": self._read(), "order": self._order.read(), "trace": trace}
+        trace, record = ({}, {}) if self._batches is None else (dict(self._batches.trace), self._batches.epoch_order)
+        return {"at_pass": self._at_pass, "generators": self._read(), "order": self._order.read(), "trace": trace, "epoch_order": record}
+
+    def resplit(self, saved: dict[str, Any], epoch: int, done: int) -> int | None:
+        """Convert a saved state in place to this loader's batch split, so that the epoch continues at its first unused sample.
+
+        Args:
+            saved: What `state` returned.
+            epoch: The current epoch.
+            done: Its number of finished batches at the checkpoint.
+
+        Returns:
+            The number of batches to skip now, or None if the order of either loader is unknown.
+        """
+        record, dealer = saved.get("epoch_order", {}), self._batches.dealer if self._batches is not None else None
+        is_current = record.get("epoch") == epoch
+        if not done and not (is_current and record.get("shift")):
+            saved["epoch_order"] = {}
+            return 0
+        if dealer is None or not is_current or record["size"] != dealer.size:
+            saved["epoch_order"] = {}
+            return None
+        saved["epoch_order"], done = dealer.convert(record, done)
+        return done
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         """Restore the samplers. Call it before user code that starts a new epoch, such as `sampler.set_epoch`.
@@ -208,6 +239,8 @@ class PositionedLoader:
             is_resplit: The batch split has changed, so the saved epoch cannot be replayed batch by batch.
         """
         self._is_restored, self._is_resplit = True, is_resplit
+        if self._batches is not None:
+            self._batches.epoch_order = saved.get("epoch_order", {})
         self._write(saved["generators"])
         self._write_order(saved.get("order"))
 

@@ -6,7 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-_LABELS = {"batch": "batch size", "accumulation": "accumulation", "world_size": "processes", "batches": "batches per epoch"}
+_LABELS = {
+    "batch": "batch size",
+    "accumulation": "accumulation",
+    "world_size": "processes",
+    "batches": "batches per epoch",
+    "ranks_per_batch": "processes per batch",
+}
 
 
 def split_of(metadata: Mapping[str, Any]) -> dict[str, int]:
@@ -16,20 +22,28 @@ def split_of(metadata: Mapping[str, Any]) -> dict[str, int]:
 
 @dataclass(frozen=True)
 class SplitChange:
-    """A loader's metadata at the checkpoint and now. An unknown batch size is 0 and an unknown number of batches is -1."""
+    """A loader's metadata at the checkpoint and now. An unknown batch size is 0 and an unknown number of batches is -1.
+
+    Attributes:
+        converted: The number of finished batches under the new split, if the loader can continue at the first unused sample.
+    """
 
     before: Mapping[str, Any]
     now: Mapping[str, Any]
+    converted: int | None = None
 
     def batches(self, done: int, accumulation: int | None = None) -> int:
         """Convert a rank's number of finished batches in the current epoch.
 
-        The result is rounded down to a whole update, so a few samples may be used twice. A finished epoch stays finished.
+        Without `converted`, the result is rounded down to a whole update, so a few samples may be used twice.
+        A finished epoch stays finished.
 
         Args:
             done: The number at the checkpoint.
             accumulation: Batches per update, if a schedule overrides the value in the metadata.
         """
+        if self.converted is not None:
+            return self.converted
         old_length, length = (int(side.get("batches", -1)) for side in (self.before, self.now))
         if 0 < old_length <= done and length > 0:
             return length
@@ -38,17 +52,27 @@ class SplitChange:
         elif old_length > 0 and length > 0:
             done = done * length // old_length
         else:
-            done = done * self.before["world_size"] // self.now["world_size"]
+            done = done * _data_ranks(self.before) // _data_ranks(self.now)
         if length > 0:
             done = min(done, length - 1)
         return done - done % (accumulation or int(self.now.get("accumulation", 1)))
 
     def __str__(self) -> str:
         before, now = self.before.get, self.now.get
-        changes = ", ".join(f"{label} {before(name)} -> {now(name)}" for name, label in _LABELS.items() if before(name) != now(name))
-        return f"inexact resume with another batch split ({changes}): the current epoch may repeat or omit samples"
+        changes = ", ".join(f"{label} {before(name, 1)} -> {now(name, 1)}" for name, label in _LABELS.items() if before(name) != now(name))
+        data = "the current epoch may repeat or omit samples" if self.converted is None else "the data continues at the first unused sample"
+        return f"inexact resume with another batch split ({changes}): {data}"
+
+
+def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `metadata` with the split of `other`."""
+    return {name: value for name, value in metadata.items() if name not in _LABELS} | split_of(other)
+
+
+def _data_ranks(metadata: Mapping[str, Any]) -> int:
+    return int(metadata["world_size"] // metadata.get("ranks_per_batch", 1))
 
 
 def _global_batch(metadata: Mapping[str, Any]) -> int:
     is_global = metadata.get("loader") == "accelerate"  # the other loaders record the batch size per process
-    return int(metadata.get("batch") or 0) * (1 if is_global else int(metadata["world_size"]))
+    return int(metadata.get("batch") or 0) * (1 if is_global else _data_ranks(metadata))

@@ -36,8 +36,7 @@ from accelerate import skip_first_batches  # noqa: E402  (not before its version
 
 __all__ = ["AcceleratedRun", "follow"]
 
-_PLAIN = {"NO", "MULTI_CPU", "MULTI_GPU", "MULTI_NPU", "MULTI_XPU", "MULTI_MLU", "MULTI_MUSA", "MULTI_SDAA"}
-"""Kinds of parallelism in which every rank holds the whole model."""
+_UNSUPPORTED = {"DEEPSPEED", "MEGATRON_LM", "XLA"}
 
 
 def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) -> AcceleratedRun:
@@ -54,7 +53,7 @@ def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) ->
 
     Raises:
         NoCheckpoint: A checkpoint is required, and none is usable.
-        Refused: The accelerator may shard the model, the folder is in use, or its state does not fit the objects.
+        Refused: The accelerator uses DeepSpeed, Megatron-LM or XLA, the folder is in use, or its state does not fit the objects.
     """
     return AcceleratedRun(directory, accelerator, **given)
 
@@ -74,7 +73,7 @@ class _Progress:
 
 
 class AcceleratedRun:
-    """An Accelerate loop that resumes at the same batch with the same RNG state. Sharded models are not supported.
+    """An Accelerate loop that resumes at the same batch with the same RNG state.
 
     Args:
         directory: The run folder.
@@ -100,16 +99,15 @@ class AcceleratedRun:
         extras: dict[str, Any] | None = None,
         **options: Unpack[Options],
     ) -> None:
-        if accelerator.distributed_type.value not in _PLAIN:
-            kind = accelerator.distributed_type.value
-            raise Refused(f"{kind} may shard the model, which is not supported here: save it through unbroken.integrations.dcp")
+        if (kind := accelerator.distributed_type.value) in _UNSUPPORTED:
+            raise Refused(f"distributed_type {kind} is not supported: use DDP or FSDP, or see docs/engines.md")
         wrapped = keyed_parts(model, "model")
         self._accelerator = accelerator
         self._loader = loader
         self._progress = _Progress()
         self._placed = PositionedLoader(loader, options.get("seed") or 0, accelerator.process_index)
         parts = Parts(
-            models={key: accelerator.unwrap_model(one) for key, one in wrapped.items()},
+            models={key: one if kind == "FSDP" else accelerator.unwrap_model(one) for key, one in wrapped.items()},
             optimizers=keyed_parts(optimizer, "optimizer"),
             schedulers=keyed_parts(scheduler, "scheduler"),
             scaler=accelerator.scaler,
@@ -121,6 +119,7 @@ class AcceleratedRun:
             accumulation * accelerator.num_processes,
             lambda: {"place": self._placed.state()},
             self._placed.inexact,
+            lambda saved, _: self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches),
         )
         try:
             self._own_loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), **options)

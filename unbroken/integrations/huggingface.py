@@ -18,6 +18,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.data.foreign import num_samples
 from unbroken.data.positioned import PositionedLoader
+from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import has_user_hooks
 from unbroken.integrations.huggingface_state import NEEDED, Progress, RankPart
 from unbroken.integrations.versions import require
@@ -56,7 +57,7 @@ class UnbrokenCallback(TrainerCallback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `train()`, for sharded models, `ignore_data_skip`, `auto_find_batch_size` and hyperparameter searches.
+        Refused: From `train()`, for DeepSpeed, `ignore_data_skip`, `auto_find_batch_size` and hyperparameter searches.
     """
 
     def __init__(
@@ -114,6 +115,8 @@ class TrainerLoop:
         self._rewind: Rewind | None = None
         self._is_mid_epoch = False
         """Whether the first batch of a partly finished epoch is still to come."""
+        self._omitted = 0
+        """How many batches the next update lacks. After a change of the batch split, an epoch may resume inside an update."""
 
     def open(self, directory: str | os.PathLike[str], extras: dict[str, Any], options: dict[str, Any]) -> None:
         """Restore the run, or create it from the Trainer's state or from `start_from`."""
@@ -129,7 +132,7 @@ class TrainerLoop:
             extras={"trainer": self._progress} | extras,
         )
         per_step = args.gradient_accumulation_steps * args.world_size
-        data = OwnLoopData(_facts(trainer, self._loader), per_step, own.state, self._placed.inexact)
+        data = OwnLoopData(_facts(trainer, self._loader), per_step, own.state, self._placed.inexact, self._resplit)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}
@@ -169,6 +172,9 @@ class TrainerLoop:
         self._give_back()
         if hasattr(self, "own_loop"):
             self.own_loop.abandon()
+
+    def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
+        return self._placed.resplit(saved["place"], self._progress.epoch, self._progress.updates * change.before["accumulation"])
 
     def _give_back(self) -> None:
         for name in self._theirs:
@@ -223,7 +229,9 @@ class TrainerLoop:
         self._repeat_hooks(range(min(first_epoch, progress.epoch), progress.epoch + has_begun), updates_per_epoch)
         self._placed.restore(self.own_loop.rank_state["place"], is_resplit=change is not None)
         if change is not None:
-            progress.updates = change.batches(progress.updates * change.before["accumulation"]) // change.now["accumulation"]
+            done = change.batches(progress.updates * change.before["accumulation"])
+            is_finished = done == change.now["batches"]
+            progress.updates, self._omitted = (updates_per_epoch, 0) if is_finished else divmod(done, change.now["accumulation"])
             self._own.step_offset = self._trainer.state.global_step - progress.epoch * updates_per_epoch - progress.updates
         self._own.shift_schedule()
         if not has_begun and not self._is_over():
@@ -273,7 +281,7 @@ class TrainerLoop:
                 self._placed.begin(epoch, self.own_loop.streams)
             else:
                 self._enter(epoch)
-            done = progress.updates * trainer.args.gradient_accumulation_steps
+            done = progress.updates * trainer.args.gradient_accumulation_steps + self._omitted
             if done and hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(epoch)  # the Trainer sets it only on the copy that skips batches
             place = {"resume_from_checkpoint": _OURS if done else None, "epochs_trained": epoch, "steps_trained_in_current_epoch": done}
@@ -289,15 +297,18 @@ class TrainerLoop:
             progress.epoch, progress.updates = epoch + 1, 0
         self.own_loop.boundary(last=bool(ends))
 
-    def _get_batch_samples(self, *args: Any, **given: Any) -> Any:
+    def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
         """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
         self.own_loop.boundary()
         self.own_loop.begin()
-        batches = self._theirs["get_batch_samples"](*args, **given)
+        batches = self._theirs["get_batch_samples"](epoch_iterator, num_batches - self._omitted, *args, **given)
         self._placed.put_back()
         if self._is_mid_epoch:
             self._is_mid_epoch = False
             self._placed.catch_up(self.own_loop.streams, self._streams_then, self._saved_place())
+        if self._omitted:  # the Trainer calls this hook only at the first batch of a whole update
+            trainer, self._omitted = self._trainer, 0
+            trainer.control = trainer.callback_handler.on_step_begin(trainer.args, trainer.state, trainer.control)
         return batches
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
@@ -335,9 +346,9 @@ def _refuse(trainer: Any) -> None:
     if lacks:
         lowest, below = (".".join(map(str, version)) for version in VERSIONS)
         raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports transformers>={lowest},<{below}")
-    for name, what in (("is_fsdp_enabled", "FSDP"), ("is_deepspeed_enabled", "DeepSpeed"), ("is_tp_enabled", "tensor parallelism")):
+    for name, what in (("is_deepspeed_enabled", "DeepSpeed"), ("is_fsdp_xla_enabled", "XLA")):
         if getattr(trainer, name, False):
-            raise Refused(f"{what} shards the model, which UnbrokenCallback does not support. Save it with unbroken.integrations.dcp")
+            raise Refused(f"UnbrokenCallback does not support {what}: use DDP or FSDP, or see docs/engines.md")
     if trainer.args.ignore_data_skip:
         raise Refused("ignore_data_skip=True repeats and loses samples after a resume: remove it (skipped batches are not loaded)")
     if trainer.args.auto_find_batch_size:

@@ -19,6 +19,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.foreign import num_samples
 from unbroken.data.positioned import PositionedLoader
+from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import has_user_hooks
 from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart
 from unbroken.integrations.versions import require
@@ -39,6 +40,8 @@ from lightning.pytorch import Callback  # noqa: E402
 __all__ = ["UnbrokenCallback"]
 
 _START_HOOKS = ("on_train_start", "on_train_epoch_start")
+
+_STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
 
 _CHANGES_LAYOUT = {"StochasticWeightAveraging", "BaseFinetuning", "ModelPruning"}
 """Callbacks that give the optimizers other parameters, or other schedules, in mid-run."""
@@ -62,7 +65,7 @@ class UnbrokenCallback(Callback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `fit()`, for sharded models, spawned processes, several training loaders and unsupported callbacks.
+        Refused: From `fit()`, for DeepSpeed, spawned processes, several training loaders and unsupported callbacks.
     """
 
     def __init__(
@@ -200,14 +203,14 @@ class FittedLoop:
         trainer = self._trainer
         self._models = OwnModels(trainer)
         parts = Parts(
-            models={"": trainer.lightning_module},
+            models={"": trainer.model if "FSDPStrategy" in _classes(trainer.strategy) else trainer.lightning_module},
             optimizers=keyed_parts(trainer.optimizers, "optimizer"),
             schedulers=keyed_parts([config.scheduler for config in trainer.lr_scheduler_configs], "scheduler"),
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             extras={"trainer": self._progress, "callbacks": self._models} | self._extras,
         )
         per_step = trainer.accumulate_grad_batches * trainer.world_size
-        data = OwnLoopData(_facts(trainer, loader), per_step, self._rank_state, self._placed.inexact)
+        data = OwnLoopData(_facts(trainer, loader), per_step, self._rank_state, self._placed.inexact, self._resplit)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": os.path.basename(str(trainer.ckpt_path)), "format": "lightning", "step": trainer.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.ckpt_path else {}
@@ -234,6 +237,12 @@ class FittedLoop:
 
     def _rank_state(self) -> dict[str, Any]:
         return {"own": self._own.state(), "place": self._placed.state()}
+
+    def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
+        trainer, limit = self._trainer, self._trainer.limit_train_batches
+        if self._progress.batches and (trainer.reload_dataloaders_every_n_epochs or isinstance(limit, int) or limit < 1):
+            return None  # the epoch is not one whole pass over the present loader
+        return self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches)
 
     def _end_pass(self, *, last: bool = False) -> None:
         """End the last step of an epoch, which includes the end-of-epoch hooks."""
@@ -385,9 +394,9 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
         lowest, below = (".".join(map(str, version)) for version in VERSIONS)
         raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports lightning>={lowest},<{below}")
     strategy, launcher = _classes(trainer.strategy), _classes(trainer.strategy.launcher)
-    if not strategy & {"SingleDeviceStrategy", "DDPStrategy"} or strategy & {"DeepSpeedStrategy", "SingleDeviceXLAStrategy"}:
+    if not strategy & _STRATEGIES or strategy & {"DeepSpeedStrategy", "SingleDeviceXLAStrategy"}:
         kind = type(trainer.strategy).__name__
-        raise Refused(f"{kind} may shard the model, which UnbrokenCallback does not support. Save it with unbroken.integrations.dcp")
+        raise Refused(f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}")
     if "_MultiProcessingLauncher" in launcher:
         raise Refused('processes that fit() starts and ends cannot be started again: take strategy="ddp", and unbroken run or torchrun')
     launched = environment("WORLD_SIZE") or str(trainer.world_size)

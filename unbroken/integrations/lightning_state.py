@@ -14,6 +14,8 @@ from torch import nn
 from unbroken.core.errors import LayoutMismatch, SaveWarning
 from unbroken.data.split import SplitChange
 from unbroken.integrations.huggingface_state import plain
+from unbroken.state.optimizer_state import is_zero
+from unbroken.state.sharded import fsdp1_handles
 
 _SHOWN = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
 """Of a Trainer's logger connector: the newest metrics, which callbacks and schedules look at, and who logged last."""
@@ -193,13 +195,13 @@ class RankPart:
             setattr(self._trainer._logger_connector, name, value)
 
     def _checkpoint(self) -> dict[str, Any]:
-        """What a module's hook finds in a checkpoint before it adds to it."""
+        """Return the checkpoint that hooks receive. It holds only this rank's part of a sharded state, so that nothing is gathered."""
         trainer = self._trainer
         return {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
-            "state_dict": self._module.state_dict(),
-            "optimizer_states": [one.state_dict() for one in trainer.optimizers],
+            "state_dict": dict(self._module.named_parameters()) if fsdp1_handles({"": trainer.model}) else self._module.state_dict(),
+            "optimizer_states": [(one.optim if is_zero(one) else one).state_dict() for one in trainer.optimizers],
             "lr_schedulers": [one.scheduler.state_dict() for one in trainer.lr_scheduler_configs],
             "loops": {"fit_loop": trainer.fit_loop.state_dict()},
         }

@@ -30,7 +30,7 @@ Kind = Literal["parameters", "buffers"]
 KINDS: tuple[Kind, ...] = ("parameters", "buffers")
 Form = tuple[tuple[int, ...], torch.dtype] | None
 
-_CUSTOM, _SUMMED, _CACHES = "/model/custom_state", "/model/summed_buffers", "/caches"
+_CUSTOM, _SUMMED, _CACHES, _RANK_BUFFERS = "/model/custom_state", "/model/summed_buffers", "/caches", "/rank_buffers"
 
 
 class Slot(NamedTuple):
@@ -63,12 +63,17 @@ class ModelState:
     Attributes:
         extended: False for a run created with capture version 1. See `TrainingState`.
         summed: Names of the integer buffers whose increments are added up over the units of a step.
+        first_ranks_buffers: The first rank's values of the buffers that differ between ranks, by name. They are saved as the model's
+            buffers, and the live values as this rank's own state.
     """
 
     def __init__(self, models: Mapping[str, nn.Module], device: torch.device) -> None:
         self.models, self.device = models, device
         self.extended = True
         self.summed: set[str] = set()
+        self.first_ranks_buffers: dict[str, torch.Tensor] = {}
+        # Under FSDP1, state_dict() is a collective that gathers the whole model.
+        self._with_state_dict = {key: model for key, model in models.items() if not sharded.fsdp1_handles({key: model})}
         self._known_modules = set(self.modules())
         self._lazy = {module: (type(module), _describe(module)) for module in self.lazy_modules().values()}
         buffers = self._registered("buffers")
@@ -113,8 +118,13 @@ class ModelState:
         return {name: self._lazy[module][1] if module in self._lazy else _describe(module) for name, module in self.modules().items()}
 
     def items(self) -> list[Item]:
-        """Return the pieces under /model and /caches."""
+        """Return the pieces under /model, /caches and /rank_buffers."""
         items = self.tensor_items()
+        if self.first_ranks_buffers:
+            own = {name: buffer for name, buffer in self.unique("buffers").items() if name in self.first_ranks_buffers}
+            shared = {id(buffer): self.first_ranks_buffers[name] for name, buffer in own.items()}
+            items = [Item(item.piece, shared[id(item.data)]) if id(item.data) in shared else item for item in items]
+            items += flatten(own, _RANK_BUFFERS, kind="cache", scope="rank")
         modes = {key: {name: module.training for name, module in names.modules(model)} for key, model in self.models.items()}
         items += flatten(folded(modes), "/model/modes", kind="mode")
         items += flatten(sorted(name for name, p in self.unique("parameters").items() if not p.requires_grad), "/model/frozen", kind="mode")
@@ -146,7 +156,7 @@ class ModelState:
 
     def custom_state(self) -> dict[str, Any]:
         """Return what each model's own save code adds to its `state_dict()`."""
-        return {key: entries for key, model in self.models.items() if (entries := module_hooks.added_entries(model))}
+        return {key: entries for key, model in self._with_state_dict.items() if (entries := module_hooks.added_entries(model))}
 
     def check(self, pieces: Pieces, fit: Fit) -> None:
         """Add the differences between the checkpoint and the models to `fit`. Changes nothing."""
@@ -175,6 +185,7 @@ class ModelState:
             self._fill(pieces)  # load code may convert or reset tensors
         self._restore_modes(pieces)
         self._note_nan()
+        self._restore_rank_buffers(pieces)
         self.summed = set(_optional(pieces, _SUMMED))
         modules = self.modules()
         for name, cache in dict(_optional(pieces, _CACHES)).items():
@@ -182,6 +193,12 @@ class ModelState:
             vars(modules[path]).pop(attribute, None)
             modules[path].register_buffer(attribute, cache["value"].to(self.device), persistent=False)
             vars(modules[path]).update(cache["attributes"])
+
+    def _restore_rank_buffers(self, pieces: Pieces) -> None:
+        own, buffers = dict(_optional(pieces, _RANK_BUFFERS)), self.unique("buffers")
+        self.first_ranks_buffers = {name: buffers[name].detach().clone() for name in own}
+        for name, value in own.items():
+            buffers[name].detach().copy_(value)
 
     def _registered(self, kind: Kind) -> dict[str, Slot]:
         found = {}
@@ -295,7 +312,7 @@ class ModelState:
     def run_load_code(self, pieces: Pieces, *, run_hooks: bool) -> bool:
         """Call `load_state_dict()` of the models that have stored custom state or, with `run_hooks`, load code. Returns True if any did."""
         has_run = False
-        for key, model in self.models.items():
+        for key, model in self._with_state_dict.items():
             pointer = f"{_CUSTOM}/{pointers.token(key)}"
             if pointer in pieces:
                 module_hooks.run_load_code(model, build_for(pieces, pointer, module_hooks.added_entries(model)))

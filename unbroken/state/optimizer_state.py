@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from unbroken.core.errors import Refused
 from unbroken.state import local_shards, pointers, sharded
 from unbroken.state.flatten import flatten
 from unbroken.state.rebuild import Pieces, rebuild
@@ -20,11 +21,16 @@ _PARAMETER = "unbroken.parameter"
 _STANDARD_KEYS = ("state", "param_groups")
 
 
+def is_zero(optimizer: Optimizer) -> bool:
+    """Return True for a ZeroRedundancyOptimizer. It is treated as one optimizer that has state for some of its parameters."""
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+
+
 def members(optimizer: Optimizer) -> dict[str, Optimizer]:
     """Return the optimizer under "", and every optimizer that it holds under its attribute path."""
     found = [("", optimizer)]
     for path, outer in found:
-        for name, value in vars(outer).items():
+        for name, value in () if is_zero(outer) else vars(outer).items():
             children = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
             for i, child in enumerate(children):
                 if isinstance(child, Optimizer) and all(child is not known for _, known in found):
@@ -39,9 +45,17 @@ class OptimizerState:
         key: The optimizer's key in the run, "" if it is the only one.
         optimizer: The optimizer.
         parameters: The parameters of all models by name.
+        is_flat: FSDP1 shards the parameters, and creates no state for those whose shard is empty.
+
+    Attributes:
+        is_partitioned: Each rank has state for only some of the parameters.
     """
 
-    def __init__(self, key: str, optimizer: Optimizer, parameters: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, key: str, optimizer: Optimizer, parameters: Mapping[str, torch.Tensor], *, is_flat: bool = False) -> None:
+        optimizer = next(filter(is_zero, members(optimizer).values()), optimizer)  # a wrapper's state_dict() would need all ranks
+        if is_zero(optimizer) and vars(optimizer)["_overlap_with_ddp"]:
+            raise Refused("ZeroRedundancyOptimizer(overlap_with_ddp=True) has no state to restore into before its third step: pass False")
+        self.is_partitioned = is_flat or is_zero(optimizer)
         self._key, self._optimizer = key, optimizer
         self._parameters, self._names = dict(parameters), {id(p): name for name, p in parameters.items()}
         self._members = members(optimizer)
@@ -67,10 +81,10 @@ class OptimizerState:
         return [{"params": []} | group | {"params": sorted(names)} for group, names in pairs]
 
     def state(self, path: str = "") -> dict[str, Any]:
-        """Return the state of each parameter that has any."""
+        """Return the state of each parameter that has any. A partitioned optimizer lists all parameters, so that the ranks agree."""
         live = _state_of(self._members[path])
         names = sorted(name for group in self.order(path) for name in group)
-        found = {name: values for name in names if (values := live.get(self._parameters[name]))}
+        found = {name: values for name in names if (values := live.get(self._parameters[name], {})) or self.is_partitioned}
         local_shards.require_like_parameters(self._parameters, found)
         return found
 
@@ -99,6 +113,13 @@ class OptimizerState:
             for name, parameter in self._parameters.items()
         }
 
+    def held_elsewhere(self) -> set[str]:
+        """Return the pointers of the parameter states that only other ranks have."""
+        if not self.is_partitioned:
+            return set()
+        held = {id(p) for group in _local(self._optimizer).param_groups for p in group["params"] if p.numel()}
+        return {pointer for pointer, parameter in self.owners().items() if id(parameter) not in held}
+
     def restore(self, pieces: Pieces, order: list[list[str]]) -> None:
         """Load the stored state, adding or removing parameter groups as needed. `order` is what `order()` returned at the save."""
         groups = {path: rebuild(pieces, at) for path in self._members if (at := self._pointer(path, "groups")) in pieces}
@@ -124,7 +145,8 @@ class OptimizerState:
 
     def strides(self) -> dict[str, tuple[int, ...]]:
         """Return the strides of non-contiguous state, such as the factors of an SVD. They decide how a matrix product rounds."""
-        return {pointer: tensor.stride() for pointer, tensor in self._tensors().items() if not tensor.is_contiguous()}
+        tensors = {} if self.is_partitioned else self._tensors()  # the record must be equal on all ranks
+        return {pointer: tensor.stride() for pointer, tensor in tensors.items() if not tensor.is_contiguous()}
 
     def restore_strides(self, strides: Mapping[str, tuple[int, ...]]) -> None:
         """Give restored tensors the memory layout that `strides()` recorded."""
@@ -189,7 +211,8 @@ class OptimizerState:
                 if torch.is_tensor(value):
                     piece = pieces[f"{top}/{pointers.token(name)}/{pointers.token(key)}"][0]
                     values[key] = local_shards.placed(parameter, values[key], piece)
-            found[parameter] = values
+            if values:
+                found[parameter] = values
         shared = self._pointer(path, "shared")
         if shared in pieces:
             parameters = {(_PARAMETER, name): parameter for name, parameter in self._parameters.items()}
@@ -225,9 +248,13 @@ class OptimizerState:
             vars(member).update({key: value for key, value in kept.items() if value is not None})
 
 
+def _local(optimizer: Optimizer) -> Any:
+    return vars(optimizer)["optim"] if is_zero(optimizer) else optimizer
+
+
 def _state_of(optimizer: Optimizer) -> dict[Any, Any]:
     """A wrapper that skips `Optimizer.__init__` may have no `state`."""
-    return getattr(optimizer, "state", {})
+    return getattr(_local(optimizer), "state", {})
 
 
 def _rekeyed(value: Any, convert: Callable[[Any], Any]) -> Any:
@@ -235,7 +262,7 @@ def _rekeyed(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def _overrides(optimizer: Optimizer, method: str) -> bool:
-    return getattr(type(optimizer), method) is not getattr(Optimizer, method)
+    return not is_zero(optimizer) and getattr(type(optimizer), method) is not getattr(Optimizer, method)
 
 
 def _has_hooks(optimizer: Optimizer, method: str) -> bool:

@@ -51,6 +51,8 @@ def state_dicts(pieces: Pieces) -> tuple[dict[str, Any], list[str]]:
     """Convert stored pieces to state dicts with torch's names and numbering. Also return notes on what had to be assumed."""
     restored = {pointer: found for pointer, found in pieces.items() if found[0].role == "restored"}
     whole = assemble(restored)
+    if "/model/parameters/stage0" in pieces and "stages" in whole:
+        return whole | {"model": _pipeline_weights(pieces, whole)}, ["the optimizers of a pipeline are under 'stages', by parameter name"]
     if "/model/parameters" not in pieces or "/optimizer/groups" not in pieces:
         _restore_optimizer_keys(whole)
         return (whole if isinstance(whole, dict) and all(isinstance(key, str) for key in whole) else {"state": whole}), []
@@ -100,6 +102,19 @@ def _weights(model: Mapping[str, Any], transient: set[str], several: bool) -> di
                 inner = "" if name == key else name.removeprefix(start)
                 found[key][f"{inner}._extra_state" if inner else "_extra_state"] = value
     return found
+
+
+def _pipeline_weights(pieces: Pieces, whole: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the whole model's state dict if the stages kept its names, and else one state dict per stage."""
+    model, transient = dict(whole["model"]), set()
+    for label, stage in whole["stages"].items():
+        for part in ("custom_state", "extra_state"):
+            model[part] = model.get(part, {}) | stage["model"].get(part, {})
+        if naming := pieces.get(f"/stages/{label}/naming"):
+            transient.update(msgspec.json.decode(bytes(naming[1]))["transient_buffers"])
+    stages = _weights(model, transient, several=True)
+    merged = {name: value for weights in stages.values() for name, value in weights.items()}
+    return merged if len(merged) == sum(map(len, stages.values())) else stages
 
 
 def _order(pieces: Pieces, groups: list[dict[str, Any]], naming: Mapping[str, Any], key: str, notes: list[str]) -> list[list[str]]:

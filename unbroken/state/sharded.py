@@ -15,7 +15,7 @@ from torch import nn
 from unbroken.core.boxes import Box, whole
 
 _boxes: dict[Any, Box] = {}
-"""By global shape, mesh, place in it and placements: a walk over the state asks for the same few again and again."""
+"""A cache, keyed by global shape, mesh, mesh coordinate and placements."""
 
 
 def _class(module: str, name: str) -> type[Any] | None:
@@ -23,13 +23,13 @@ def _class(module: str, name: str) -> type[Any] | None:
 
 
 def is_distributed(tensor: torch.Tensor) -> bool:
-    """Is it a DTensor? One that is replicated everywhere is one, too."""
+    """Return True for a DTensor, even a fully replicated one."""
     kind = _class("torch.distributed.tensor", "DTensor")
     return kind is not None and isinstance(tensor, kind)
 
 
 def refusal(tensor: Any) -> str | None:
-    """Why this DTensor cannot be stored; None if it can."""
+    """Return why this DTensor cannot be stored, or None if it can."""
     if any(p.is_partial() for p in tensor.placements):
         return "a DTensor that is a pending sum (Partial); redistribute it first"
     if len(tensor.__create_chunk_list__()) != 1:
@@ -37,17 +37,16 @@ def refusal(tensor: Any) -> str | None:
     return None
 
 
-@torch.no_grad()
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a DTensor's local shard. Other tensors are returned unchanged."""
+    """Return a DTensor's local shard, always as the same object. Other tensors are returned unchanged."""
     if not is_distributed(tensor):
         return tensor
-    part: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
+    part: torch.Tensor = tensor._local_tensor  # type: ignore[attr-defined]
     return part
 
 
 def box_of(tensor: torch.Tensor) -> Box | None:
-    """Which box of the whole this rank holds; None where that is all, on every rank."""
+    """Return this rank's box of the full tensor, or None if the tensor is not sharded."""
     if not is_distributed(tensor) or all(p.is_replicate() for p in tensor.placements):  # type: ignore[attr-defined]
         return None
     mesh: Any = tensor.device_mesh  # type: ignore[attr-defined]
@@ -81,7 +80,7 @@ def alike(parameter: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
 
 
 def is_sharded(models: Mapping[str, nn.Module]) -> bool:
-    """Has any of these models a parameter of which a rank holds a part only?"""
+    """Return True if any parameter is a DTensor."""
     return any(is_distributed(p) for model in models.values() for p in model.parameters())
 
 
@@ -96,6 +95,27 @@ def named_fsdp_modules(models: Mapping[str, nn.Module]) -> list[tuple[str, Any]]
     """Return the FSDP2 modules that own parameters, outermost first, with their names. A root module is named after its class."""
     known = {id(module) for module in fsdp_modules(models) if param_groups(module)}
     return [(name or class_name(m), module) for m in models.values() for name, module in m.named_modules() if id(module) in known]
+
+
+def fsdp1_handles(models: Mapping[str, nn.Module]) -> list[Any]:
+    """Return the handles of the flat parameters that FullyShardedDataParallel (FSDP1) shards."""
+    kind = _class("torch.distributed.fsdp", "FullyShardedDataParallel")
+    wrappers: list[Any] = [m for model in models.values() for m in model.modules() if isinstance(m, kind)] if kind is not None else []
+    return [wrapper._handle for wrapper in wrappers if wrapper._handle is not None and wrapper._handle.uses_sharded_strategy]
+
+
+def compute_device(models: Mapping[str, nn.Module]) -> torch.device | None:
+    """Return the device on which FSDP computes, or None without FSDP. With CPU offloading the parameters are elsewhere."""
+    owners = [*fsdp1_handles(models), *(group for module in fsdp_modules(models) for group in param_groups(module))]
+    return owners[0].device if owners else None
+
+
+def ranks_per_batch(models: Mapping[str, nn.Module], num_ranks: int) -> int:
+    """Return how many of the `num_ranks` ranks that hold these models compute each batch together."""
+    if found := named_fsdp_modules(models):
+        return max(num_ranks // max(int(data_mesh(module).size()) for _, module in found), 1)
+    distributed: list[Any] = [p for model in models.values() for p in model.parameters() if is_distributed(p)]
+    return max((int(p.device_mesh.size()) for p in distributed if box_of(p) is not None), default=1)
 
 
 def reshard(models: Mapping[str, nn.Module]) -> None:

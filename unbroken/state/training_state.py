@@ -8,7 +8,7 @@
     /hardware  /topology  /layout  /options  /naming                      recorded            hardware, scheduling
 
 Optimizer state is keyed by parameter name, so that it survives another order within a group. Where there is one model (optimizer,
-scheduler) its key is left out of the pointers.
+scheduler) its key is left out of the pointers. Pipeline stages add a prefix to some pointers; see `stages`.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.compatibility import Fit
+from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import has_state
 from unbroken.state.model_state import ModelState, folded
 from unbroken.state.optimizer_state import OptimizerState, members
 from unbroken.state.restore import build_for
 from unbroken.state.rng import Streams
-from unbroken.state.tree import Item, flatten, load_into, rebuild
+from unbroken.state.stages import Stages
+from unbroken.state.tree import Item, flatten, load_into, rebuild, view
 
 Pieces = Mapping[str, tuple[Piece, Buffer]]
 
@@ -51,6 +53,7 @@ class Parts:
     extras: dict[str, Any] = field(default_factory=dict)
     rank_extras: dict[str, Any] = field(default_factory=dict)
     scheduler_interval: str = "step"
+    stages: Stages | None = None
 
     def schedulers_per(self, interval: str) -> list[Any]:
         """Return the schedulers that `Run` steps after each "step" or each "epoch"."""
@@ -111,6 +114,8 @@ class TrainingState:
 
     Attributes:
         notes: What the user should be told at start-up.
+        is_staged: The ranks hold different pieces, as with pipeline stages, ZeroRedundancyOptimizer or FSDP1. The state is their union.
+        is_sharded: No single rank holds the whole state.
     """
 
     def __init__(self, parts: Parts, streams: Streams) -> None:
@@ -118,13 +123,16 @@ class TrainingState:
         self.streams = streams
         if parts.scaler is not None and not isinstance(parts.scaler, torch.amp.GradScaler):
             raise TypeError(f"scaler= got {parts.scaler!r:.100}: pass a torch.amp.GradScaler, or leave it out")
-        self.is_sharded = sharded.is_sharded(parts.models)
+        self._flat = FlatShards(parts.models)
         self.models = ModelState(parts.models, streams.device)
         self._check_optimizers()
         self._check_schedulers()
         self.notes = _unknown_schedule(parts)
         for optimizer in self._optimizers().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
+        self.is_staged = parts.stages is not None or any(optimizer.is_partitioned for optimizer in self._optimizers().values())
+        self.is_sharded = self.is_staged or sharded.is_sharded(parts.models)
+        self._elsewhere = self._held_elsewhere()
         self._unreadable: Exception | None = None
         try:
             self._script = _Origin(capture=2, layouts=self._layouts(), settings=self._settings())
@@ -170,7 +178,33 @@ class TrainingState:
         if loader:
             items += flatten(dict(loader), "/loader", kind="data", scope="rank", layer="scheduling")
         items += flatten(self.streams.read(), "/rng", kind="rng", scope="rank")
+        if self.is_staged:
+            self._elsewhere = self._held_elsewhere()
+            items = [item for item in items if item.piece.pointer not in self._elsewhere]
+        items = self.as_stored(self._flat.to_stored(items, self._owners()) if self._flat else items)
+        for item in items if any(optimizer.is_partitioned for optimizer in optimizers.values()) else ():
+            item.is_partial = item.piece.kind == "optimizer_state"
         return items
+
+    def as_stored(self, items: list[Item]) -> list[Item]:
+        """Give items the pointers that they have in a checkpoint. Only pipeline stages rename any."""
+        return items if self.parts.stages is None else self.parts.stages.to_stored(items)
+
+    def wants(self, piece: Piece) -> bool:
+        """Return False for a stored piece that only other ranks hold."""
+        pointer, stages = piece.pointer, self.parts.stages
+        if stages is not None:
+            if not stages.wants(pointer):
+                return False
+            pointer = stages.local_pointer(pointer)
+        while self._elsewhere and pointer and pointer not in self._elsewhere:
+            pointer = pointer.rpartition("/")[0]
+        return pointer not in self._elsewhere
+
+    def layout(self) -> dict[str, dict[str, Any]]:
+        """Return the stored shape and the placement of each parameter."""
+        placement = (lambda _: "FSDP1") if self._flat else sharded.placement
+        return {name: {"shape": list(self._flat.shape(p)), "placement": placement(p)} for name, p in self.parameters().items()}
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -224,6 +258,7 @@ class TrainingState:
         Raises:
             LayoutMismatch: The checkpoint does not fit. The error lists every difference, and nothing has been changed.
         """
+        pieces = self._to_local(pieces) if self.is_staged else pieces
         parts, naming = self.parts, _read_naming(pieces)
         origin = naming.origin
         sharded.reshard(parts.models)
@@ -258,13 +293,30 @@ class TrainingState:
             return {}
         sharded.reshard(self.parts.models)
         items = [*self.models.tensor_items(), *flatten(self.parts.extras, "/extras", kind="extra", shards=True)]
+        stages, owners = self.parts.stages, self._owners()
+        local = [msgspec.structs.replace(p, pointer=stages.local_pointer(p.pointer)) if stages else p for p in stored if self.wants(p)]
+        boxes = local_shards.boxes(local, items, owners) | self._flat.boxes(local, owners)
+        return {stages.stored_pointer(pointer) if stages else pointer: box for pointer, box in boxes.items()}
+
+    def _to_local(self, pieces: Pieces) -> Pieces:
+        """Return stored pieces as a checkpoint of only what this rank holds."""
+        pieces = pieces if self.parts.stages is None else self.parts.stages.to_local(pieces)
+        empty = {pointer: (item.piece, view(item)) for pointer in self._elsewhere for item in flatten({}, pointer)}
+        return self._flat.to_local(pieces, self._owners()) | empty
+
+    def _held_elsewhere(self) -> set[str]:
+        return {pointer for optimizer in self._optimizers().values() for pointer in optimizer.held_elsewhere()}
+
+    def _owners(self) -> dict[str, torch.Tensor]:
+        """Return the parameters by the pointer of their optimizer state and, under FSDP1, also by their own."""
         owners = {pointer: p for optimizer in self._optimizers().values() for pointer, p in optimizer.owners().items()}
-        return local_shards.boxes(stored, items, owners)
+        items = self.models.tensor_items() if self._flat else []
+        return owners | {item.piece.pointer: item.data for item in items if isinstance(item.data, torch.Tensor)}
 
     def _optimizers(self) -> dict[str, OptimizerState]:
         sharded.reshard(self.parts.models)
         parameters = names.parameters_once(self.parts.models)
-        return {key: OptimizerState(key, optimizer, parameters) for key, optimizer in self.parts.optimizers.items()}
+        return {key: OptimizerState(key, one, parameters, is_flat=bool(self._flat)) for key, one in self.parts.optimizers.items()}
 
     def _layouts(self) -> dict[str, str]:
         found: dict[str, Any] = {}

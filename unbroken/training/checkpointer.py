@@ -131,6 +131,7 @@ class Checkpointer:
         )
         self._again = None if startup.config.replay is None else ReplayChecker(startup, startup.config.replay, plan.step)
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not startup.config.allow_lossy
+        recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
         self._recomputed = RecomputedSteps(DiskTier(startup.directory), startup.config.lineage, plan) if recomputes else None
         self._wanted: tuple[bool, bool] | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step

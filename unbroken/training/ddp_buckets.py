@@ -7,11 +7,18 @@ restart with one backward pass of zeros.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
+
+
+def ddp_wrappers(models: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
+    """Find the DDP wrappers, also inside `torch.compile` or a container."""
+    modules = ((key, *named) for key, model in models.items() if isinstance(model, torch.nn.Module) for named in model.named_modules())
+    return {f"{key}.{name}" if name else key: module for key, name, module in modules if isinstance(module, DistributedDataParallel)}
 
 
 def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:

@@ -19,17 +19,18 @@ from typing import Any, Unpack
 
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.log import logger
 from unbroken.data.foreign import num_samples
 from unbroken.data.plain import PlainLoader
+from unbroken.data.split import SplitChange
 from unbroken.state.rewind import Rewind
+from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
-from unbroken.training.ddp_buckets import BucketOrder, can_replay
+from unbroken.training.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 from unbroken.training.recovery.attempts import attempt
 
@@ -54,7 +55,8 @@ def follow(
 
     Args:
         directory: The run folder. It is created if necessary.
-        model: A module, or a list or dict of modules. Pass the DistributedDataParallel wrapper if there is one.
+        model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP wrapper if there is one. For a pipeline,
+            pass this rank's `PipelineStage`, or a list of them.
         optimizer: An optimizer, or a list or dict of them.
         loader: The training DataLoader, for `epochs` and `batches`. Omit it for `steps`.
         scheduler: A scheduler, or a list or dict of them. Your loop keeps stepping it.
@@ -72,15 +74,20 @@ def follow(
         NoCheckpoint: A checkpoint is required, and none is usable.
         Refused: The folder is in use, or its state does not fit the objects.
     """
+    models, stages = unpack_stages(keyed_parts(model, "model"))
     parts = Parts(
-        models=keyed_parts(model, "model"),
+        models=models,
+        stages=stages,
         optimizers=keyed_parts(optimizer, "optimizer"),
         schedulers=keyed_parts(scheduler, "scheduler"),
         scaler=scaler,
         extras={} if extras is None else {"own": extras},
         rank_extras={} if rank_extras is None else rank_extras,
     )
-    return FollowedRun(directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options})
+    run = FollowedRun(directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options})
+    for stage in keyed_parts(model, "model").values() if stages is not None and run.completed else ():
+        undo_shape_inference(stage, run._loop.streams)
+    return run
 
 
 @dataclass
@@ -104,24 +111,21 @@ class FollowedRun:
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
         self._position = parts.extras["loop"] = _Position()
         self._loader = None if loader is None else PlainLoader(loader)
-        wrappers = _ddp_wrappers(parts.models)
-        self._buckets = {key: BucketOrder(model) for key, model in wrappers.items() if can_replay(model)}
         world_size = dist.get_world_size() if dist.is_initialized() else 1
-        if world_size > 1 and not wrappers and dist.get_rank() == 0:
-            logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
         self._epoch_streams: dict[str, Any] = {}
         metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
         inexact = self._loader.inexact if self._loader else ""
-        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, replays_buckets=bool(self._buckets))
+        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit)
         try:
-            self._loop = loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrappers.values()), **options)
+            self._loop = loop = OwnLoop(directory, parts=parts, data=data, **options)
         except BaseException:
             if self._loader is not None:
                 self._loader.close()
             raise
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
-        for key, order in self._buckets.items():
-            order.start(loop.rank_state.get("buckets", {}).get(key))
+        if world_size > 1 and dist.get_rank() == 0 and not (loop.is_sharded or ddp_wrappers(parts.models)):
+            logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
+        self._resumes_mid_epoch = bool(self._position.done)
         if loop.is_resumed and self._loader is not None:
             self._loader.restore(loop.rank_state["loader"], is_resplit=loop.split_change is not None)
             if loop.split_change is not None:
@@ -162,8 +166,9 @@ class FollowedRun:
         for epoch in range(position.epoch, num) if self._enter() else ():
             self._loop.boundary()
             self._is_exhausted = False
-            self._rewind = self._loop.hold() if position.done else None
-            if position.done and self._epoch_streams:  # the code at the start of the epoch must draw what it drew before
+            self._rewind = self._loop.hold() if position.done or self._resumes_mid_epoch else None
+            self._resumes_mid_epoch = False
+            if self._rewind and self._epoch_streams:  # the code at the start of the epoch must draw what it drew before
                 self._loop.streams.write(self._epoch_streams)
             self._epoch_streams = self._loop.streams.read()
             try:
@@ -229,7 +234,8 @@ class FollowedRun:
         """Record an iteration. Call it after `optimizer.step()`; with gradient accumulation, after each batch or after each update.
 
         Args:
-            loss: The loss to journal. A restart compares it when the step is recomputed.
+            loss: The loss to journal. A restart compares it when the step is recomputed. In a pipeline, pass None on
+                ranks without the last stage.
 
         Returns:
             True if an optimizer has stepped. False while gradients accumulate, or if the GradScaler skipped the step.
@@ -310,14 +316,10 @@ class FollowedRun:
         self._has_stepped = True
 
     def _rank_state(self) -> dict[str, Any]:
-        buckets = {key: order.state() for key, order in self._buckets.items()}
-        return {"buckets": buckets, "epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
+        return {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
 
-
-def _ddp_wrappers(models: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
-    """Find the DDP wrappers, also inside `torch.compile` or a container."""
-    modules = ((key, *named) for key, model in models.items() if isinstance(model, torch.nn.Module) for named in model.named_modules())
-    return {f"{key}.{name}" if name else key: module for key, name, module in modules if isinstance(module, DistributedDataParallel)}
+    def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
+        return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done) if self._loader else None
 
 
 def _after_step(optimizer: Any, hook: Any) -> Any:

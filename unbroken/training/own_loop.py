@@ -26,7 +26,7 @@ from typing import Any, ClassVar, NoReturn, Unpack
 import numpy as np
 import torch
 from blake3 import blake3
-from msgspec import Struct, msgpack, structs
+from msgspec import msgpack, structs
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.agent.heartbeat import Phase
@@ -37,21 +37,25 @@ from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.core.records import Piece
 from unbroken.data.source import Grade, Unit
-from unbroken.data.split import SplitChange, split_of
+from unbroken.data.split import SplitChange, split_of, with_split
+from unbroken.state import sharded
 from unbroken.state.finite import first_poison
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.disk import local_path
 from unbroken.training.config import Options, RunConfig, configure
+from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers
+from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
 from unbroken.training.session import DriverHooks, Session
 from unbroken.training.startup import Startup, device_of
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.live_buffers import DDPBuffers
-from unbroken.training.step.reduce import Flags, bits, from_bits
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.reduce import Flags, bits
+from unbroken.training.step.roles import Roles
 from unbroken.training.step.update import Applied, loss_bits
+from unbroken.training.step_report import MAX_GATHERED_RANKS, StepReport, StepTotal, add_reports, gather_reports
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
@@ -66,16 +70,18 @@ class OwnLoopData:
         per_step: Micro-batches per step over all ranks.
         rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
         inexact: Why the data cannot be reproduced exactly, or "".
+        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
     """
 
     given: Mapping[str, Any]
     per_step: int
     rank_state: Callable[[], dict[str, Any]] = dict
     inexact: str = ""
+    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
     is_resplit: bool = False
     """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
-    replays_buckets: bool = False
-    """Whether the driver restores the bucket layout of DDP, see `ddp_buckets`."""
+    buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
+    """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
     is_followed: ClassVar[bool] = True
 
     @property
@@ -110,7 +116,8 @@ class OwnLoopData:
         return iter(())
 
     def state(self) -> dict[str, Any]:
-        return self.rank_state() | ({"split": split_of(self.given)} if self.is_resplit else {})
+        buckets = {key: order.state() for key, order in self.buckets.items()}
+        return ({"buckets": buckets} if buckets else {}) | self.rank_state() | ({"split": split_of(self.given)} if self.is_resplit else {})
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
 
@@ -129,7 +136,7 @@ class OwnLoopStartup(Startup):
         """Accept another batch split or number of processes. `_compare` reports it."""
         if plan.options.get("loop") == "foreign":
             created, now = plan.options["data"], self.source.facts()
-            data = created | split_of(now)
+            data = with_split(created, now)
             if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
                 data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
             self.source.is_resplit = data != created
@@ -140,55 +147,51 @@ class OwnLoopStartup(Startup):
         super()._compare(plan)
         start, world_size = self.start, self.exchange.world_size
         if world_size > plan.stored_world_size:
-            first = _broadcast(start.loader_state, self.device)
+            first = _broadcast(start.loader_state, self.exchange)
             if self.exchange.rank >= plan.stored_world_size:
                 start.loader_state = first
         self.source.is_resplit |= "split" in start.loader_state
-        before = plan.options["data"] | start.loader_state.get("split", {}) | {"world_size": plan.stored_world_size}
+        created = plan.options["data"]
+        before = with_split(created, start.loader_state.get("split", created)) | {"world_size": plan.stored_world_size}
         now = self.source.facts() | {"world_size": world_size}
         if split_of(before) != split_of(now):
-            self.split_change = SplitChange(before, now)
+            resplit = self.source.resplit
+            self.split_change = SplitChange(before, now, resplit(start.loader_state, SplitChange(before, now)) if resplit else None)
             start.differences += (str(self.split_change),)
 
+    def _roles(self) -> Roles:
+        return Roles(self.exchange.rank, self.exchange.world_size)  # the loop divides the work, so any mesh will do
+
+    def _parallelism(self) -> dict[str, str]:
+        placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
+        return {"placements": "; ".join(sorted(placements))} if placements else {}
+
     def _birth_facts(self) -> dict[str, Any]:
-        moving = not self.source.replays_buckets and moves_buckets(self.wrapped, self.exchange.world_size)
+        moving = moves_buckets(tuple(model for model in self.wrapped if not can_replay(model)), self.exchange.world_size)
         threads = self.config.threads or torch.get_num_threads()
-        facts = super()._birth_facts() | {"threads": threads, "loop": "foreign"}
+        facts = super()._birth_facts() | {"threads": threads, "loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS}
         return facts | ({"buckets": "moving"} if moving else {}) | ({"started_from": self.origin} if self.origin else {})
 
 
-def _broadcast(state: dict[str, Any], device: torch.device) -> Any:
+def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
     """Return rank 0's `state` on every rank, without pickling it."""
     encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
-    size = torch.tensor(len(encoded), device=device)
-    torch.distributed.broadcast(size, 0)
-    data = torch.frombuffer(bytearray(encoded.ljust(int(size))), dtype=torch.uint8, count=int(size)).to(device)
-    torch.distributed.broadcast(data, 0)
+    size = exchange.share(len(encoded), int)[0]
+    data = exchange.broadcast(torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size).to(exchange.device))
     pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
     return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
 
 
 def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
-    """May gradients be added in another order after a resume? DDP rebuilds its buckets; of two ranks there is one order only."""
+    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
     return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
-
-
-class _StepReport(Struct, frozen=True, array_like=True):
-    """One rank's report of a step: micro-batch digests, sample count, loss bits ("" if unknown) and indices of written buffers."""
-
-    units: tuple[str, ...]
-    samples: int
-    loss: str
-    skipped: bool
-    flags: Flags
-    changed: tuple[int, ...] = ()
 
 
 class OwnLoop:
     """One process's part in a run with an external loop. All ranks make the same calls in the same order.
 
-    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs one small gather (two
-    collectives, which synchronize the device) and a read of the losses. A snapshot costs one copy of the state.
+    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs a read of the losses
+    and a small collective, which synchronize the device; see `step_report`. A snapshot costs one copy of the state.
 
     Args:
         parts: The live objects.
@@ -217,26 +220,67 @@ class OwnLoop:
         directory = os.path.abspath(local_path(directory))
         self._config = _config_of(lose_at_most, resume, options, goes_on=goes_on)
         device = device_of(parts.models)
+        device = sharded.compute_device(parts.models) or device
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False
         self._units: list[tuple[str, int, Any]] = []
-        self._told = [Flags()]
+        self._flags = Flags()
         self.loss = float("nan")
-        self._wrapped = wrapped
+        self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
+        self._ranks_per_batch = _ranks_per_batch(parts)
+        if self._ranks_per_batch > 1:
+            data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
+        data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
         startup = OwnLoopStartup(directory, self._config, self._stack, data, device, self._clock, moments)
-        startup.wrapped, startup.origin = wrapped, dict(origin or {})
+        startup.wrapped, startup.origin = tuple(self._wrappers.values()), dict(origin or {})
         self._session = Session(startup, DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=lambda: None))
+        seeded = self.streams.read()
         self._session.open()
         self.split_change = startup.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
+        if self.split_change is not None and self._ranks_per_batch > 1:
+            self._reseed_like(seeded)
+        is_moved = parts.stages is not None and self.split_change is not None  # the saved order may be another stage's
+        for key, order in data.buckets.items():
+            order.start(None if is_moved else self.rank_state.get("buckets", {}).get(key))
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def _enter(self, plan: Plan) -> int:
-        self._buffers = DDPBuffers(self._stack.models, self._wrapped, self._session.exchange)
+        self._buffers = self._track_buffers()
+        world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
+        self._combine = gather_reports if world_size <= plan.options.get("gathered_ranks", world_size) else add_reports
         self.is_resumed = plan.source != "fresh"
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
         """The imported checkpoint, if this start created the run from one."""
         return 0
+
+    def _reseed_like(self, seeded: dict[str, Any]) -> None:
+        """Start new random streams, equal on those ranks that the script has seeded equally.
+
+        Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
+        """
+        exchange, generation = self._session.exchange, self._session.checkpointer.generation
+
+        def anew(initial: Any) -> dict[str, Any]:
+            digests = exchange.share(content_digest(initial), str)
+            self.streams.start_anew(generation, digests.index(digests[exchange.rank]))
+            return self.streams.read()
+
+        of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
+        self.streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
+
+    def _track_buffers(self) -> BroadcastBuffers | OwnBuffers | None:
+        replicas, models, stages = self._session.exchange, self._stack.models, self._stack.parts.stages
+        if stages is not None:
+            replicas = replicas.part([rank for rank, prefix in enumerate(replicas.share(stages.prefix, str)) if prefix == stages.prefix])
+        if replicas.world_size > 1 and any(model.broadcast_buffers for model in self._wrappers.values()):
+            return BroadcastBuffers(models, replicas)
+        return OwnBuffers(models, replicas) if replicas.world_size > 1 or models.first_ranks_buffers else None
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the state is divided among the ranks."""
+        return self._stack.is_sharded
 
     @property
     def completed(self) -> int:
@@ -267,7 +311,7 @@ class OwnLoop:
         self._session.stop_if_requested()
 
     def begin(self) -> None:
-        """The loop asks for the data of the next step."""
+        """Begin a step. Call before fetching its data."""
         self._require_open()
         self._is_inside = True
         position[0] = self.completed + 1
@@ -283,7 +327,7 @@ class OwnLoop:
         return not self._is_inside
 
     def computing(self) -> None:
-        """The next micro-batch goes through the model."""
+        """Record that the forward pass of a micro-batch begins."""
         self._session.heartbeat.mark(Phase.UNIT, len(self._units))
         failpoint("step.forward")
 
@@ -296,7 +340,7 @@ class OwnLoop:
             loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read when the step ends.
         """
         failpoint("step.backward")
-        self._units.append((digest, samples, loss.detach() if torch.is_tensor(loss) else loss))
+        self._units.append((digest, samples, sharded.local(loss.detach()) if torch.is_tensor(loss) else loss))
 
     def step(self, *, skipped: bool = False) -> None:
         """Record an optimizer step. Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.
@@ -306,17 +350,18 @@ class OwnLoop:
             GaveUp: An earlier state was non-finite.
         """
         self._require_open()
-        told = self._tell(skipped)
+        report = self._report(skipped)
         self._session.heartbeat.mark(Phase.COLLECTIVE)
         failpoint("step.reduce")
         step = self.completed + 1
         try:
-            ranks = self._session.exchange.share(told, _StepReport)
-            self._buffers.settle({number for rank in ranks for number in rank.changed})
+            total = self._combine(self._session.exchange, report)
+            if total.wrote_buffers and self._buffers is not None:
+                self._buffers.settle()
         except ExchangeFailed as error:
             raise StepLost(f"step {step} was applied, but the connection between the ranks is lost: {error}") from error
-        self._told = [rank.flags for rank in ranks]
-        applied = _applied(ranks)
+        self._flags = total.flags
+        applied = self._applied(total)
         self.loss = applied.loss
         counters = self._session.counters
         counters.step, counters.samples = step, counters.samples + applied.num_samples
@@ -328,19 +373,31 @@ class OwnLoop:
         self._session.heartbeat.done()
         self._session.heartbeat.mark(Phase.OUTSIDE)  # the framework's evaluations and saves may take any time
         failpoint("step.applied")
-        if self._config.anomalies.nan != "ignore" and any(flags.poisoned for flags in self._told):
+        if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
             self._give_up(self._session.startup.link.poison or "an earlier state was not finite")
 
-    def _tell(self, skipped: bool) -> _StepReport:
+    def _report(self, skipped: bool) -> StepReport:
         losses = [loss for _, _, loss in self._units]
         known = bool(losses) and all(loss is not None for loss in losses)
-        return _StepReport(
+        return StepReport(
             units=tuple(digest for digest, _, _ in self._units),
             samples=sum(samples for _, samples, _ in self._units),
             loss=bits(sum(float(loss) for loss in losses)) if known else "",
             skipped=skipped,
             flags=self._session.checkpointer.flags(self._session.stop.requested),
-            changed=self._buffers.changed(),
+            wrote_buffers=self._buffers is not None and self._buffers.were_written(),
+        )
+
+    def _applied(self, total: StepTotal) -> Applied:
+        """Return the step's journal entry. The loss is the mean over all ranks or, in a pipeline, over those that have one."""
+        needed = self._session.exchange.world_size if self._stack.parts.stages is None else 1
+        loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
+        return Applied(
+            loss=float("nan") if loss is None else loss,
+            loss_bits=loss_bits(loss),
+            status="skipped" if total.skipped else "applied",
+            num_samples=total.samples // self._ranks_per_batch,
+            units=total.units,
         )
 
     def boundary(self, *, last: bool = False) -> None:
@@ -356,18 +413,18 @@ class OwnLoop:
             found = first_poison(self._session.startup.pieces(self._session.counters))
             if found:
                 self._give_up(found)
-        stop = self._session.boundary(self._told, last=last)
+        stop = self._session.boundary([self._flags], last=last)
         self._is_inside = False
         if stop:
             self._session.stop_and_exit()
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Metrics of the step just applied, as `Run.log`; nothing where its boundary is over."""
+        """Log metrics of the last step, as `Run.log` does. They are dropped if its boundary has passed."""
         if self._boundary_open and not self._session.is_closed and self.completed:
             self._session.checkpointer.log(metrics)
 
     def save(self, *, milestone: bool = False) -> None:
-        """Take a snapshot at the coming boundary whatever is due; a milestone is never pruned."""
+        """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
         if self._boundary_open and not self._session.is_closed:
             self._session.checkpointer.want(milestone, False)
 
@@ -384,7 +441,7 @@ class OwnLoop:
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def leave(self, error: BaseException) -> None:
-        """An error ends this rank: the others must not wait for it."""
+        """Report that this rank is exiting with an error, so that the others do not wait for it."""
         self._session.startup.leave(error)
 
     def close(self) -> None:
@@ -427,23 +484,17 @@ def _config_of(lose_at_most: str | None, resume: str | None, options: Options, *
     return config
 
 
-def _applied(ranks: list[_StepReport]) -> Applied:
-    """Combine the ranks' reports. The loss is their mean, summed in rank order in float64."""
-    losses = [from_bits(rank.loss) for rank in ranks if rank.loss]
-    loss = sum(losses) / len(losses) if len(losses) == len(ranks) else None
-    return Applied(
-        loss=float("nan") if loss is None else loss,
-        loss_bits=loss_bits(loss),
-        status="skipped" if any(rank.skipped for rank in ranks) else "applied",
-        num_samples=sum(rank.samples for rank in ranks),
-        units=tuple(digest for rank in ranks for digest in rank.units),
-    )
+def _ranks_per_batch(parts: Parts) -> int:
+    """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
+    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+    depth = 1 if parts.stages is None else parts.stages.num_ranks
+    return depth * sharded.ranks_per_batch(parts.models, world_size // depth)
 
 
 def content_digest(value: Any) -> str:
-    """32 hex digits over what a micro-batch holds: tensors, arrays, numbers, text, in dicts (any order), lists and tuples.
+    """Hash a micro-batch to 32 hex digits: tensors, arrays, numbers, text, in dicts (any order), lists and tuples.
 
-    Of anything else only the class counts. Cost: a copy of its tensors to the host and 1 ns per byte.
+    For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns per byte.
     """
     digest = blake3()
     _feed(digest, value)
@@ -457,7 +508,7 @@ def _feed(digest: Any, value: Any) -> None:
         sparse = value.detach().to_sparse().coalesce()
         _feed(digest, (sparse.indices(), sparse.values()))
     elif torch.is_tensor(value):
-        plain = value.detach().cpu().contiguous()
+        plain = sharded.local(value.detach()).cpu().contiguous()
         digest.update(f"{plain.dtype}{list(plain.shape)}".encode())
         digest.update(plain.flatten().view(torch.uint8).numpy().tobytes())
     elif isinstance(value, np.ndarray) and value.dtype != object:

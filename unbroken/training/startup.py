@@ -25,7 +25,6 @@ from unbroken.data.loader import OrderedSource, Source
 from unbroken.health.doctor.capacity import Capacity, look_around
 from unbroken.state import environment as facts
 from unbroken.state.finite import first_poison
-from unbroken.state.sharded import placement
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
 from unbroken.store.repository import Repository
@@ -44,7 +43,7 @@ from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.exchange import Exchange, fails_by_itself, is_world_untouched, join_world, leave_world
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
-from unbroken.training.step.roles import roles_of
+from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.rounds import launch_round
 from unbroken.training.step.sharded import max_shards, require_known_sharding
 
@@ -265,7 +264,7 @@ class Startup:
         self._sheet["/environment"][0]["kernels"] = facts.kernel_settings(self.device)
         self._sheet["/model/structure"] = (self.stack.structure(), *self._sheet["/model/structure"][1:])
         self._sheet["/naming"] = (self.stack.naming(), *self._sheet["/naming"][1:])
-        return fact_items(self._sheet)
+        return self.stack.as_stored(fact_items(self._sheet))
 
     def phase(self) -> str:
         """What the agent does: "idle" or "draining"."""
@@ -291,9 +290,16 @@ class Startup:
         """Measure the free disk space on rank 0."""
         return None if self.exchange.rank else look_around(self.directory, 0)
 
+    def _roles(self) -> Roles:
+        return roles_of(self.stack, self.exchange)
+
+    def _parallelism(self) -> dict[str, str]:
+        """Return the aspects of the parallel layout that affect the bits. A restart compares them."""
+        return self.stack.split(self._roles().degree)
+
     def _birth_facts(self) -> dict[str, Any]:
         """Return the options to store if the run is new. An existing run keeps its stored ones."""
-        units = self.config.units or self.source.default_units(roles_of(self.stack, self.exchange).world_size)
+        units = self.config.units or self.source.default_units(self._roles().world_size)
         return {
             **scaling_options(self.config.batch_scaling, self.source, units, self.exchange.world_size),
             **self._step_options(),
@@ -365,21 +371,16 @@ class Startup:
             "kernels": facts.kernel_settings(self.device),
             "variables": facts.variables(),
         }
-        layout = {n: {"shape": list(p.shape), "placement": placement(p)} for n, p in self.stack.parameters().items()}
         topology = facts.topology(self.exchange.rank, self.exchange.world_size, plan.generation)
         return {
             "/model/structure": (self.stack.structure(), "compared", "logical", "framework"),
-            **(
-                {"/model/parallel": (split, "compared", "logical", "framework")}
-                if (split := self.stack.split(roles_of(self.stack, self.exchange).degree))
-                else {}
-            ),
+            **({"/model/parallel": (split, "compared", "logical", "framework")} if (split := self._parallelism()) else {}),
             "/environment": (environment_facts, "compared", "rank", "hardware"),
             "/options": (plan.options, "recorded", "logical", "scheduling"),
             **({SKIPS: (self.source.recorded(), "recorded", "logical", "scheduling")} if self.source.recorded() else {}),
             "/hardware": (facts.hardware(self.device), "recorded", "rank", "hardware"),
             "/topology": (topology, "recorded", "rank", "scheduling"),
-            "/layout": (layout, "recorded", "logical", "scheduling"),
+            "/layout": (self.stack.layout(), "recorded", "logical", "scheduling"),
             "/naming": (self.stack.naming(), "recorded", "logical", "framework"),
             "/anomalies": (self.config.anomalies.as_facts(), "compared", "logical", "scheduling"),
         }
@@ -397,9 +398,9 @@ def require_own_run(tier: Tier, run_id: str) -> None:
 
 def require_sound_parts(stack: TrainingState, exchange: Exchange, config: RunConfig, is_followed: bool) -> None:
     """TypeError for what cannot be stored, Refused or ValueError for what cannot be reduced."""
-    if stack.is_sharded and is_followed:
-        raise Refused("sharded models are not supported in a script's own loop: use unbroken.Run, or save with unbroken.integrations.dcp")
-    if stack.is_sharded:
+    if stack.is_staged and not is_followed:
+        raise Refused("unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with fully_shard(), or use unbroken.follow")
+    if stack.is_sharded and not is_followed:
         _require_sharding(stack, exchange, config)
     elif config.reduce == "ring" and not is_followed:
         require_fixed_buckets(stack.parts.models, exchange.world_size)

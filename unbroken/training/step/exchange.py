@@ -163,6 +163,12 @@ class Exchange:
         self.require_connected()
         return [msgspec.json.decode(bytes(parts[r, : sizes[r]].numpy()), type=as_type) for r in range(self.world_size)]
 
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Overwrite a contiguous tensor with rank 0's, and return it."""
+        if self.world_size > 1:
+            self._wait("exchange.broadcast", lambda group: [group.broadcast([tensor], dist.BroadcastOptions())])
+        return tensor
+
     def _wait(self, name: str, start: Callable[[Any], list[Any]]) -> None:
         if self._connection.group is None:
             raise ExchangeFailed("the ranks are not connected")

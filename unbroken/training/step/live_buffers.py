@@ -7,11 +7,10 @@ all ranks take the lowest rank's. Caches (see `state.model_state`) are left alon
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import torch
 from msgspec import Struct
-from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.state import tensors
 from unbroken.state.model_state import ModelState, Slot, form_of
@@ -149,35 +148,13 @@ class LiveBuffers:
         for index, buffer in enumerate(self.all):
             if index in indices and buffer.numel() and self.names[id(buffer)] not in replaced:
                 flat = buffer.detach().contiguous().flatten().view(torch.uint8)
-                buffer.copy_(exchange.gather(flat)[: flat.numel()].view(buffer.dtype).view(buffer.shape))
+                buffer.copy_(exchange.broadcast(flat.clone()).view(buffer.dtype).view(buffer.shape))
 
     def _bind(self, values: Mapping[str, torch.Tensor | None]) -> None:
         modules = self._models.modules() if values else {}
         for name, value in values.items():
             path, _, attribute = name.rpartition(".")
             modules[path]._buffers[attribute] = value
-
-
-class DDPBuffers:
-    """Broadcasts rank 0's buffers at the end of a step, where DDP would do so at the next forward, so that replicas save one state."""
-
-    def __init__(self, models: ModelState, wrapped: Iterable[object], exchange: Exchange) -> None:
-        self._exchange = exchange
-        is_on = exchange.world_size > 1 and any(isinstance(m, DistributedDataParallel) and m.broadcast_buffers for m in wrapped)
-        self._live = LiveBuffers(models) if is_on else None
-
-    def changed(self) -> tuple[int, ...]:
-        """Return the indices of the buffers that this rank wrote in the step, and `REPLACED` if it replaced any. Waits for the device."""
-        if self._live is None:
-            return ()
-        replaced = (REPLACED,) if self._live.replaced() else ()
-        return (*replaced, *(index for index, flag in enumerate(self._live.changed()) if flag))
-
-    def settle(self, changed: set[int]) -> None:
-        """Broadcast the buffers that any rank reported. Call on all ranks."""
-        if self._live is not None and changed:
-            self._live.broadcast(self._exchange, changed)
-            self._live.remember()
 
 
 def _packed(values: Mapping[str, torch.Tensor | None]) -> Replacements:

@@ -1,0 +1,93 @@
+"""Give the replicas of an external loop one set of buffers to save, although each computes its own statistics, as BatchNorm does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from unbroken.state import sharded
+from unbroken.state.model_state import ModelState, form_of
+from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.live_buffers import REPLACED, LiveBuffers
+
+
+class BroadcastBuffers:
+    """For DDP with `broadcast_buffers=True`: broadcasts rank 0's buffers at the end of a step, as DDP would at the next forward pass."""
+
+    def __init__(self, models: ModelState, exchange: Exchange) -> None:
+        self._exchange, self._live = exchange, LiveBuffers(models)
+        self._written: list[bool] = []
+
+    def were_written(self) -> bool:
+        """Return True if this rank has changed a buffer in this step. Waits for the device."""
+        self._written = [bool(self._live.replaced()), *map(bool, self._live.changed())]
+        return any(self._written)
+
+    def settle(self) -> None:
+        """Call on all ranks if `were_written` was True on any."""
+        is_replaced, *written = _on_any_rank(self._exchange, self._written)
+        self._live.broadcast(self._exchange, {index for index, flag in [(REPLACED, is_replaced), *enumerate(written)] if flag})
+        self._live.remember()
+
+
+class OwnBuffers:
+    """For FSDP and `broadcast_buffers=False`: leaves each rank its own values, and keeps `ModelState.first_ranks_buffers` up to date.
+
+    It holds one copy of the buffers. Only those that change are sent.
+    """
+
+    def __init__(self, models: ModelState, exchange: Exchange) -> None:
+        self._models, self._exchange = models, exchange
+        self._forms = _forms(self._live())
+        self._copies = {name: buffer.clone() for name, buffer in sorted(self._live().items())}
+        self._written: list[bool] = []
+
+    def were_written(self) -> bool:
+        """Return True if this rank's buffers may differ from the first rank's. Waits for the device."""
+        live, diverged = self._live(), self._models.first_ranks_buffers
+        changed = (name in diverged or _differs(live.get(name), copy) for name, copy in self._copies.items())
+        self._written = [_forms(live) != self._forms, *changed]
+        return any(self._written)
+
+    def settle(self) -> None:
+        """Call on all ranks if `were_written` was True on any."""
+        exchange, live = self._exchange, self._live()
+        is_replaced, *written = _on_any_rank(exchange, self._written)
+        names = [name for name, flag in zip(self._copies, written, strict=True) if flag]
+        if is_replaced:  # rare: a buffer has appeared, disappeared or changed its form
+            self._forms, self._copies = _forms(live), {}
+            ranks = exchange.share(self._forms, dict[str, str])
+            names = sorted(name for name, form in self._forms.items() if all(forms.get(name) == form for forms in ranks))
+        self._models.first_ranks_buffers = {}
+        if not names:
+            return
+        own = [_bytes(live[name]).to(exchange.device) for name in names]
+        for name, data in zip(names, torch.split(exchange.broadcast(torch.cat(own)), list(map(len, own))), strict=True):
+            self._copies[name] = data.to(live[name].device, copy=True).view(live[name].dtype).view(live[name].shape)
+        differ = _on_any_rank(exchange, [_differs(live[name], self._copies[name]) for name in names])
+        self._models.first_ranks_buffers = {name: self._copies[name] for name, flag in zip(names, differ, strict=True) if flag}
+
+    def _live(self) -> dict[str, torch.Tensor]:
+        buffers = self._models.unique("buffers").items()
+        return {name: b.detach() for name, b in buffers if b.numel() and b.layout == torch.strided and not sharded.is_distributed(b)}
+
+
+def _on_any_rank(exchange: Exchange, flags: list[bool]) -> list[bool]:
+    counts = torch.tensor(flags, dtype=torch.int64, device=exchange.device)
+    exchange.all_reduce(counts, torch.distributed.ReduceOp.SUM)
+    found = list(map(bool, counts.tolist()))
+    exchange.require_connected()
+    return found
+
+
+def _forms(buffers: Mapping[str, torch.Tensor]) -> dict[str, str]:
+    return {name: str(form_of(buffer)) for name, buffer in buffers.items()}
+
+
+def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.resolve_conj().contiguous().view(-1).view(torch.uint8)
+
+
+def _differs(live: torch.Tensor | None, copy: torch.Tensor) -> bool:
+    return live is None or not torch.equal(_bytes(live), _bytes(copy).to(live.device))
