@@ -33,7 +33,7 @@ from tests.rigs.s3_server import S3Server, s3_server, weed  # noqa: E402
 from unbroken.core.ports import SystemClock, SystemNonces, Tier  # noqa: E402
 from unbroken.core.records import Generation, Manifest, ManifestRef, Piece, RunFacts, Writer  # noqa: E402
 from unbroken.store import paths  # noqa: E402
-from unbroken.store.commits.writing import Share  # noqa: E402
+from unbroken.store.logs.fence import Share  # noqa: E402
 from unbroken.store.logs.holds import Hold  # noqa: E402
 from unbroken.store.logs.journal import JournalWriter, first_chain  # noqa: E402
 from unbroken.store.packs.packs import Origin  # noqa: E402
@@ -202,7 +202,7 @@ def _shares(num_pieces: int, piece_bytes: int, *, partial: bool) -> dict[str, An
     ):
         manifest, _ = repository.write(
             step=10**6, generation=0, nonce=generation.nonce, node=511, world_size=4096, logical=parts if partial else [],
-            per_rank={4088: [] if partial else parts}, partial=partial,
+            per_rank={4088: [] if partial else parts}, partial=partial, fine=partial,
         )  # fmt: skip
     data = sum(chunk.stored_bytes for chunk in manifest.chunks)
     gaps = sum(-chunk.stored_bytes % 4096 for chunk in manifest.chunks)  # of this size; half a page per piece of any size

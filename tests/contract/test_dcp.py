@@ -138,10 +138,10 @@ def test_what_one_rank_cannot_store_fails_the_save_on_all_and_names_it(jobs: Job
 def test_a_file_of_a_sharded_checkpoint_is_refused_by_older_versions(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 1) == [{}]
     formats = {path.name: json.loads(path.read_text())["min_reader"] for path in tmp_path.glob("manifests/*.json")}
-    assert set(formats.values()) == {3}
+    assert set(formats.values()) == {7}
     log = sorted(tmp_path.glob("runs/main/log/*.json"))
     assert [json.loads(path.read_text())["min_reader"] for path in log] == [
-        3 if b'"kind":"sharded"' in path.read_bytes() else 1 for path in log
+        7 if b'"kind":"sharded"' in path.read_bytes() else 1 for path in log
     ]
 
 

@@ -45,7 +45,7 @@ def test_every_failpoint_is_in_a_campaign() -> None:
     named = {
         name
         for path in (ROOT / "unbroken").rglob("*.py")
-        for name in re.findall(r'failpoint\("([\w.]+)"\)', path.read_text(encoding="utf-8"))
+        for name in re.findall(r'failpoint(?:\(|_name(?:=|: str = ))"([\w.]+)"', path.read_text(encoding="utf-8"))
     }
     assert len(named) > 25, "the search lost the failpoints"
     assert named - crash_points.FAILPOINTS - set(OF_TRAINERS) == set(IN_OTHER_TESTS)

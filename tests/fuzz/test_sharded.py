@@ -12,13 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.rigs.fuzzing import broken, changed, dumped, fuzz, outcome
-from unbroken.checkpoint import sharded_reader
-from unbroken.checkpoint.sharded_reader import INDEX
-from unbroken.checkpoint.unshard import Joined
+from unbroken.checkpoint import dcp_state
+from unbroken.checkpoint.dcp_state import DcpState, decode_index
+from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Buffer
-from unbroken.core.records import StoredPiece
-from unbroken.store.packs.loading import Chunks, assemble
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.memory import MemoryTier
 
@@ -37,7 +36,8 @@ def states(files: dict[str, bytes]) -> dict[int, dict[str, bytes]]:
     def read() -> None:
         repository = Repository.open(MemoryTier(tuple(sorted(files.items()))))
         for commit in repository.visible():
-            state = outcome(lambda commit=commit: dict(Joined(repository, commit)), UnbrokenError)  # type: ignore[misc]
+            outcome(lambda commit=commit: DcpState.open(repository.tier, commit), UnbrokenError)  # type: ignore[misc]
+            state = outcome(lambda commit=commit: dict(DcpTree(StoredState(repository.tier, commit))), UnbrokenError)  # type: ignore[misc]
             if not isinstance(state, UnbrokenError):
                 found[commit.step] = {pointer: bytes(data) for pointer, (_, data) in state.items()}
 
@@ -62,11 +62,10 @@ def test_I3_a_broken_file_is_an_error_and_never_other_bytes(data: st.DataObject)
 @fuzz(100)
 @given(st.data())
 def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(data: st.DataObject) -> None:
-    def forged(stored: StoredPiece, chunks: Chunks) -> Buffer:
-        raw = assemble(stored, chunks)
-        return dumped(data.draw(changed(json.loads(bytes(raw))))) if stored.piece.pointer == INDEX else raw
+    def forged(raw: Buffer, path: str, step: int) -> Any:
+        return decode_index(dumped(data.draw(changed(json.loads(bytes(raw))))), path, step)
 
-    with patch.object(sharded_reader, "assemble", forged):
+    with patch.object(dcp_state, "decode_index", forged):
         found: Any = states(folder())
     there = max(len(value) for state in right().values() for value in state.values())
     assert all(len(value) <= 2 * there for state in found.values() for value in state.values())

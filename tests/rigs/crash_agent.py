@@ -10,9 +10,10 @@ from tests.rigs.crash_ends import ended, scratch, strike_at
 from tests.rigs.crash_life import Say
 from tests.rigs.crash_oracle import Loss
 from tests.rigs.fake_trainer import pieces_of
-from unbroken.agent.folder import LiveJournal, RunFolder
+from unbroken.agent.folder import RunFolder
 from unbroken.agent.persist import PersistJob, drain
 from unbroken.agent.restore_plan import MemoryCut
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.messages import Begin, Opened, Rules, SlotSource
 from unbroken.core.os import memory_file
 from unbroken.core.ports import SystemClock, SystemNonces, arm

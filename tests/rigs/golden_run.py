@@ -3,10 +3,11 @@
 To renew the files after a wanted change of format: `python -c "from tests.rigs.golden_run import write; write('tests/golden/vN/run')"`,
 in a new folder; the old ones stay, because old files must stay readable. `v1` is as first written, `v1b` has the fields added since.
 `v2`, of format 2, has its states as differences; zstd may compress otherwise one day, so that it is only read (`encoding=Encoding()`).
-`v3`, of format 3, is written by two ranks in turn, as torch.distributed.checkpoint does it (`write_sharded`).
+`v3`, of format 3, was written by two ranks of torch.distributed.checkpoint. It is only read.
 `v4`, of format 4, has quantised checkpoints and is made by `write_quantised`; it is only read, too.
 `v5`, of format 5, is the same with all its tables squeezed (`write_squeezed`).
 `v6`, of format 6, has copies that are derived from their masters (`states=halved`).
+`v7`, of format 7, is written by three nodes (`tests.rigs.writing_nodes.write_golden`).
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Any
 from unittest.mock import patch
 
@@ -22,7 +22,6 @@ import numpy as np
 
 from tests.rigs.quantised_run import LOSSY, moved
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, opened, part, state
-from unbroken.checkpoint.sharded_writer import Shared
 from unbroken.core.codec.halves import halve
 from unbroken.core.records import (
     BeginRecord,
@@ -30,15 +29,10 @@ from unbroken.core.records import (
     EventRecord,
     Piece,
     RunFacts,
-    ShardRef,
-    StateIndex,
     StepRecord,
-    TensorEntry,
-    ValueEntry,
 )
 from unbroken.store.commits.quantise import Quantiser, Rules
 from unbroken.store.packs.deltas import Encoding
-from unbroken.store.packs.shards import shard_pointer
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -135,44 +129,6 @@ def table(step: int) -> np.ndarray[Any, Any]:
     found = np.random.default_rng(3).standard_normal((5, 300)).astype("<f4")
     found[0] *= step
     return found
-
-
-def _shares(step: int) -> tuple[StateIndex, list[list[Part]]]:
-    """The table, uneven over two nodes, a tensor that the second one has alone, and a value; what each node writes."""
-    whole, parts = table(step), []
-    for start, end in ((0, 3), (3, 5)):
-        at = {"shape": (end - start, 300), "global_shape": (5, 300), "offsets": (start, 0)}
-        piece = Piece(pointer=shard_pointer("/state/model.w", (start, 0)), dtype="float32", kind="shard", **at)
-        parts.append([Part(piece, memoryview(whole[start:end].tobytes()))])
-    bias = Piece(pointer="/state/model.b/0", dtype="float32", kind="shard", shape=(7,), global_shape=(7,), offsets=(0,))
-    parts[1].append(Part(bias, memoryview(struct.pack("<7f", *[step] * 7))))
-    parts[0].append(Part(Piece(pointer="/state/step", dtype="py:int", kind="value"), memoryview(struct.pack("<q", step))))
-    shards = (ShardRef((0, 0), (3, 300), 0), ShardRef((3, 0), (2, 300), 1))
-    entries = (
-        TensorEntry(name="model.w", path=("model", "w"), dtype="float32", shape=(5, 300), shards=shards),
-        TensorEntry(name="model.b", path=("model", "b"), dtype="float32", shape=(7,), shards=(ShardRef((0,), (7,), 1),)),
-        ValueEntry(name="step", path=("step",), node=0),
-    )
-    return StateIndex(step=step, entries=entries), parts
-
-
-def write_sharded(root: str) -> None:
-    """Three checkpoints of two nodes, of which the first is pruned and the last a milestone."""
-    nonces = CountedNonces("golden v3")
-    with ExitStack() as stack:
-        for name, value in {
-            "writer.own_writer": lambda clock: WRITER,
-            "sharded_writer.SystemClock": StillClock,
-            "sharded_writer.SystemNonces": lambda: nonces,
-        }.items():
-            stack.enter_context(patch(f"unbroken.checkpoint.{name}", value))
-        stack.enter_context(patch("unbroken.store.repository.SystemNonces", lambda: nonces))
-        folder = Shared(DiskTier(root))
-        for step in (1, 2, 3):
-            index, parts = _shares(step)
-            refs = [folder.write(ticket, step, mine) for ticket, mine in zip(folder.lead(step, 2), parts, strict=True)]
-            folder.publish(step, refs, index, milestone=step == 3, keep=2)
-        folder.leave()
 
 
 def write_quantised(root: str) -> list[CommitEntry]:

@@ -48,8 +48,8 @@ def root(tag: str, stored: list[Json]) -> str:
     entries = []
     for one in sorted(stored, key=lambda one: one["piece"]["pointer"]):
         piece = one["piece"]
-        shape = ",".join(map(str, piece["shape"]))
-        entries.append(T(piece["pointer"], piece["dtype"], shape, bytes.fromhex(one["digest"])))
+        shapes = [",".join(map(str, piece[name])) for name in ("shape", "global_shape", "offsets") if name in piece]
+        entries.append(T(piece["pointer"], piece["dtype"], *shapes, bytes.fromhex(one["digest"])))
     return blake3(f"unbroken.{tag}.1\0".encode() + b"".join(entries)).hexdigest()
 
 
@@ -59,7 +59,7 @@ def unseal(kind: str, raw: bytes) -> Json:
     assert match is not None
     magic, number, min_reader, checksum, body = match.groups()
     need(magic.decode() == f"unbroken/{kind}", f"a {magic.decode()}, not a {kind}")
-    need(int(number) <= 6 or int(min_reader) <= 6, "a newer format")
+    need(int(number) <= 7 or int(min_reader) <= 7, "a newer format")
     need(T(magic, number, min_reader, body).hex() == checksum.decode(), f"checksum of a {kind}")
     if int(number) >= 5 and body.startswith(b'"'):
         body = content(base64.b64decode(body[1:-1], validate=True), 256 << 20)
@@ -164,12 +164,13 @@ class Folder:
     def pieces(self, commit: Json) -> dict[tuple[int | None, str], bytes]:
         """Every piece of a commit by (rank, pointer), all verified."""
         found: dict[tuple[int | None, str], bytes] = {}
+        shards: list[Json] = []
         for ref in commit["manifests"]:
             need(NAMES[0].fullmatch(ref["path"]) is not None, f"{ref['path']} is no manifest's name")
             raw = (self.path / ref["path"]).read_bytes()
             need((len(raw), D(raw).hex()) == (ref["size_bytes"], ref["digest"]), f"{ref['path']} is another file")
             manifest = unseal("manifest", raw)
-            need(manifest["state_root"] == commit["state_root"], f"{ref['path']}: state root")
+            need("indexed" in commit or manifest["state_root"] == commit["state_root"], f"{ref['path']}: state root")
             chunks: list[bytes] = []
             for chunk in manifest["chunks"]:
                 chunks.append(self._chunk(chunk, chunks))
@@ -183,7 +184,22 @@ class Folder:
                 need((len(data), D(data).hex()) == (stored["size_bytes"], stored["digest"]), stored["piece"]["pointer"])
                 found[stored["rank"], stored["piece"]["pointer"]] = data
             self._check_roots(manifest)
+            shards += [stored["piece"] for stored in manifest["pieces"] if "offsets" in stored["piece"]]
+        if "indexed" in commit:
+            self._join(found, shards)
+            listed = [{"piece": piece, "digest": digest} for piece, _, digest, _ in manifest["index"]["pieces"]]
+            need(all(D(found[None, one["piece"]["pointer"]]).hex() == one["digest"] for one in listed), "digests in the index")
+            need(root("state-root", [one for one in listed if one["piece"]["role"] == "restored"]) == commit["state_root"], "state root")
         return found
+
+    def _join(self, found: dict[tuple[int | None, str], bytes], shards: list[Json]) -> None:
+        """Replace the shards by their tensors."""
+        tensors: dict[str, np.ndarray] = {}
+        for piece in shards:
+            data = np.frombuffer(found.pop((None, piece["pointer"])), np.uint8).reshape(*piece["shape"], -1)
+            tensor = tensors.setdefault(piece["pointer"].rpartition("/")[0], np.zeros((*piece["global_shape"], data.shape[-1]), np.uint8))
+            tensor[tuple(slice(at, at + n) for at, n in zip(piece["offsets"], piece["shape"], strict=True))] = data
+        found |= {(None, pointer): tensor.tobytes() for pointer, tensor in tensors.items()}
 
     def _check_roots(self, manifest: Json) -> None:
         restored = [stored for stored in manifest["pieces"] if stored["piece"]["role"] == "restored"]
@@ -196,7 +212,7 @@ class Folder:
         raw = (self.path / chunk["pack"]).read_bytes()
         header, trailer = raw[:64], struct.unpack("<QQ32s8x8s", raw[-64:])
         magic, number, min_reader, _, nonce = struct.unpack("<16sIIQ16s16x", header)
-        need((magic, trailer[3]) == (b"unbroken/pack\0\0\0", b"unbr/end") and (number <= 6 or min_reader <= 6), chunk["pack"])
+        need((magic, trailer[3]) == (b"unbroken/pack\0\0\0", b"unbr/end") and (number <= 7 or min_reader <= 7), chunk["pack"])
         need(nonce.hex()[:16] in chunk["pack"] and trailer[0] + trailer[1] + 64 == len(raw), chunk["pack"])
         footer = raw[trailer[0] : -64]
         need(T(header, footer) == trailer[2], f"footer of {chunk['pack']}")

@@ -68,8 +68,8 @@ def test_what_the_door_for_torchs_checkpoints_offers_is_exactly_this() -> None:
     module = importlib.import_module("unbroken.integrations.dcp")
     assert set(module.__all__) == {"StorageReader", "StorageWriter", "latest"}
     assert {name for name in vars(module.StorageWriter) if not name.startswith("_")} - set(dir(module.TorchStorageWriter)) == {"close"}
-    assert list(inspect.signature(module.StorageWriter).parameters) == ["url", "step", "keep", "milestone"]
-    assert list(inspect.signature(module.StorageReader).parameters) == ["url", "step", "cast"]
+    assert list(inspect.signature(module.StorageWriter).parameters) == ["url", "step", "keep", "milestone", "full_every", "lineage"]
+    assert list(inspect.signature(module.StorageReader).parameters) == ["url", "step", "cast", "lineage", "allow_lossy"]
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:

@@ -14,28 +14,24 @@ import msgspec
 from msgspec import UNSET
 
 from unbroken.agent.restore_plan import Choice, Key, MemoryCut, choose
-from unbroken.core.errors import Fenced, NoCheckpoint, Refused, SaveFailed, StoreError, Transient, UnbrokenError
+from unbroken.checkpoint.committer import Committer, LiveJournal
+from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, Transient, UnbrokenError
 from unbroken.core.limits import MAX_HANG_FILES
 from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
-from unbroken.core.ports import Clock, Nonces, Tier
+from unbroken.core.ports import Clock, Nonces
 from unbroken.core.records import (
-    BeginRecord,
     CommitEntry,
-    Generation,
     JournalLine,
     Keep,
     LogState,
     Loss,
-    Record,
-    RootRecord,
     RunFacts,
     StepRecord,
 )
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
-from unbroken.store.commits.logged import born_with, event_of
+from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
-from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.logs.log import is_exact, visible
 from unbroken.store.packs.deltas import Encoding, FullEvery
@@ -45,53 +41,6 @@ from unbroken.store.tiers.disk import DiskTier
 TAIL_BYTES = 1 << 20
 MAX_NOTES = 16
 MAX_NOTE_CHARS = 1000
-
-
-class LiveJournal:
-    """The journal of one generation, written by the event loop and synced by the persist thread."""
-
-    def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
-        self.generation = generation
-        self.last_applied = generation.base_step
-        self._tier = tier
-        self._writer = JournalWriter(tier, lineage, generation.number, generation.nonce)
-        self._lock = threading.Lock()
-        self._failure: StoreError | None = None
-        self._marks: dict[Record, tuple[str, int]] = {}
-
-    def add(self, records: Iterable[Record]) -> None:
-        """Append records, in order. StoreError once lines have been lost: from then on nothing more of this generation counts."""
-        with self._lock:
-            for record in records:
-                if self._failure is not None:
-                    raise self._failure
-                try:
-                    self._writer.add(record)
-                except StoreError as error:
-                    self._failure = error
-                    raise
-                if isinstance(record, StepRecord):
-                    self.last_applied = record.step
-
-    def mark(self, record: RootRecord) -> tuple[str, int]:
-        """Append a record, once; chain value of its line, and the number of lines up to and including it."""
-        with self._lock:
-            if record not in self._marks:
-                self._writer.add(record)
-                self._marks = {record: (self._writer.head, self._writer.num_lines)}
-            return self._marks[record]
-
-    def sync(self) -> None:
-        """Make all lines durable."""
-        self.check_folder()
-        self._writer.sync()
-
-    def check_folder(self) -> None:
-        """Raise SaveFailed if the run folder was removed, so that it is not recreated."""
-        try:
-            self._tier.size(paths.RUN)
-        except FileNotFoundError:
-            raise SaveFailed("the run folder has been removed") from None
 
 
 class _GivingWay(DiskTier):
@@ -247,30 +196,22 @@ class RunFolder:
                 "of it). Pass the original value, or use a new folder"
             )
         self._sync_journal()
-        entry = self._repository.open_generation(
-            base_step=choice.step,
-            base_root=message.loaded_root,
+        journal = Committer(self._repository, self.writer, self.clock).begin(
+            step=choice.step,
+            root=message.loaded_root,
             source=choice.source,
             nonce=self._nonces.nonce(),
             world_size=start.request.world_size,
-            writer=self.writer,
-            clock=self.clock,
+            keep=self._keep(self._repository),
+            loaded_root=message.loaded_root,
+            base=choice.commit,
+            differences=message.differences,
         )
+        entry = journal.generation
         if entry.number != plan.generation:
             raise Refused(f"generation {plan.generation} was planned but {entry.number} opened: another process wrote to {self.directory}")
         self._start, self._tier.is_starting = None, False
-        self._live_journal = journal = LiveJournal(self._tier, self._repository.lineage, entry)
-        begin = BeginRecord(
-            generation=entry.number,
-            base_step=entry.base_step,
-            source=choice.source,
-            loaded_root=message.loaded_root,
-            world_size=entry.world_size,
-            time_s=self.clock.monotonic(),
-            differences=message.differences,
-            loss=UNSET if choice.commit is None or is_exact(choice.commit) else choice.commit.loss,
-        )
-        journal.add([begin, *event_of(self._keep(self._repository), entry.base_step, self._repository.facts)])
+        self._live_journal = journal
         return journal
 
     def encoding(self, repository: Repository, step: int, *, milestone: bool) -> Encoding | None:

@@ -17,12 +17,13 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
-from unbroken.agent.folder import LiveJournal, RunFolder
+from unbroken.agent.folder import RunFolder
 from unbroken.agent.peer_messages import Collect, Receipt
 from unbroken.agent.receipts import parts_of, replica_fingerprints
 from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.slot_table import SnapshotId
 from unbroken.agent.unshard import gathered, joined
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, SaveFailed, Transient, UnbrokenError, Unsound, describe
 from unbroken.core.os import yield_to_others

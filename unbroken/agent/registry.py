@@ -11,10 +11,11 @@ from functools import partial
 from typing import Any
 
 from unbroken.agent.cluster_table import ClusterTable
-from unbroken.agent.folder import LiveJournal, RunFolder
+from unbroken.agent.folder import RunFolder
 from unbroken.agent.persist import Outcome, Persister, PersistJob
 from unbroken.agent.receipts import ReceiptBox
 from unbroken.agent.restore_plan import MemoryCut
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import StoreError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready

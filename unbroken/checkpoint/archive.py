@@ -28,7 +28,7 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told
 from unbroken.store.logs.log import replay_of
-from unbroken.store.packs.shards import merged
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, VerifyReport, naming
 from unbroken.store.tiers.choose import name_of, tier_at
@@ -44,7 +44,7 @@ class CheckpointInfo(Struct, frozen=True, kw_only=True):
     Attributes:
         size_bytes: Logical size of the state.
         created: UTC time, or "" if unknown.
-        kind: "full", "incremental" (contains deltas), "sharded" (saved through DCP), "replay" (recomputed) or "quantised".
+        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP), "replay" (recomputed) or "quantised".
         root: The state root.
         loss: Measured error of a quantised checkpoint.
     """
@@ -255,7 +255,8 @@ class Archive(Maintenance):
                 raise NoCheckpoint("no checkpoint has been committed here yet")
             manifests = repository.manifests(commit)
         seen: dict[tuple[str, int], StoredPiece] = {}
-        for stored in merged(one for manifest in manifests for one in manifest.pieces):
+        unsharded = (one for manifest in manifests for one in manifest.pieces if one.piece.offsets is UNSET)
+        for stored in (*unsharded, *StoredState(self._tier, commit, manifests=manifests).pieces.values()):
             seen.setdefault((stored.piece.pointer, -1 if stored.rank is None else stored.rank), stored)
         return [_described(seen[name]) for name in sorted(seen)]
 

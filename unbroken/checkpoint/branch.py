@@ -22,6 +22,9 @@ from unbroken.store.commits.lineages import is_begun, lineage_names, require_lin
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.logs.log import Log, branch_of, replay_of, visible
+from unbroken.store.packs.index import reindexed
+from unbroken.store.packs.manifests import check_cut
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -98,10 +101,8 @@ def make_branch(
     if not isinstance(tier, DiskTier):
         raise Refused("a branch is made in a run's folder, not in an object store")
     base = reader.commit_of(source, step)
-    if base.kind == "sharded":
-        raise Refused(f"step {step} is a sharded checkpoint of torch.distributed.checkpoint, which cannot be branched")
     manifests = reader.checked_manifests(source, base)
-    changed = change_settings(_settings(source, manifests), settings) if settings else Changed({}, ())
+    changed = change_settings(_settings(StoredState(tier, base, manifests=manifests)), settings) if settings else Changed({}, ())
     _require_free(Log.open(tier, name), name)
     writer = own_writer(clock)
     lease = WriterLease.acquire(tier.root, writer, name)
@@ -147,12 +148,9 @@ def _require_base(source: Repository, base: CommitEntry) -> None:
         raise NoCheckpoint(f"the checkpoint of step {base.step} was removed while it was branched from: choose another step")
 
 
-def _settings(source: Repository, manifests: Sequence[Manifest]) -> reader.Pieces:
-    found: reader.Pieces = {}
-    for manifest in manifests[:1]:  # each holds all logical pieces
-        for stored, data in source.read_pieces(manifest, [s for s in manifest.pieces if reader.logical(s) and is_setting(s.piece.pointer)]):
-            found[stored.piece.pointer] = (stored.piece, data)
-    return found
+def _settings(state: StoredState) -> reader.Pieces:
+    wanted = [pointer for pointer, stored in state.pieces.items() if reader.logical(stored) and is_setting(pointer)]
+    return {stored.piece.pointer: (stored.piece, data) for stored, data in state.read(wanted)}
 
 
 def _begin(
@@ -175,8 +173,10 @@ def _begin(
         writer=writer,
         clock=clock,
     )
-    written = [repository.derive(manifest, _parts(manifest, changed), generation) for manifest in manifests]
-    journal = _journal(repository, generation, base, written[0][0], changed, clock=clock)
+    written = [repository.derive(manifest, _parts(manifest, changed), generation) for manifest in manifests[:-1]]
+    last = reindexed(manifests[-1], [manifest for manifest, _ in written])
+    written.append(repository.derive(last, _parts(last, changed), generation))
+    journal = _journal(repository, generation, base, [manifest for manifest, _ in written], changed, clock=clock)
     failpoint("branch.before_commit")
     return repository.commit(
         manifests=written,
@@ -194,7 +194,7 @@ def _parts(manifest: Manifest, changed: Changed) -> list[Part]:
 
 
 def _journal(
-    repository: Repository, generation: Generation, base: CommitEntry, manifest: Manifest, changed: Changed, *, clock: Clock
+    repository: Repository, generation: Generation, base: CommitEntry, manifests: Sequence[Manifest], changed: Changed, *, clock: Clock
 ) -> JournalWriter:
     """Write and sync the first records of the branch's journal."""
     branch = branch_of(repository.log.state)
@@ -211,7 +211,8 @@ def _journal(
     facts = {"parent": branch.parent, "step": base.step, "generation": base.generation, "changes": [told(c) for c in changed.told]}
     journal.add(begin)
     journal.add(EventRecord(name="branched", step=base.step, facts=facts))
-    journal.add(RootRecord(step=base.step, state_root=manifest.state_root, rank_roots=manifest.rank_roots))
+    rank_roots = sorted(pair for manifest in manifests for pair in zip(manifest.ranks, manifest.rank_roots, strict=True))
+    journal.add(RootRecord(step=base.step, state_root=check_cut(manifests), rank_roots=tuple(root for _, root in rank_roots)))
     journal.sync()
     return journal
 

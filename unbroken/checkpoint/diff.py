@@ -1,6 +1,6 @@
 """Compare two checkpoints variable by variable, reading only chunks whose digests differ.
 
-Arrays are streamed, a few chunks at a time. Only derived half-precision copies, which have no chunks, and their counterparts are held in
+Arrays are streamed, a few chunks at a time. Only sharded tensors, derived half-precision copies and their counterparts are held in
 memory whole.
 """
 
@@ -20,6 +20,8 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import CommitEntry, Manifest, StoredPiece
 from unbroken.state.scalars import decode, is_array, is_scalar
 from unbroken.store.packs.loading import Chunks, read_pieces
+from unbroken.store.packs.shards import tensor_pointer
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
 What = Literal["added", "removed", "type", "role", "value"]
@@ -56,11 +58,18 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 
 class _Side(NamedTuple):
-    """A stored piece and the manifest that holds it, open for reading."""
+    """A stored piece and the manifest that holds it. A sharded tensor has no extents, and is read through `sharded`."""
 
     stored: StoredPiece
     manifest: Manifest
     chunks: Chunks
+    sharded: StoredState | None = None
+
+    def read(self, repository: Repository) -> Buffer:
+        if self.sharded is not None:
+            return self.sharded.get(self.stored.piece.pointer)
+        ((_, data),) = read_pieces(repository.tier, self.manifest, [self.stored])
+        return data
 
 
 def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]) -> list[Difference]:
@@ -79,7 +88,9 @@ def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
         mine, other = ours[name], theirs[name]
         if mine.stored.piece.dtype in _CONTAINERS and name[0] in moved:
             continue  # told by its children that came or went
-        found[name] = _difference(a[0], mine, b[0], other)
+        difference = _difference(a[0], mine, b[0], other)
+        if difference.num_differing or not difference.num_elements:  # in format 3, equal tensors on two meshes have different digests
+            found[name] = difference
     return [
         msgspec.structs.replace(found[name], counts=found[name].role != "recorded" and name[1] < min(num_ranks)) for name in sorted(found)
     ]
@@ -87,10 +98,16 @@ def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
 
 def _sides(repository: Repository, commit: CommitEntry) -> dict[Name, _Side]:
     found: dict[Name, _Side] = {}
-    for manifest in checked_manifests(repository, commit):
+    manifests = checked_manifests(repository, commit)
+    state = StoredState(repository.tier, commit, manifests=manifests)
+    for manifest in manifests:
         chunks = Chunks(repository.tier, manifest)
         for stored in manifest.pieces:
-            found.setdefault((stored.piece.pointer, -1 if stored.rank is None else stored.rank), _Side(stored, manifest, chunks))
+            if stored.rank is None and stored.piece.offsets is not UNSET:
+                side = _Side(state.pieces[tensor_pointer(stored.piece)], manifest, chunks, state)
+            else:
+                side = _Side(stored, manifest, chunks)
+            found.setdefault((side.stored.piece.pointer, -1 if stored.rank is None else stored.rank), side)
     return found
 
 
@@ -113,8 +130,8 @@ def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Diff
     if not size:
         return _told(mine, "value", before=_value(a, mine), after=_value(b, other))
     apart = Apart(one.dtype)
-    is_derived = mine.stored.derived_from is not UNSET or other.stored.derived_from is not UNSET
-    for offset, x, y in _whole_blocks(a, mine, b, other) if is_derived else _blocks(mine, other, size):
+    has_extents = mine.stored.extents and other.stored.extents
+    for offset, x, y in _blocks(mine, other, size) if has_extents else _whole_blocks(a, mine, b, other):
         apart.add(offset, x, y)
     return Difference(
         name=one.pointer,
@@ -132,8 +149,7 @@ def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Diff
 
 def _whole_blocks(a: Repository, mine: _Side, b: Repository, other: _Side) -> Iterator[tuple[int, Buffer, Buffer]]:
     """Blocks of both pieces, each read as a whole: their sizes are those of their dtype and shape, which are the same."""
-    ((_, x),) = read_pieces(a.tier, mine.manifest, [mine.stored])
-    ((_, y),) = read_pieces(b.tier, other.manifest, [other.stored])
+    x, y = mine.read(a), other.read(b)
     for at in range(0, len(x), CHUNK_BYTES):
         yield at, memoryview(x)[at : at + CHUNK_BYTES], memoryview(y)[at : at + CHUNK_BYTES]
 
@@ -205,7 +221,7 @@ def _value(repository: Repository, side: _Side) -> str:
     piece = side.stored.piece
     if side.stored.size_bytes > _MAX_SHOWN_BYTES:
         return f"{piece.dtype} of {side.stored.size_bytes} bytes"
-    ((_, data),) = read_pieces(repository.tier, side.manifest, [side.stored])
+    data = side.read(repository)
     if is_scalar(piece.dtype) and not is_array(piece.dtype):
         try:
             text = repr(decode(piece.dtype, piece.shape, memoryview(data)))

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 import msgspec
+from msgspec import UNSET
 
-from unbroken.checkpoint.unshard import Joined
+from unbroken.checkpoint.dcp_state import is_dcp
+from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused, Unreadable
 from unbroken.core.limits import MAX_MESSAGE_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.os import boot_id, hostname, is_alive
@@ -20,6 +22,8 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import OtherLineages, is_begun, require_log
 from unbroken.store.commits.quantise import why_not
 from unbroken.store.logs.log import is_exact
+from unbroken.store.packs.index import pack_ends
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_sealed, unreadable
 from unbroken.store.tiers.disk import DiskTier
@@ -31,6 +35,10 @@ Wanted = Callable[[StoredPiece], bool]
 _MAX_LISTED = 20
 _MAX_TRIES = 16
 """Attempts when retention removes a checkpoint during a read. Each starts at the newest, which is removed last."""
+
+
+class Unsuitable(Damaged):
+    """An intact checkpoint that the reader cannot use. It is skipped, but never condemned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +73,24 @@ def logical(stored: StoredPiece) -> bool:
 
 
 def checked_manifests(repository: Repository, commit: CommitEntry) -> list[Manifest]:
-    """A commit's manifests, verified, their packs there and long enough; Damaged names the first that is not. Reads no data."""
+    """Load all manifests of a commit, and check that their packs exist at full size. Raises Damaged. Reads no data."""
     manifests = repository.manifests(commit)
-    ends: dict[str, int] = {}
-    for manifest in manifests:
-        for chunk in manifest.chunks:
-            ends[chunk.pack] = max(ends.get(chunk.pack, 0), chunk.offset + chunk.stored_bytes)
+    _check_sizes(repository, pack_ends(manifests))
+    return manifests
+
+
+def open_checked(repository: Repository, commit: CommitEntry) -> StoredState:
+    """Open a checkpoint, and check that all its files exist at full size. Raises Damaged. If it has an index, only that is read."""
+    if commit.indexed is UNSET:
+        return StoredState(repository.tier, commit, manifests=checked_manifests(repository, commit))
+    state = StoredState(repository.tier, commit)
+    last = state.shards.node(len(commit.manifests) - 1).manifest
+    assert last.index is not UNSET
+    _check_sizes(repository, {ref.path: ref.size_bytes for ref in commit.manifests} | pack_ends([last]) | last.index.packs)
+    return state
+
+
+def _check_sizes(repository: Repository, ends: Mapping[str, int]) -> None:
     for pack, end in ends.items():
         try:
             size = repository.tier.size(pack)
@@ -80,30 +100,25 @@ def checked_manifests(repository: Repository, commit: CommitEntry) -> list[Manif
             raise unreadable(pack, error) from error
         if size < end:
             raise Damaged(pack, f"cut short: {size} bytes where at least {end} must be")
-    return manifests
 
 
 def read_commit(repository: Repository, commit: CommitEntry, wanted: Wanted = logical) -> Pieces:
-    """The wanted pieces by pointer, every chunk and piece digest verified. Damaged names the object. Cost: one read of their bytes."""
-    manifests = checked_manifests(repository, commit)
-    if commit.kind == "sharded":
-        joined = Joined(repository, commit)
-        pieces = {pointer: joined.piece(pointer) for pointer in joined}
-        return {at: joined[at] for at, piece in pieces.items() if wanted(StoredPiece(piece=piece, size_bytes=0, digest="", extents=()))}
-    found: Pieces = {}
-    for manifest in manifests:
-        selected = [s for s in manifest.pieces if wanted(s) and s.piece.pointer not in found]
-        for stored, data in repository.read_pieces(manifest, selected):
-            found[stored.piece.pointer] = (stored.piece, data)
-    return found
+    """Read and verify the wanted pieces, by pointer. Of the per-rank pieces, `wanted` is offered those of rank 0. Raises Damaged."""
+    state = open_checked(repository, commit)
+    if is_dcp(state):
+        tree = DcpTree(state)
+        return {at: tree[at] for at in tree if wanted(StoredPiece(piece=tree.piece(at), size_bytes=0, digest="", extents=()))}
+    shared = state.read(pointer for pointer, stored in state.pieces.items() if wanted(stored))
+    own = state.read_rank(0, lambda piece: wanted(StoredPiece(piece=piece, rank=0, size_bytes=0, digest="", extents=())))
+    return {stored.piece.pointer: (stored.piece, data) for found in (shared, own) for stored, data in found}
 
 
-def on_demand(repository: Repository, commit: CommitEntry, also: str | None = None) -> Mapping[str, tuple[Piece, Buffer]]:
-    """The state of a commit by pointer; large pieces are read, and verified, each time they are asked for."""
-    if commit.kind != "sharded":
-        return OnDemand(repository, commit, lambda stored: logical(stored) or stored.piece.pointer == also)
-    checked_manifests(repository, commit)
-    return Joined(repository, commit)
+def on_demand(
+    repository: Repository, commit: CommitEntry, also: str | None = None, held: Sequence[str] = ()
+) -> Mapping[str, tuple[Piece, Buffer]]:
+    """Return the state and the piece `also` by pointer. Large pieces are read on each access, unless they are under a pointer in `held`."""
+    state = open_checked(repository, commit)
+    return DcpTree(state) if is_dcp(state) else OnDemand(state, lambda stored: logical(stored) or stored.piece.pointer == also, held)
 
 
 def read_through(repository: Repository, commit: CommitEntry) -> None:
@@ -119,25 +134,21 @@ class OnDemand(Mapping[str, tuple[Piece, Buffer]]):
     Memory: the small pieces and one large one, so that a state can be loaded that fits into memory once.
     """
 
-    def __init__(self, repository: Repository, commit: CommitEntry, wanted: Wanted = logical) -> None:
-        self._repository = repository
-        self._small: Pieces = {}
-        self._large: dict[str, tuple[Manifest, StoredPiece]] = {}
+    def __init__(self, state: StoredState, wanted: Wanted = logical, held: Sequence[str] = ()) -> None:
+        self._state = state
+        prefixes = tuple(f"{pointer}/" for pointer in held)
+        found = {pointer: stored for pointer, stored in state.pieces.items() if wanted(stored)}
+        self._large = {at: s for at, s in found.items() if s.size_bytes > SMALL_PIECE_BYTES and not f"{at}/".startswith(prefixes)}
+        self._small: Pieces = {s.piece.pointer: (s.piece, data) for s, data in state.read(at for at in found if at not in self._large)}
         self._last: tuple[str, tuple[Piece, Buffer]] | None = None
-        for manifest in checked_manifests(repository, commit):
-            new = [s for s in manifest.pieces if wanted(s) and s.piece.pointer not in self._small and s.piece.pointer not in self._large]
-            self._large |= {s.piece.pointer: (manifest, s) for s in new if s.size_bytes > SMALL_PIECE_BYTES}
-            small = [s for s in new if s.size_bytes <= SMALL_PIECE_BYTES]
-            self._small |= {s.piece.pointer: (s.piece, data) for s, data in repository.read_pieces(manifest, small)}
 
     def __getitem__(self, pointer: str) -> tuple[Piece, Buffer]:
         if pointer in self._small:
             return self._small[pointer]
         if self._last is None or self._last[0] != pointer:
-            manifest, stored = self._large[pointer]
+            stored = self._large[pointer]
             self._last = None
-            ((_, data),) = self._repository.read_pieces(manifest, [stored])
-            self._last = pointer, (stored.piece, data)
+            self._last = pointer, (stored.piece, self._state.get(pointer))
         return self._last[1]
 
     def __contains__(self, pointer: object) -> bool:
@@ -195,23 +206,35 @@ def _is_withdrawn(repository: Repository, commit: CommitEntry) -> bool:
     return commit not in repository.log.state.commits
 
 
-def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False) -> Found[T]:
-    """The newest checkpoint that `use` finds intact; where it raises Damaged an older one is tried. NoCheckpoint lists all reasons.
+def fall_back(
+    repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None
+) -> tuple[Found[T] | None, tuple[PassedOver, ...]]:
+    """Try checkpoints from the newest back, or from before step `below`, until `use` does not raise Damaged.
 
-    A checkpoint that was withdrawn while it was read (retention) was not damaged: the choice is repeated from the log as it is then.
+    Returns the result, or None if all failed, and the checkpoints that were skipped. One that retention withdrew during the read is not
+    damaged: the search then starts again from the current log.
     """
     passed: list[PassedOver] = []
     for _ in range(_MAX_TRIES):
         passed.clear()
-        for commit in reversed(repository.visible(lossy=lossy)):
+        for commit in (c for c in reversed(repository.visible(lossy=lossy)) if below is None or c.step < below):
             try:
-                return Found(commit, use(commit), (*_uncommitted(repository, commit.step), *passed))
+                return Found(commit, use(commit)), tuple(passed)
             except Damaged as error:
-                passed.append(PassedOver(commit.step, commit.generation, (error.path,), str(error), isinstance(error, Unreadable)))
+                generation = None if isinstance(error, Unsuitable) else commit.generation
+                passed.append(PassedOver(commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable)))
                 if _is_withdrawn(repository, commit):
                     break
         else:
             break
+    return None, tuple(passed)
+
+
+def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None) -> Found[T]:
+    """Return the result of `fall_back`, with interrupted saves among the skipped. Raises NoCheckpoint with all reasons."""
+    found, passed = fall_back(repository, use, lossy=lossy, below=below)
+    if found is not None:
+        return Found(found.commit, found.value, (*_uncommitted(repository, found.commit.step), *passed))
     reasons = [*map(str, passed), *map(str, _uncommitted(repository, -1)), *repository.log.damage[:_MAX_LISTED]]
     reasons += [f"step {c.step}: condemned ({c.reason})" for c in repository.log.state.condemned[-_MAX_LISTED:]]
     reasons += [] if lossy else [why_not(c) for c in repository.visible(lossy=True)[-_MAX_LISTED:] if not is_exact(c)]
@@ -225,13 +248,13 @@ def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, loss
 
 
 def newest_plausible(repository: Repository) -> CommitEntry | None:
-    """Return the newest commit whose manifests verify and whose packs exist. Pack contents are not read.
+    """Return the newest commit that passes `open_checked`. Pack contents are not read.
 
     Returns None only if nothing was ever committed. Raises NoCheckpoint if checkpoints existed but none is usable.
     """
 
     def use(commit: CommitEntry) -> None:
-        checked_manifests(repository, commit)
+        open_checked(repository, commit)
 
     state = repository.log.state
     if not is_begun(state) and not state.condemned and not repository.log.damage:

@@ -1,4 +1,4 @@
-"""The synchronous writer behind `Store` and DCP: holds the lease, opens generations and commits. Does not import torch."""
+"""Own a lineage without an agent, as `Store` and DCP do: hold its lease and run its `Committer` in this process."""
 
 from __future__ import annotations
 
@@ -6,34 +6,27 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from msgspec import UNSET
-
+from unbroken.checkpoint.committer import Committer, LiveJournal
+from unbroken.checkpoint.node_state import NodeState
+from unbroken.checkpoint.node_writer import NodeWriter
+from unbroken.checkpoint.protocol import Receipt, Ticket
 from unbroken.checkpoint.reader import PassedOver
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Fenced, Refused, SaveFailed
-from unbroken.core.ports import Clock, Nonces, Tier, failpoint
+from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.core.records import (
-    BeginRecord,
     CommitEntry,
     EventRecord,
-    Generation,
     Keep,
-    Manifest,
-    ManifestRef,
-    RootRecord,
     RunFacts,
     Writer,
 )
 from unbroken.core.trial import trial_in_force
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
-from unbroken.store.commits.logged import event_of
-from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
-from unbroken.store.logs.log import is_exact, key_of
-from unbroken.store.packs.deltas import FullEvery, Remembered
-from unbroken.store.packs.manifests import check_cut
+from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.disk import DiskTier
@@ -90,15 +83,15 @@ class CheckpointWriter:
         self.repository = repository
         self.notes: list[str] = []
         self.full_every = FullEvery()
-        self._remembered: Remembered | None = None
+        self.committer = Committer(repository, writer, clock, lease.check if lease is not None else lambda: None)
+        self.node = NodeWriter.of(repository)
         self._lease = lease
         self._is_released = False
         self._writer = writer
         self._keep = keep
         self._clock = clock
         self._nonces = nonces
-        self._generation: Generation | None = None
-        self._journal: JournalWriter | None = None
+        self._journal: LiveJournal | None = None
         self._fenced: Fenced | None = None
         if lease is not None and lease.took_over is not None and "of this process" not in lease.took_over:
             self.notes.append(f"{repository.facts.run_id}: took the folder over from {lease.took_over}")
@@ -174,64 +167,45 @@ class CheckpointWriter:
         new generation.
         """
         try:
-            generation = self.prepare(step, base, loaded_root)
-            encoding = self.full_every.encoding(self.repository.visible(), step, self._clock.utc(), milestone=milestone)
-            written = self.repository.write(
-                step=step,
-                generation=generation.number,
-                nonce=generation.nonce,
-                node=0,
-                world_size=1,
-                logical=parts,
-                per_rank={0: ()},
-                encoding=encoding,
-                remembered=self._remembered,
-            )
-            if logged and self._journal is not None:
-                self._journal.add(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged)))
-            commit = self.publish(step, [written], milestone)
-        except BaseException:  # raised again: the next save must not go on in a journal of which nobody knows what it holds
+            journal = self.prepare(step, base, loaded_root)
+            ticket = self.committer.plan(journal.generation, step, milestone=milestone, full_every=self.full_every)
+            receipt = self.node.write(ticket, 0, NodeState(parts, {0: ()}), is_intact=stays)
+            if logged:
+                journal.add([EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged))])
+            self.commit(ticket, [receipt])
+        except BaseException:  # the journal's content is now unknown, so the next save must not continue it
             self.give_up()
             raise
-        if self._remembered is not None and self._remembered.altered:
-            names = ", ".join(sorted(self._remembered.altered)[:_MAX_NAMED])
+        if self.node.altered is not None:
+            old, names = self.node.altered
             self.notes.append(
-                f"the in-memory copy of step {self._remembered.key[0]} was altered after it was saved ({names}): it was read back"
+                f"the in-memory copy of step {old} was altered after it was saved ({', '.join(names[:_MAX_NAMED])}): it was read back"
             )
-        self._remembered = None
-        if encoding is not None and stays is not None:
-            self._remembered = Remembered(key_of(commit), {(None, part.piece.pointer): part.data for part in parts}, stays)
 
-    def prepare(self, step: int, base: CommitEntry | None, loaded_root: str, world_size: int = 1) -> Generation:
-        """The generation to write this step in: the open one, or a new one after an error, on another base or for other ranks."""
-        is_fit = self._generation is not None and self._generation.world_size == world_size
-        if base is not None or self._journal is None or not is_fit:
-            last = base or self.last
-            if last is not None and last.step > step:
-                raise Refused(f"step {step} does not follow step {last.step}: the preceding save, which would have rolled back, has failed")
-            self._begin(last, loaded_root, world_size)
-        assert self._generation is not None
-        return self._generation
+    def prepare(self, step: int, base: CommitEntry | None, loaded_root: str, world_size: int = 1) -> LiveJournal:
+        """Return the journal to save this step in. Opens a new generation after an error, a rollback or a change of world size."""
+        if base is not None or self._journal is None or self._journal.generation.world_size != world_size:
+            base = base or self.last
+            if base is not None and base.step > step:
+                raise Refused(f"step {step} does not follow step {base.step}: the preceding save, which would have rolled back, has failed")
+            root = base.state_root if base is not None else ""
+            self._journal = self.committer.begin(
+                step=base.step if base is not None else 0,
+                root=root,
+                source="disk" if base is not None else "fresh",
+                nonce=self._nonces.nonce(),
+                world_size=world_size,
+                keep=self._keep,
+                loaded_root=loaded_root if loaded_root == root else "",
+                base=base,
+            )
+        return self._journal
 
-    def publish(self, step: int, manifests: Sequence[tuple[Manifest, ManifestRef]], milestone: bool) -> CommitEntry:
-        """Make one checkpoint of what has been written in the open generation."""
+    def commit(self, ticket: Ticket, receipts: Sequence[Receipt], extra: Sequence[Part] = ()) -> CommitEntry:
+        """Commit in the prepared generation. After Fenced, `check` fails permanently."""
         assert self._journal is not None, "nothing is prepared"
-        rank_roots = {rank: root for manifest, _ in manifests for rank, root in zip(manifest.ranks, manifest.rank_roots, strict=True)}
-        state_root = check_cut([manifest for manifest, _ in manifests])
-        self._journal.add(RootRecord(step=step, state_root=state_root, rank_roots=tuple(rank_roots[rank] for rank in sorted(rank_roots))))
-        self._journal.sync()
-        failpoint("saving.before_commit")
         try:
-            if self._lease is not None:
-                self._lease.check()
-            return self.repository.commit(
-                manifests=manifests,
-                milestone=milestone,
-                journal_head=self._journal.head,
-                journal_lines=self._journal.num_lines,
-                writer=self._writer,
-                clock=self._clock,
-            )
+            return self.committer.commit(ticket, receipts, self._journal, extra=extra)
         except Fenced as error:
             self._fenced = error
             raise
@@ -287,28 +261,3 @@ class CheckpointWriter:
     def is_held(self) -> bool:
         """False once this process has let the folder go."""
         return not self._is_released and (self._lease is None or self._lease.is_held)
-
-    def _begin(self, base: CommitEntry | None, loaded_root: str, world_size: int) -> None:
-        generation = self.repository.open_generation(
-            base_step=base.step if base is not None else 0,
-            base_root=base.state_root if base is not None else "",
-            source="disk" if base is not None else "fresh",
-            nonce=self._nonces.nonce(),
-            world_size=world_size,
-            writer=self._writer,
-            clock=self._clock,
-        )
-        journal = JournalWriter(self.repository.tier, self.repository.lineage, generation.number, generation.nonce)
-        begin = BeginRecord(
-            generation=generation.number,
-            base_step=generation.base_step,
-            source="disk" if base is not None else "fresh",
-            loaded_root=loaded_root if base is not None and loaded_root == base.state_root else "",
-            world_size=world_size,
-            time_s=self._clock.monotonic(),
-            loss=UNSET if base is None or is_exact(base) else base.loss,
-        )
-        journal.add(begin)
-        for event in event_of(self._keep, generation.base_step, self.repository.facts):
-            journal.add(event)
-        self._generation, self._journal = generation, journal

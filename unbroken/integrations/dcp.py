@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import warnings
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
@@ -22,28 +23,37 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from unbroken.checkpoint import reader as reading
-from unbroken.checkpoint.sharded_writer import Loaded, Shared, Ticket, shared
+from unbroken.checkpoint.dcp_folder import Loaded, Shared, shared
+from unbroken.checkpoint.node_state import NodeState
+from unbroken.checkpoint.protocol import Receipt, Ticket
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint
+from unbroken.core.intervals import Interval, parse_interval
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.records import ManifestRef
+from unbroken.core.ports import failpoint
+from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.values import as_int
-from unbroken.integrations.dcp_items import parts_of
+from unbroken.integrations.dcp_items import parts_of, planned_holdings
 from unbroken.integrations.dcp_load import fill
 from unbroken.integrations.dcp_location import Place, Url, checked_step, place_of
-from unbroken.integrations.dcp_metadata import index_of, metadata_of
+from unbroken.integrations.dcp_metadata import index_part, metadata_of
 from unbroken.integrations.dcp_optimizers import match_by_name
+from unbroken.integrations.dcp_peers import Peers
 from unbroken.integrations.dcp_select import Choice, Chooser, agreed
+from unbroken.store.commits.quantise import told
+from unbroken.store.packs.deltas import FullEvery
+from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import name_of, named, tier_at
 
 __all__ = ["StorageReader", "StorageWriter", "latest"]
 
 
-def latest(url: Url) -> int | None:
+def latest(url: Url, lineage: str = MAIN_LINEAGE) -> int | None:
     """Find the newest checkpoint whose files exist at full size. Reads no tensor data.
 
     Args:
         url: Folder or object store URL.
+        lineage: "main" or the name of a branch.
 
     Returns:
         Its step, or None if nothing was ever committed there.
@@ -55,7 +65,7 @@ def latest(url: Url) -> int | None:
     with naming(name_of(tier)):
         if not Repository.exists(tier):
             return None
-        commit = reading.newest_plausible(Repository.open(tier))
+        commit = reading.newest_plausible(Repository.open(tier, check_lineage(lineage)))
     return commit.step if commit is not None else None
 
 
@@ -75,9 +85,20 @@ class StorageWriter(TorchStorageWriter):
         step: Step of this checkpoint. Steps must increase.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
+        full_every: Store lossless deltas, with a full checkpoint at least this often, such as "100 steps" or "6h".
+        lineage: "main", or a branch made with `unbroken branch`.
     """
 
-    def __init__(self, url: Url | None = None, *, step: int | None = None, keep: int = KEEP_NEWEST, milestone: bool = False) -> None:
+    def __init__(
+        self,
+        url: Url | None = None,
+        *,
+        step: int | None = None,
+        keep: int = KEEP_NEWEST,
+        milestone: bool = False,
+        full_every: str | timedelta | None = None,
+        lineage: str = MAIN_LINEAGE,
+    ) -> None:
         keep = as_int(keep)
         if type(keep) is not int or keep < 1:
             raise ValueError(f"keep={keep!r}: keep at least 1 checkpoint")
@@ -85,6 +106,9 @@ class StorageWriter(TorchStorageWriter):
         self._step = checked_step(step)
         self._keep = keep
         self._milestone = bool(milestone)
+        full = Interval() if full_every is None else parse_interval(full_every, "full_every", or_both=True)
+        self._full_every = FullEvery(full.steps, full.seconds)
+        self._lineage = check_lineage(lineage)
         self._place: Place | None = None
         self._travelled: Loaded | None = None
 
@@ -102,34 +126,38 @@ class StorageWriter(TorchStorageWriter):
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         if len(plans) == 1:
             return plans  # begun in write_data, when it is known that everything can be stored
-        tickets = self._lead(len(plans))
-        return [dataclasses.replace(plan, storage_data=ticket) for plan, ticket in zip(plans, tickets, strict=True)]
+        ticket = self._plan(plans)
+        return [dataclasses.replace(plan, storage_data=(ticket, rank)) for rank, plan in enumerate(plans)]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
-        parts, folder, ticket = parts_of(plan, planner), self._folder(), plan.storage_data
-        if isinstance(ticket, Ticket):
-            ref = folder.write(ticket, self._step_now, parts)
+        parts, folder = parts_of(plan, planner), self._folder()
+
+        def write(ticket: Ticket, rank: int) -> Receipt:
+            peers = Peers(folder.tier, ticket, rank)
+            receipt = folder.writer.write(ticket, rank, NodeState(parts, {rank: ()}), fetch=peers.fetch, announce=peers.announce)
+            failpoint("sharing.share_written")
+            return receipt
+
+        if isinstance(plan.storage_data, tuple):
+            receipt = write(*plan.storage_data)
         else:
             folder.wait_alone()  # until `finish` has ended: threads of one process may save at the same time
             try:
-                (ticket,) = self._lead(1)
-                ref = folder.write(ticket, self._step_now, parts)
+                receipt = write(self._plan([plan]), 0)
             except BaseException:  # raised again: whatever it was, others must not wait for it
                 self._let_go(folder)
                 folder.alone.release()
                 raise
         done: Future[list[WriteResult]] = Future()
-        own = WriteResult(MetadataIndex(""), 0, ref)  # of a rank without items, too
+        own = WriteResult(MetadataIndex(""), 0, receipt)  # of a rank without items, too
         done.set_result([own, *(WriteResult(item.index, item.tensor_storage_size() or 0, None) for item in plan.items)])
         return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         folder = self._folder()
-        shares: list[ManifestRef] = [of_rank[0].storage_data for of_rank in results]
-        owners = {one.index: node for node, of_rank in enumerate(results) for one in of_rank[1:]}
+        receipts: list[Receipt] = [of_rank[0].storage_data for of_rank in results]
         try:
-            index = index_of(self._step_now, metadata, owners)
-            notes = folder.publish(self._step_now, shares, index, milestone=self._milestone, keep=self._keep)
+            notes = folder.commit(self._step_now, receipts, index_part(self._step_now, metadata), keep=self._keep)
         finally:
             self._let_go(folder)
             if len(results) == 1:
@@ -160,14 +188,14 @@ class StorageWriter(TorchStorageWriter):
         if self._travelled is not None:
             folder.leave()
 
-    def _lead(self, num_ranks: int) -> list[Ticket]:
-        return self._folder().lead(self._step_now, num_ranks)
+    def _plan(self, plans: Sequence[SavePlan]) -> Ticket:
+        return self._folder().plan(self._step_now, planned_holdings(plans), milestone=self._milestone, full_every=self._full_every)
 
     def _target(self) -> Place:
         return self._place or place_of(self._url, None, self._step)
 
     def _folder(self) -> Shared:
-        folder = shared(self._target().folder)
+        folder = shared(self._target().folder, self._lineage)
         if self._travelled is not None and folder.loaded == Loaded():
             folder.loaded = self._travelled
         return folder
@@ -195,12 +223,18 @@ class StorageReader(TorchStorageReader):
         url: Folder or URL. Optional with `checkpoint_id="folder/step-100"`.
         step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if others were skipped.
         cast: Convert tensors whose dtype differs, instead of raising ValueError.
+        lineage: "main" or the name of a branch.
+        allow_lossy: Allow a quantised checkpoint, with a CheckpointWarning that states its error.
     """
 
-    def __init__(self, url: Url | None = None, step: int | None = None, *, cast: bool = False) -> None:
+    def __init__(
+        self, url: Url | None = None, step: int | None = None, *, cast: bool = False, lineage: str = MAIN_LINEAGE, allow_lossy: bool = False
+    ) -> None:
         self._url = None if url is None else named(url)
         self._step = checked_step(step)
         self._cast = cast
+        self._lineage = check_lineage(lineage)
+        self._lossy = allow_lossy
         self._place: Place | None = None
         self._chooser: Chooser | None = None
         self._before: Chooser | None = None
@@ -216,12 +250,12 @@ class StorageReader(TorchStorageReader):
         """
         place = self._target()
         with naming(place.folder):
-            self._chooser = Chooser(Repository.open(tier_at(place.folder)), place.step, self._before)
+            self._chooser = Chooser(Repository.open(tier_at(place.folder), self._lineage), place.step, self._before, lossy=self._lossy)
         return metadata_of(self._chooser.first.entries)
 
     def older(self) -> StorageReader | None:
         """After a failed load, return a reader for the earlier checkpoints, or None. Use it when the keys depend on the checkpoint."""
-        reader = StorageReader(self._target().folder, cast=self._cast)
+        reader = StorageReader(self._target().folder, cast=self._cast, lineage=self._lineage, allow_lossy=self._lossy)
         reader._before = self._chooser
         try:
             reader.read_metadata()
@@ -248,12 +282,12 @@ class StorageReader(TorchStorageReader):
         choice = plan.storage_data
         if not isinstance(choice, Choice) or choice.key is None:
             raise TypeError("the plan has lost its storage_data: a planner must pass on what prepare_local_plan has put there")
-        sharded = self._chosen().get(choice.key)
-        plan, notes = match_by_name(sharded, plan, planner)
-        _warn(notes)
-        fill(sharded, plan, planner, cast=self._cast)
-        shared(self._target().folder).loaded = Loaded(sharded.commit, choice.passed_over)
-        self.loaded_step = sharded.commit.step
+        state = self._chosen().get(choice.key)
+        plan, notes = match_by_name(state, plan, planner)
+        _warn([*told(state.commit, self._target().folder), *notes])
+        fill(state, plan, planner, cast=self._cast)
+        shared(self._target().folder, self._lineage).loaded = Loaded(state.commit, choice.passed_over)
+        self.loaded_step = state.commit.step
         self._chooser = None
         done: Future[None] = Future()
         done.set_result(None)

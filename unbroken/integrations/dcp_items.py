@@ -1,47 +1,64 @@
-"""Convert a DCP save plan to store parts: tensors become tiles, other values typed trees.
-
-A large shard is split along its second dimension into up to TILES contiguous pieces. A rank that is sharded along that dimension then does
-not have to read and verify whole rows.
-"""
+"""Convert a DCP save plan to pieces: tensors become shards, other values typed trees."""
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import torch
+from msgspec import UNSET
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, WriteItem, WriteItemType
 
-from unbroken.checkpoint.sharded_reader import state_pointer
+from unbroken.checkpoint.dcp_state import state_pointer
+from unbroken.checkpoint.node_state import LazyShard
+from unbroken.checkpoint.placement import holdings_of
+from unbroken.checkpoint.protocol import Holdings
 from unbroken.core.boxes import Box
 from unbroken.core.limits import MAX_POINTER_CHARS
 from unbroken.core.records import Piece
 from unbroken.state import tensors
-from unbroken.state.tree import flatten, view
+from unbroken.state.tree import Item, flatten, view
 from unbroken.store.packs.parts import AnyPart, LatePart
-from unbroken.store.packs.shards import shard_pointer
-
-TILES = 8
-"""Pieces along the second dimension: exact for tensor parallelism of 2, 4 and 8, at most an eighth too much elsewhere."""
-
-_MIN_TILE_BYTES = 256 << 10
-"""Smaller tiles would cost more metadata than they save reading."""
 
 
-def parts_of(plan: SavePlan, planner: SavePlanner) -> list[AnyPart]:
-    """Return the parts of one rank's plan. Tensors are copied only as they are written.
+def items_of(plan: SavePlan, planner: SavePlanner) -> list[Item]:
+    """Return the pieces of one rank's plan with their live values.
 
-    Raises TypeError for an unsupported value and ValueError for an inconsistent plan, before anything is written.
+    Raises:
+        TypeError: A value cannot be stored.
+        ValueError: The plan is inconsistent.
     """
-    found: list[AnyPart] = []
+    found: list[Item] = []
     for item in plan.items:
         if item.type == WriteItemType.BYTE_IO:
-            found += _value_parts(item.index.fqn, _looked_up(planner, item))
+            found += _value_items(item.index.fqn, _looked_up(planner, item))
         else:
-            found += _tensor_parts(item, planner.resolve_data(item))
+            found.append(_tensor_item(item, planner.resolve_data(item)))
     return found
+
+
+def parts_of(plan: SavePlan, planner: SavePlanner) -> list[AnyPart | LazyShard]:
+    """Return `items_of` as input for a `NodeState`. Tensors are copied only as they are written."""
+    return [
+        LatePart(item.piece, item.nbytes, partial(view, item))
+        if item.piece.offsets is UNSET
+        else LazyShard(item.piece, partial(_read, item))
+        for item in items_of(plan, planner)
+    ]
+
+
+def planned_holdings(plans: Sequence[SavePlan]) -> list[Holdings]:
+    """Return the tensor shards that each rank will write. Raises ValueError if some are missing."""
+    missing: dict[str, int] = {}
+    for item in (item for plan in plans for item in plan.items):
+        if (about := item.tensor_data) is not None:
+            missing[item.index.fqn] = missing.get(item.index.fqn, math.prod(about.size)) - math.prod(about.chunk.sizes)
+    for name, num in missing.items():
+        if num > 0:
+            raise ValueError(f"{name}: {num} elements are not in the plan: all ranks of the tensor's mesh must save together")
+    return [holdings_of(_piece_of(item) for item in plan.items if item.tensor_data is not None) for plan in plans]
 
 
 def _looked_up(planner: SavePlanner, item: WriteItem) -> Any:
@@ -52,64 +69,39 @@ def _looked_up(planner: SavePlanner, item: WriteItem) -> Any:
     return look_up(item.index)
 
 
-def _value_parts(name: str, value: Any) -> Iterator[LatePart]:
+def _value_items(name: str, value: Any) -> list[Item]:
     try:
-        items = flatten(value, state_pointer(name))
+        return flatten(value, state_pointer(name))
     except TypeError as error:
         raise TypeError(str(error).replace(f'state["{name}"]', name).replace(f"state.{name}", name)) from None
-    for item in items:
-        yield LatePart(item.piece, item.nbytes, partial(view, item))
 
 
-def _tensor_parts(item: WriteItem, value: Any) -> Iterator[AnyPart]:
+def _tensor_item(item: WriteItem, value: Any) -> Item:
     name, about = item.index.fqn, item.tensor_data
     if not isinstance(value, torch.Tensor) or about is None or about.chunk is None:
         raise TypeError(f"{name}: the planner returned {type(value).__qualname__}, expected a tensor with chunk metadata")
     if reason := tensors.refusal(value):
         raise TypeError(f"{name}: cannot store {reason}")
-    box, shape = Box(tuple(about.chunk.offsets), tuple(about.chunk.sizes)), tuple(about.size)
-    if tuple(value.shape) != box.shape:
-        raise ValueError(f"{name}: the planner says a shard of {list(box.shape)}, and gives a tensor of {list(value.shape)}")
-    if not box.volume and 0 not in shape:
-        return
+    piece = _piece_of(item)
+    if (tuple(value.shape), value.dtype) != (piece.shape, about.properties.dtype):
+        given = f"{tensors.name_of(value.dtype)}{list(value.shape)}"
+        raise ValueError(f"{name}: the planner announced a shard of {piece.dtype}{list(piece.shape)}, but returned {given}")
+    return Item(piece, value.detach())
+
+
+def _piece_of(item: WriteItem) -> Piece:
+    name, about = item.index.fqn, item.tensor_data
+    assert about is not None
     pointer = state_pointer(name)
-    if len(pointer) + 24 * len(shape) > MAX_POINTER_CHARS:
+    if len(pointer) + 24 * len(about.size) > MAX_POINTER_CHARS:
         raise TypeError(f"{name[:200]}: a name of more than {MAX_POINTER_CHARS} characters")
-    tensor = value.detach()
-    for tile in _tiles(box, tensor.element_size()):
-        piece = Piece(
-            pointer=shard_pointer(pointer, tile.offsets),
-            dtype=tensors.name_of(tensor.dtype),
-            shape=tile.shape,
-            kind="shard",
-            global_shape=shape,
-            offsets=tile.offsets,
-        )
-        yield LatePart(piece, tile.volume * tensor.element_size(), _Reader(tensor, tile.slices(box)))
+    dtype = str(about.properties.dtype).removeprefix("torch.")
+    shape, offsets, size = (tuple(map(int, numbers)) for numbers in (about.chunk.sizes, about.chunk.offsets, about.size))
+    return Piece(pointer=pointer, dtype=dtype, shape=shape, kind="tensor", global_shape=size, offsets=offsets)
 
 
-class _Reader:
-    """The bytes of a tile, when they are asked for."""
-
-    def __init__(self, tensor: torch.Tensor, place: Sequence[slice]) -> None:
-        self._tensor = tensor
-        self._place = tuple(place)
-
-    def __call__(self) -> memoryview:
-        """Return the bytes, without a copy if the tile is contiguous on the CPU."""
-        tile = self._tensor[self._place] if self._place else self._tensor
-        tile = tile.resolve_conj().resolve_neg().contiguous().cpu()
-        return tile.reshape(-1).view(torch.uint8).numpy().data
-
-
-def _tiles(box: Box, item_bytes: int) -> Iterator[Box]:
-    """The box, cut along its second dimension where its parts are then large enough."""
-    num = min(TILES, box.volume * item_bytes // _MIN_TILE_BYTES, box.shape[1] if len(box.shape) > 1 else 1)
-    if num < 2:
-        yield box
-        return
-    width = box.shape[1]
-    for start, end in itertools.pairwise(i * width // num for i in range(num + 1)):
-        offsets, shape = list(box.offsets), list(box.shape)
-        offsets[1], shape[1] = box.offsets[1] + start, end - start
-        yield Box(tuple(offsets), tuple(shape))
+def _read(item: Item, box: Box) -> memoryview:
+    """Return the bytes of a box of a shard, without a copy if it is contiguous on the CPU."""
+    assert isinstance(item.data, torch.Tensor) and item.piece.offsets is not UNSET
+    tile = item.data[box.slices(Box(item.piece.offsets, item.piece.shape))].resolve_conj().resolve_neg().contiguous().cpu()
+    return tile.as_strided((tile.numel(),), (1,)).view(torch.uint8).numpy().data

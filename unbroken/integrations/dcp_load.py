@@ -8,15 +8,17 @@ import torch
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, ReadItem
 
-from unbroken.checkpoint.sharded_reader import Need, Sharded, state_pointer
+from unbroken.checkpoint.dcp_state import DcpSource, state_pointer
+from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
-from unbroken.integrations.dcp_select import needs_of, region_of
+from unbroken.core.ports import Buffer
+from unbroken.core.records import TensorEntry
+from unbroken.integrations.dcp_select import region_of
 from unbroken.state import tensors
 from unbroken.state.tree import rebuild
-from unbroken.store.packs.ranges import Array
 
 
-def fill(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner, *, cast: bool) -> None:
+def fill(source: DcpSource, plan: LoadPlan, planner: LoadPlanner, *, cast: bool) -> None:
     """Read what the plan needs and put it where the planner says.
 
     ValueError before anything is changed for a tensor of another dtype (unless `cast`) or one that cannot be filled, TypeError for a
@@ -26,38 +28,30 @@ def fill(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner, *, cast: bool) 
     if values:
         _require_default(planner)
     targets = [(item, planner.resolve_tensor(item).detach()) for item in plan.items if item.type != LoadItemType.BYTE_IO]
-    work: list[tuple[Need, ReadItem, torch.Tensor]] = []
-    for item, target in targets:
-        _require_fit(sharded, item, target, cast)
-        work += [(need, item, target) for need in needs_of(sharded, item)]
-    work.sort(key=lambda one: _place(one[0]))
-    for (need, item, target), data in zip(work, sharded.read_each([need for need, _, _ in work]), strict=True):
-        _copy(data, need, item, target)
+    entries = [_require_fit(source, item, target, cast) for item, target in targets]
+    for i, box, data in source.read_regions([(item.storage_index.fqn, region_of(item)) for item, _ in targets]):
+        _copy(data, box, entries[i], *targets[i])
     for item, target in targets:
         planner.commit_tensor(item, target)
     for item in values:
         name = item.storage_index.fqn
-        _put(planner, item, rebuild(sharded.value(name), state_pointer(name)))
+        _put(planner, item, rebuild(source.value(name), state_pointer(name)))
 
 
-def _place(need: Need) -> tuple[int, int]:
-    """Sort key that keeps the parts of one chunk together."""
-    return need.node, need.stored.extents[0].chunk if need.stored.extents else -1
-
-
-def _copy(data: Array, need: Need, item: ReadItem, target: torch.Tensor) -> None:
-    dtype = need.stored.piece.dtype
+def _copy(data: Buffer, box: Box, entry: TensorEntry, item: ReadItem, target: torch.Tensor) -> None:
     try:
-        source = tensors.read(dtype, need.box.shape, data.reshape(-1).data)
+        source = tensors.read(entry.dtype, box.shape, memoryview(data))
     except ValueError as error:
-        raise Damaged(need.stored.piece.pointer, str(error)) from error
-    place = need.box.slices(region_of(item))
+        raise Damaged(state_pointer(entry.name), str(error)) from error
+    place = box.slices(region_of(item))
     with torch.no_grad():
         (target[place] if place else target).copy_(source)
 
 
-def _require_fit(sharded: Sharded, item: ReadItem, target: torch.Tensor, cast: bool) -> None:
-    name, entry = item.dest_index.fqn, sharded.tensor(item.storage_index.fqn)
+def _require_fit(source: DcpSource, item: ReadItem, target: torch.Tensor, cast: bool) -> TensorEntry:
+    name, entry = item.dest_index.fqn, source.entries[item.storage_index.fqn]
+    if not isinstance(entry, TensorEntry):
+        raise Damaged(state_pointer(entry.name), "is a value where a tensor is wanted")
     if tuple(target.shape) != tuple(item.lengths):
         raise ValueError(f"{name}: the planner gives a tensor of {list(target.shape)} for {list(item.lengths)} elements")
     if target.dtype is not tensors.DTYPES[entry.dtype] and not cast:
@@ -66,6 +60,7 @@ def _require_fit(sharded: Sharded, item: ReadItem, target: torch.Tensor, cast: b
         )
     if reason := tensors.unwritable(target):
         raise ValueError(f"{name} is {reason}")
+    return entry
 
 
 def _require_default(planner: LoadPlanner) -> None:

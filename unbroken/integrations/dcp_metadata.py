@@ -5,55 +5,56 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
 import torch
 from torch.distributed.checkpoint.metadata import (
     BytesStorageMetadata,
     ChunkStorageMetadata,
     Metadata,
-    MetadataIndex,
     TensorProperties,
     TensorStorageMetadata,
 )
 
-from unbroken.core.records import ShardRef, StateIndex, TensorEntry, ValueEntry
+from unbroken.checkpoint.dcp_state import INDEX
+from unbroken.core.records import Piece, StateIndex, TensorEntry, ValueEntry
 from unbroken.state import tensors
-
-Owners = Mapping[MetadataIndex, int]
-"""Which node has written what."""
+from unbroken.store.packs.index import on_node
+from unbroken.store.packs.parts import Part
 
 _LAYOUTS = {"strided": torch.strided}
 _FORMATS = {name: getattr(torch, name) for name in ("contiguous_format", "channels_last", "channels_last_3d", "preserve_format")}
-NOBODY = -1
 
 
-def index_of(step: int, metadata: Metadata, owners: Owners) -> StateIndex:
-    """The index of what has been written for a step. TypeError for planner data that is no path, ValueError for shards that are missing."""
+def index_part(step: int, metadata: Metadata) -> Part:
+    """Return the piece `/index` of a checkpoint. Raises as `index_of` does."""
+    return Part(
+        Piece(pointer=INDEX, dtype="py:str", role="recorded", kind="index"), memoryview(msgspec.json.encode(index_of(step, metadata)))
+    )
+
+
+def index_of(step: int, metadata: Metadata) -> StateIndex:
+    """List a checkpoint's entries. Raises TypeError for planner data other than paths, and ValueError if shards are missing."""
     paths = _paths(metadata.planner_data)
     entries: list[TensorEntry | ValueEntry] = []
     for name, found in metadata.state_dict_metadata.items():
         if isinstance(found, TensorStorageMetadata):
-            entries.append(_tensor_entry(name, found, paths.get(name), owners))
+            entries.append(_tensor_entry(name, found, paths.get(name)))
         else:
-            entries.append(ValueEntry(name=name, path=paths.get(name), node=_owner(owners, MetadataIndex(name), name)))
+            entries.append(ValueEntry(name=name, path=paths.get(name)))
     return StateIndex(step=step, entries=tuple(entries))
 
 
 def metadata_of(entries: Mapping[str, TensorEntry | ValueEntry]) -> Metadata:
-    """What torch's planners expect, from a checked index."""
+    """Return the metadata that torch's planners expect."""
     found: dict[str, Any] = {}
     for name, entry in entries.items():
         found[name] = BytesStorageMetadata() if isinstance(entry, ValueEntry) else _tensor_metadata(entry)
     return Metadata(found, planner_data={name: entry.path for name, entry in entries.items() if entry.path is not None})
 
 
-def _tensor_entry(name: str, found: TensorStorageMetadata, path: tuple[str | int, ...] | None, owners: Owners) -> TensorEntry:
+def _tensor_entry(name: str, found: TensorStorageMetadata, path: tuple[str | int, ...] | None) -> TensorEntry:
     shape = tuple(found.size)
-    shards = []
-    for chunk in found.chunks:
-        is_empty = 0 in chunk.sizes
-        node = NOBODY if is_empty else _owner(owners, MetadataIndex(name, chunk.offsets), name)
-        shards.append(ShardRef(tuple(chunk.offsets), tuple(chunk.sizes), node))
-    held = sum(torch.Size(shard.shape).numel() for shard in shards)
+    held = sum(torch.Size(chunk.sizes).numel() for chunk in found.chunks)
     if held != torch.Size(shape).numel():
         raise ValueError(
             f"{name}: {held} of {torch.Size(shape).numel()} elements are in the plan: all ranks of the tensor's mesh must save together"
@@ -63,7 +64,6 @@ def _tensor_entry(name: str, found: TensorStorageMetadata, path: tuple[str | int
         path=path,
         dtype=tensors.name_of(found.properties.dtype),
         shape=shape,
-        shards=tuple(shards),
         layout=str(found.properties.layout).removeprefix("torch."),
         memory_format=str(found.properties.memory_format).removeprefix("torch."),
         requires_grad=found.properties.requires_grad,
@@ -79,15 +79,9 @@ def _tensor_metadata(entry: TensorEntry) -> TensorStorageMetadata:
         memory_format=_FORMATS.get(entry.memory_format, torch.contiguous_format),
         pin_memory=entry.pin_memory,
     )
-    chunks = [ChunkStorageMetadata(offsets=torch.Size(one.offsets), sizes=torch.Size(one.shape)) for one in entry.shards]
+    shards = entry.shards or on_node(entry.shape, 0)
+    chunks = [ChunkStorageMetadata(offsets=torch.Size(one.offsets), sizes=torch.Size(one.shape)) for one in shards]
     return TensorStorageMetadata(properties=properties, size=torch.Size(entry.shape), chunks=chunks)
-
-
-def _owner(owners: Owners, index: MetadataIndex, name: str) -> int:
-    if index not in owners:
-        place = "" if index.offset is None else f" at {list(index.offset)}"
-        raise ValueError(f"{name}: the plan has a shard{place} that no rank has written")
-    return owners[index]
 
 
 def _paths(planner_data: Any) -> dict[str, tuple[str | int, ...]]:

@@ -13,7 +13,7 @@ from typing import Any
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 
-from unbroken.checkpoint.sharded_reader import Sharded, state_pointer
+from unbroken.checkpoint.dcp_state import DcpSource, state_pointer
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.records import TensorEntry
 from unbroken.state.tree import rebuild
@@ -22,7 +22,7 @@ _FIRST_GROUP = "param_groups.0.params"
 _GET_STATE_DICT = "torch.distributed.checkpoint.state_dict.get_state_dict()"
 
 
-def match_by_name(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner) -> tuple[LoadPlan, list[str]]:
+def match_by_name(saved: DcpSource, plan: LoadPlan, planner: LoadPlanner) -> tuple[LoadPlan, list[str]]:
     """Return a plan that reads each parameter's own optimizer state, and warnings about state that cannot be matched.
 
     Raises:
@@ -31,10 +31,10 @@ def match_by_name(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner) -> tup
     if not isinstance(planner, DefaultLoadPlanner):
         return plan, []
     live, notes = planner.state_dict, []
-    for prefix in [key.removesuffix(_FIRST_GROUP) for key in live if str(key).endswith(_FIRST_GROUP) and key in sharded.entries]:
+    for prefix in [key.removesuffix(_FIRST_GROUP) for key in live if str(key).endswith(_FIRST_GROUP) and key in saved.entries]:
         state, names = f"{prefix}state.", f"{prefix}param_groups.0.param_names"
         params = live[prefix + _FIRST_GROUP]
-        if not isinstance(params, list) or not any(key.startswith(state) for key in sharded.entries):
+        if not isinstance(params, list) or not any(key.startswith(state) for key in saved.entries):
             continue
         if not any(str(key).startswith(state) for key in live):
             notes.append(
@@ -42,9 +42,9 @@ def match_by_name(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner) -> tup
                 f"Use {_GET_STATE_DICT}, which creates it."
             )
         elif any(isinstance(param, int) for param in params):
-            if names in live and names in sharded.entries:
-                plan = _renumbered(sharded, plan, live, prefix)
-            elif moved := _reordered_tensor(sharded, live):
+            if names in live and names in saved.entries:
+                plan = _renumbered(saved, plan, live, prefix)
+            elif moved := _reordered_tensor(saved, live):
                 notes.append(
                     f"{moved} is not in the position it was saved in, and {prefix}state is stored by position, so it may be loaded "
                     f"into the wrong parameters. Restore the order, or save and load with {_GET_STATE_DICT}."
@@ -52,11 +52,11 @@ def match_by_name(sharded: Sharded, plan: LoadPlan, planner: LoadPlanner) -> tup
     return plan, notes
 
 
-def _renumbered(sharded: Sharded, plan: LoadPlan, live: Mapping[str, Any], prefix: str) -> LoadPlan:
+def _renumbered(saved: DcpSource, plan: LoadPlan, live: Mapping[str, Any], prefix: str) -> LoadPlan:
     """Redirect the reads of an optimizer that was built from `named_parameters()`."""
     lists = {key for key in live if key.startswith(f"{prefix}param_groups.") and key.endswith((".params", ".param_names"))}
-    lists &= sharded.entries.keys()
-    stored = _positions({key: rebuild(sharded.value(key), state_pointer(key)) for key in lists})
+    lists &= saved.entries.keys()
+    stored = _positions({key: rebuild(saved.value(key), state_pointer(key)) for key in lists})
     current = _positions({key: live[key] for key in lists})
     if all(stored.get(name, position) == position for name, position in current.items()):
         return plan  # nothing moved; renamed parameters load by position, as in PyTorch
@@ -72,8 +72,8 @@ def _renumbered(sharded: Sharded, plan: LoadPlan, live: Mapping[str, Any], prefi
         number, _, field = key.removeprefix(state).partition(".")
         if key.startswith(state) and number in sources:
             source = f"{state}{sources[number]}.{field}"
-            entry = sharded.entries.get(source)
-            if entry is None or getattr(entry, "shape", None) != getattr(sharded.entries[key], "shape", None):
+            entry = saved.entries.get(source)
+            if entry is None or getattr(entry, "shape", None) != getattr(saved.entries[key], "shape", None):
                 raise LayoutMismatch(f"{key} must be loaded from {source}, which is missing or has another shape", mismatched=(key,))
             items.append(dataclasses.replace(item, storage_index=dataclasses.replace(item.storage_index, fqn=source)))
         elif key not in lists:  # the live order of the parameters stays
@@ -92,15 +92,15 @@ def _positions(lists: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
     return dict(pairs) if len(dict(pairs)) == len(pairs) else {}
 
 
-def _reordered_tensor(sharded: Sharded, live: Mapping[str, Any]) -> str | None:
+def _reordered_tensor(saved: DcpSource, live: Mapping[str, Any]) -> str | None:
     """Find a tensor that changed places with another of the same shape in the same state dict.
 
     The index keeps the saved order only among tensors written by the same ranks, so other swaps go unnoticed.
     """
     positions = {key: position for position, key in enumerate(live)}
     previous: dict[object, int] = {}
-    for key, entry in sharded.entries.items():
-        if isinstance(entry, TensorEntry) and entry.path and "state" not in entry.path and key in positions:
+    for key, entry in saved.entries.items():
+        if isinstance(entry, TensorEntry) and entry.shards and entry.path and "state" not in entry.path and key in positions:
             peers = entry.path[:-1], entry.shape, tuple(shard.node for shard in entry.shards)
             if positions[key] < previous.get(peers, -1):
                 return key

@@ -6,16 +6,16 @@ before any tensor changes. A requested step needs no agreement and is read only 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, ReadItem
 
 from unbroken.checkpoint import reader
+from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.checkpoint.reader import PassedOver
-from unbroken.checkpoint.sharded_reader import Need, Sharded
 from unbroken.core.boxes import Box
-from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Unreadable
+from unbroken.core.errors import NoCheckpoint
 from unbroken.core.records import CommitEntry, TensorEntry
 from unbroken.store.repository import Repository
 
@@ -31,77 +31,60 @@ class Choice(NamedTuple):
     passed_over: tuple[PassedOver, ...] = ()
 
 
-class _Unlike(Damaged):
-    """A checkpoint whose layout does not fit the plan. It is intact and must not be condemned."""
-
-
 class Chooser:
     """One rank's view of the checkpoints in a folder."""
 
-    def __init__(self, repository: Repository, step: int | None, before: Chooser | None = None) -> None:
+    def __init__(self, repository: Repository, step: int | None, before: Chooser | None = None, *, lossy: bool = False) -> None:
         """Open the checkpoint of `step`, or the newest with a readable index. Raises NoCheckpoint, Damaged or Refused.
 
         With `before`, a chooser that failed, only checkpoints older than its first are considered.
         """
         self._repository = repository
         self._step = step
-        self._opened: dict[Key, Sharded] = {}
-        self._limit = before.first.commit.step if before is not None else None
-        found = reader.newest_good(repository, self._open_older) if step is None else reader.exactly(repository, step, self._open)
-        self.first: Sharded = found.value
-        self._passed = [bad for bad in found.passed_over if self._limit is None or bad.step < self._limit]
+        self._opened: dict[CommitEntry, DcpState] = {}
+        self._lossy = lossy
+        below = before.first.commit.step if before is not None else None
+        if step is None:
+            found = reader.newest_good(repository, self._open, lossy=lossy, below=below)
+        else:
+            found = reader.exactly(repository, step, self._open, lossy=lossy)
+        self.first: DcpState = found.value
+        self._passed = [bad for bad in found.passed_over if below is None or bad.step < below]
         if before is not None:
             self._passed += [bad for bad in before._passed if bad.step >= before.first.commit.step]
 
     def choose(self, plan: LoadPlan) -> Choice:
-        """What this rank can take; reads, verifies and keeps the bytes that the plan needs, unless a step was asked for."""
+        """Propose a checkpoint. Unless a step was requested, this verifies and caches the data that the plan needs."""
         if self._step is not None:
             return Choice(_key(self.first.commit))
-        for commit in reversed(self._repository.visible()):
-            if commit.step > self.first.commit.step:
-                continue
-            try:
-                self._verify(self._open(commit), plan)
-            except Damaged as error:
-                generation = None if isinstance(error, _Unlike) else commit.generation
-                self._passed.append(PassedOver(commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable)))
-                self._opened.pop(_key(commit), None)
-            else:
-                return Choice(_key(commit), tuple(self._passed))
-        return Choice(None, tuple(self._passed))
+        below = self.first.commit.step + 1
+        found, passed = reader.fall_back(self._repository, lambda commit: self._verify(commit, plan), lossy=self._lossy, below=below)
+        self._passed += passed
+        return Choice(None if found is None else _key(found.commit), tuple(self._passed))
 
-    def get(self, key: Key) -> Sharded:
+    def get(self, key: Key) -> DcpState:
         """The checkpoint that all ranks take."""
-        for commit in self._repository.visible():
+        for commit in self._repository.visible(lossy=self._lossy):
             if _key(commit) == key:
                 return self._open(commit)
         raise NoCheckpoint(f"no checkpoint of step {key[0]} of generation {key[1]} is there any more")
 
-    def _open_older(self, commit: CommitEntry) -> Sharded:
-        if self._limit is not None and commit.step >= self._limit:
-            raise Damaged(f"step {commit.step}", "not usable by every rank")
-        return self._open(commit)
+    def _open(self, commit: CommitEntry) -> DcpState:
+        if commit not in self._opened:
+            self._opened = {commit: DcpState.open(self._repository.tier, commit)}
+        return self._opened[commit]
 
-    def _open(self, commit: CommitEntry) -> Sharded:
-        if commit.kind != "sharded":
-            raise Refused(f"step {commit.step} was not saved by torch.distributed.checkpoint: load it with unbroken.Store or unbroken.open")
-        if _key(commit) not in self._opened:
-            self._opened[_key(commit)] = Sharded(self._repository, commit)
-        return self._opened[_key(commit)]
-
-    def _verify(self, sharded: Sharded, plan: LoadPlan) -> None:
-        needs: list[Need] = []
+    def _verify(self, commit: CommitEntry, plan: LoadPlan) -> None:
+        state, regions = self._open(commit), []
         for item in plan.items:
             name = item.storage_index.fqn
-            if not _is_alike(self.first, sharded, name):
-                raise _Unlike(
-                    sharded.commit.manifests[-1].path, f"step {sharded.commit.step} has no {name!r} of the dtype and shape wanted"
-                )
+            if not _is_alike(self.first, state, name):
+                raise reader.Unsuitable(commit.manifests[-1].path, f"step {commit.step} has no {name!r} of the dtype and shape wanted")
             if item.type == LoadItemType.BYTE_IO:
-                sharded.value(name)
+                state.value(name)
             else:
-                needs += needs_of(sharded, item)
-        sharded.verify(needs)
+                regions.append((name, region_of(item)))
+        state.preload(regions)
 
 
 def agreed(choices: Sequence[Choice]) -> Choice:
@@ -119,14 +102,7 @@ def region_of(item: ReadItem) -> Box:
     return Box(tuple(a + b for a, b in zip(base, item.storage_offsets, strict=True)), tuple(item.lengths))
 
 
-def needs_of(sharded: Sharded, item: ReadItem) -> Iterator[Need]:
-    """The stored parts that make up an item."""
-    region = region_of(item)
-    if region.volume:
-        yield from sharded.needs(sharded.tensor(item.storage_index.fqn), region)
-
-
-def _is_alike(first: Sharded, other: Sharded, name: str) -> bool:
+def _is_alike(first: DcpState, other: DcpState, name: str) -> bool:
     a, b = first.entries.get(name), other.entries.get(name)
     if isinstance(a, TensorEntry) and isinstance(b, TensorEntry):
         return (a.dtype, a.shape) == (b.dtype, b.shape)

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, NoCheckpoint, Permanent, Transient
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, Tier
 from unbroken.core.records import (
+    CheckpointIndex,
     CommitEntry,
     CondemnEntry,
     Generation,
@@ -27,20 +28,21 @@ from unbroken.core.records import (
 )
 from unbroken.store import paths
 from unbroken.store.commits.audit import VerifyReport, verify
-from unbroken.store.commits.catalog import Catalog
+from unbroken.store.commits.catalog import Catalog, condemned_objects, manifests_of
 from unbroken.store.commits.collect import Collector
 from unbroken.store.commits.lineages import OtherLineages, require_lineage
 from unbroken.store.commits.logged import LoggedValues
 from unbroken.store.commits.retention import Values
-from unbroken.store.commits.writing import Share, ShareWriter
-from unbroken.store.logs.fence import Base, check_base, check_basis, check_borrowed, check_collector, check_writer
+from unbroken.store.commits.writing import ShareWriter
+from unbroken.store.logs.fence import Base, Share, check_base, check_basis, check_borrowed, check_collector, check_writer
 from unbroken.store.logs.holds import Hold, Holds
 from unbroken.store.logs.journal import durable_head
 from unbroken.store.logs.log import Key, Log, key_of, newest_generation, newest_number, visible
 from unbroken.store.packs.deltas import Encoder, Encoding, Remembered
+from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.layout import Look
 from unbroken.store.packs.loading import read_pieces
-from unbroken.store.packs.manifests import check_cut, commit_entry, load_manifests
+from unbroken.store.packs.manifests import check_cut, commit_entry, load_manifest, load_manifests
 from unbroken.store.packs.packs import Origin
 from unbroken.store.packs.parts import AnyPart, Part
 from unbroken.store.sealed import read_sealed, seal
@@ -177,13 +179,14 @@ class Repository:
         encoding: Encoding | None = None,
         remembered: Remembered | None = None,
         partial: bool = False,
+        fine: bool = False,
     ) -> tuple[Manifest, ManifestRef]:
         """Store one node's share of a checkpoint: new chunks in packs, then the manifest, all durable on return; not yet visible.
 
         Chunks of visible commits are referenced, not written. Cost: one hash pass (6-8 GB/s) and the new bytes' sequential write; memory
         two chunks. With `encoding` chunks are made smaller, as such or against the newest visible checkpoint of an earlier step, which need
         not be read where it is the `remembered` one.
-        `partial`: `logical` is only this node's part of the state; then its chunks are cut fine, and compared with its own older ones only.
+        `partial` means that `logical` is only this node's part of the state. `fine` selects small chunks and derives no pieces.
         After an error everything written here is removed again. Raises StoreError with the OS error as its cause, and Unsound where
         `look` finds faults in logical pieces.
         """
@@ -196,11 +199,12 @@ class Repository:
             base = next((c for c in reversed(self.visible()) if c.step < step), None) if encoding is not None else None
             hold.borrowed |= {key_of(base)} if base is not None else set()
             self.holds.begin(hold)
-        encoder = None if encoding is None else self._encoder(encoding, base, remembered)
+        # A repeated share uses no base, because the committer may have found the base's packs missing.
+        encoder = None if encoding is None else self._encoder(encoding, base if is_first or not partial else None, remembered, node)
         origin = self._origin(generation, nonce)
         try:
             written = self._writing.write(
-                whose, logical, per_rank, index=index, hold=hold, origin=origin, look=look, encoder=encoder, partial=partial
+                whose, logical, per_rank, index=index, hold=hold, origin=origin, look=look, encoder=encoder, partial=partial, fine=fine
             )
         finally:
             if partial and self._opened is None:
@@ -208,6 +212,19 @@ class Repository:
         with self._lock:
             self._catalog.wrote(written[1].path, written[0])
         return written
+
+    def write_index(self, whose: Share, index: CheckpointIndex, parts: Sequence[Part]) -> ManifestRef:
+        """Durably write the last manifest of a checkpoint, which holds its index and `parts`."""
+        hold, origin = Hold(whose.step, whose.generation), self._origin(whose.generation, whose.nonce)
+        with self._lock:
+            self.holds.begin(hold)
+        return self._writing.write(whose, parts, {}, index=None, hold=hold, origin=origin, partial=True, summary=index)[1]
+
+    def abandon(self, manifest: ManifestRef, packs: Iterable[str]) -> None:
+        """Collect an uncommitted manifest of another process after the next commit, with those of its packs that nothing needs."""
+        with self._lock:
+            if self.holds.of(manifest.path) is None:
+                self.holds.abandon([manifest.path, *packs])
 
     def derive(self, base: Manifest, changed: Sequence[Part], generation: Generation) -> tuple[Manifest, ManifestRef]:
         """Write another lineage's manifest `base` as an uncommitted share, storing only the `changed` pieces.
@@ -229,33 +246,44 @@ class Repository:
         writer: Writer,
         clock: Clock,
     ) -> CommitEntry:
-        """Make a checkpoint visible; durable on return. Asking twice for the same (step, generation) gives the commit that is there.
-
-        Raises Damaged unless the manifests are one consistent cut; Fenced when this generation may write no longer; Transient when chunks
-        it wanted to reuse were withdrawn meanwhile: write the snapshot again.
-        """
+        """Publish manifests that this process holds, such as those of a new branch. Raises Damaged unless they form a consistent cut."""
         root = check_cut([manifest for manifest, _ in manifests])
         first = manifests[0][0]
         entry = commit_entry(manifests, root, milestone=milestone, journal_head=journal_head, journal_lines=journal_lines, time=clock.utc())
+        whose = Share(first.step, first.generation, first.nonce, first.node, first.world_size)
+        commit = self.publish(entry, whose, {ref: pack_ends([manifest]) for manifest, ref in manifests}, writer=writer, clock=clock)
+        self._remember(commit, {ref.path: manifest for manifest, ref in manifests})
+        return commit
+
+    def publish(
+        self, entry: CommitEntry, whose: Share, packs: Mapping[ManifestRef, Mapping[str, int]], *, writer: Writer, clock: Clock
+    ) -> CommitEntry:
+        """Durably append a commit to the log. If its step and generation are committed already, return that commit.
+
+        `packs` gives the packs of each manifest with their minimum sizes.
+
+        Raises:
+            Fenced: The generation may no longer write.
+            Transient: Reused chunks were withdrawn meanwhile. Write the snapshot again.
+        """
 
         def make(state: LogState) -> CommitEntry:
-            check_writer(state, first, self._opened)
+            check_writer(state, whose, self._opened)
             there = next((c for c in state.commits if key_of(c) == key_of(entry)), None)
-            if there is not None and (there.milestone or not milestone):
+            if there is not None and (there.milestone or not entry.milestone):
                 raise _AlreadyCommitted(there)
-            check_borrowed(state, first.step, borrowed)
+            check_borrowed(state, entry.step, borrowed)
             return entry
 
         with self._lock:
-            paths_ = [ref.path for _, ref in manifests]
+            paths_ = [ref.path for ref in packs]
             there = _listed(self.tier, self.log.state, self.holds, paths_)
             elsewhere = set() if all(map(self.holds.of, paths_)) else self._condemned_elsewhere()
-            borrowed = {key for manifest, ref in manifests for key in self._borrowed(manifest, ref, elsewhere, there)}
+            borrowed = {key for ref, ends in packs.items() for key in self._borrowed(whose, ref, ends, elsewhere, there)}
             try:
                 self.log.propose(make, writer=writer, clock=clock)
             except _AlreadyCommitted as e:
                 return e.commit
-            self._remember(entry, {ref.path: manifest for manifest, ref in manifests})
             self.holds.committed(entry)
             self._out_of_grace = {key_of(c) for c in self.log.state.condemned}
         return entry
@@ -349,10 +377,12 @@ class Repository:
             state = self.log.state
         return self._logged.of(state, state.commits)
 
-    def _encoder(self, encoding: Encoding, base: CommitEntry | None, remembered: Remembered | None) -> Encoder:
+    def _encoder(self, encoding: Encoding, base: CommitEntry | None, remembered: Remembered | None, node: int) -> Encoder:
         if base is not None:
             with suppress(Damaged):  # safe: then this one is stored whole; who reads that one is told
-                return Encoder(encoding, self.tier, key_of(base), self.manifests(base), remembered)
+                manifests = [load_manifest(self.tier, ref, base) for ref in manifests_of(base, node)]
+                if condemned_objects(self.log.state).isdisjoint(pack_ends(manifests)):
+                    return Encoder(encoding, self.tier, key_of(base), manifests, remembered)
         return Encoder(encoding, self.tier, (-1, -1), [])
 
     def _condemned_elsewhere(self) -> set[str]:
@@ -369,14 +399,16 @@ class Repository:
             mine = next((g for g in self.log.state.generations if g.number == self._opened), None)
         return Origin(generation, paths.nonce_hex(nonce)) if mine is None else Origin(mine.number, paths.nonce_hex(mine.nonce))
 
-    def _borrowed(self, manifest: Manifest, ref: ManifestRef, elsewhere: set[str], there: Mapping[str, int]) -> set[Key]:
+    def _borrowed(
+        self, whose: Share, ref: ManifestRef, packs: Mapping[str, int], elsewhere: set[str], there: Mapping[str, int]
+    ) -> set[Key]:
         """The commits that must still be visible when this manifest's commit is written."""
         hold = self.holds.of(ref.path)
         if hold is not None:
             return hold.borrowed
         if ref.path in self.holds.doomed:
             raise Transient(f"{ref.path}: given up when a later step was committed: write it again")
-        return self._catalog.borrowed(manifest, ref, self.log.state, elsewhere, there)
+        return self._catalog.borrowed(whose, {ref.path: ref.size_bytes, **packs}, self.log.state, elsewhere, there)
 
 
 def _first_unused_generation(tier: Tier, lineage: str) -> int:

@@ -21,8 +21,11 @@ from unbroken.core.errors import Damaged, NewerFormat, Permanent, Unreadable
 from unbroken.core.limits import MAX_JSON_BYTES
 from unbroken.core.ports import Tier
 
-FORMAT = 6
+FORMAT = 7
 """The newest format that this version reads."""
+
+INDEXED_FORMAT = 7
+"""Format of checkpoints with one manifest per node and an index."""
 
 DERIVED_FORMAT = 6
 """Format of files with derived pieces."""

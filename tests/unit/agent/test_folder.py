@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from unbroken.agent.folder import LiveJournal, RunFolder
+from unbroken.agent.folder import RunFolder
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import Damaged, Permanent, Refused
 from unbroken.core.messages import Begin, Opened
 from unbroken.core.ports import SystemClock, SystemNonces, arm

@@ -15,9 +15,10 @@ import pytest
 from tests.rigs.fake_trainer import pieces_of
 from unbroken.agent import persist as draining
 from unbroken.agent.channel import encode
-from unbroken.agent.folder import LiveJournal, RunFolder
+from unbroken.agent.folder import RunFolder
 from unbroken.agent.persist import PersistJob, Poisoned, drain
 from unbroken.agent.restore_plan import MemoryCut
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import CheckFailed, Damaged, SaveFailed, Transient, describe
 from unbroken.core.messages import Begin, Failed, Opened, Rules, SlotSource
 from unbroken.core.os import memory_file

@@ -30,7 +30,7 @@ from tests.rigs.growth import assert_linear
 from tests.rigs.odd_tensors import bits, odd_tensors
 from tests.rigs.s3_server import S3Server
 from tests.rigs.tiny_run import commits, flip, packs_of
-from unbroken.checkpoint import sharded_writer
+from unbroken.checkpoint import dcp_folder
 from unbroken.cli.app import app
 from unbroken.core.errors import CheckpointWarning, Fenced, Refused
 from unbroken.core.ports import arm
@@ -45,9 +45,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def own_processes() -> Iterator[None]:
     """Each test is a process of its own, as far as folders go."""
     yield
-    for one in sharded_writer._shared.values():
+    for one in dcp_folder._shared.values():
         one.leave()
-    sharded_writer._shared.clear()
+    dcp_folder._shared.clear()
 
 
 def state(k: int) -> dict[str, Any]:
@@ -137,8 +137,6 @@ def test_a_folder_is_like_any_other_for_who_reads_it_without_ranks(tmp_path: Pat
     names = {one["name"]: (one["dtype"], one["shape"]) for one in archive.variables(20)}
     assert names["/state/model.w"] == ("float32", [256, 1024]) and names["/state/step"] == ("py:int", [])
     assert set(archive.export(tmp_path / "out").files) >= {"model.safetensors", "state.json"}
-    with pytest.raises(Refused, match="which cannot be branched"):
-        archive.branch(20, "hot")
 
 
 def test_equal_values_have_one_root_and_one_changed_element_has_another(tmp_path: Path) -> None:
@@ -262,7 +260,7 @@ def test_a_step_that_is_saved_once_more_replaces_the_first_one(tmp_path: Path) -
 
 def test_B12_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path) -> None:
     save(tmp_path, 10)
-    sharded_writer.shared(str(tmp_path)).leave()
+    dcp_folder.shared(str(tmp_path)).leave()
     ready, done = os.pipe(), os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -309,7 +307,7 @@ def test_folders_of_others_are_neither_written_nor_read(tmp_path: Path) -> None:
     with pytest.raises(CheckpointException, match="was not saved by"):
         load(tmp_path / "store")
     save(tmp_path / "dcp", 1)
-    sharded_writer.shared(str(tmp_path / "dcp")).leave()
+    dcp_folder.shared(str(tmp_path / "dcp")).leave()
     with pytest.raises(Refused, match="not by a Store"), unbroken.Store(tmp_path / "dcp") as store:
         store.save(2, {"w": torch.ones(3)})
     (tmp_path / "other").mkdir()
@@ -493,10 +491,10 @@ def test_B12_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Serve
     url = s3.place()
     assert latest(url) is None
     save(url, 10)
-    earlier = sharded_writer._shared.pop(url)
+    earlier = dcp_folder._shared.pop((url, "main"))
     assert load(url) == 10
     save(url, 20)
-    sharded_writer._shared[url] = earlier
+    dcp_folder._shared[url, "main"] = earlier
     for step in (30, 40):
         with pytest.raises(CheckpointException, match="generation 1 was opened meanwhile") as caught:
             save(url, step)

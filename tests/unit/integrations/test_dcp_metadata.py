@@ -14,19 +14,20 @@ from torch.distributed.checkpoint.metadata import (
     BytesStorageMetadata,
     ChunkStorageMetadata,
     Metadata,
-    MetadataIndex,
     TensorProperties,
     TensorStorageMetadata,
 )
 
 import unbroken
 from tests.rigs.memory import at_most
-from unbroken.checkpoint import sharded_writer
-from unbroken.checkpoint.sharded_reader import _decoded
+from unbroken.checkpoint import dcp_folder, dcp_state
+from unbroken.checkpoint.dcp_state import DcpState, decode_index
 from unbroken.core.errors import Damaged
 from unbroken.core.records import ShardRef, StateIndex, TensorEntry, ValueEntry
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.integrations.dcp_metadata import index_of, metadata_of
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -50,33 +51,26 @@ GOOD = Metadata(
     },
     planner_data={"m.w": ("m", "w"), "m.s": ("m", "s"), "opt.0.lr": ("opt", 0, "lr")},
 )
-OWNERS = {
-    MetadataIndex("m.w", (0, 0)): 0,
-    MetadataIndex("m.w", (3, 0)): 1,
-    MetadataIndex("m.s", ()): 1,
-    MetadataIndex("opt.0.lr"): 0,
-    MetadataIndex("free", (0,)): 1,
-}
 
 
-def test_metadata_comes_back_as_it_was() -> None:
-    raw = msgspec.json.encode(index_of(30, GOOD, OWNERS))
-    found = metadata_of(_decoded(raw, "p", 30, 2))
-    assert found.state_dict_metadata == GOOD.state_dict_metadata and found.planner_data == GOOD.planner_data
+def test_metadata_comes_back_without_the_mesh() -> None:
+    raw = msgspec.json.encode(index_of(30, GOOD))
+    found = metadata_of(decode_index(raw, "p", 30))
+    joined = {"m.w": tensor((5, 3), chunk((0, 0), (5, 3)), dtype=torch.bfloat16, requires_grad=True)}
+    assert found.state_dict_metadata == GOOD.state_dict_metadata | joined and found.planner_data == GOOD.planner_data
 
 
 @pytest.mark.parametrize(
-    ("metadata", "owners", "kind", "reason"),
+    ("metadata", "kind", "reason"),
     [
-        (GOOD, {}, ValueError, "m.w: the plan has a shard at .* that no rank has written"),
-        (Metadata({"w": tensor((4,), chunk((0,), (2,)))}), {MetadataIndex("w", (0,)): 0}, ValueError, "w: 2 of 4 elements are in the plan"),
-        (Metadata({}, planner_data=[1]), {}, TypeError, "planner data of type list"),
-        (Metadata({}, planner_data={"w": object()}), {}, TypeError, "planner data of 'w' is object"),
+        (Metadata({"w": tensor((4,), chunk((0,), (2,)))}), ValueError, "w: 2 of 4 elements are in the plan"),
+        (Metadata({}, planner_data=[1]), TypeError, "planner data of type list"),
+        (Metadata({}, planner_data={"w": object()}), TypeError, "planner data of 'w' is object"),
     ],
 )
-def test_what_cannot_be_an_index_is_refused(metadata: Metadata, owners: Any, kind: type[Exception], reason: str) -> None:
+def test_what_cannot_be_an_index_is_refused(metadata: Metadata, kind: type[Exception], reason: str) -> None:
     with pytest.raises(kind, match=reason):
-        index_of(1, metadata, owners)
+        index_of(1, metadata)
 
 
 W = TensorEntry(name="w", path=("w",), dtype="float32", shape=(4,), shards=(ShardRef((0,), (4,), 0),))
@@ -92,15 +86,12 @@ def changed(**changes: Any) -> StateIndex:
         (changed(shards=(ShardRef((0,), (3,), 0),)), "missing: 3 of 4"),
         (changed(shards=(ShardRef((0,), (4,), 0), ShardRef((3,), (1,), 0))), "overlap"),
         (changed(shards=(ShardRef((2,), (4,), 0),)), "outside"),
-        (changed(shards=(ShardRef((0,), (4,), 2),)), "node 2 of 2"),
-        (changed(shards=(ShardRef((0,), (4,), -1),)), "node -1 of 2"),
         (changed(shards=(ShardRef((0, 0), (4, 1), 0),)), "other dimensions"),
         (changed(dtype="float33"), "a dtype or shape"),
         (changed(shape=(1 << 62,)), "out of bounds"),
         (changed(shape=(1,) * 65), "a dtype or shape"),
         (StateIndex(step=7, entries=(W, W)), "names 'w' twice"),
         (StateIndex(step=8, entries=(W,)), "that of step 8"),
-        (StateIndex(step=7, entries=(ValueEntry(name="v", path=None, node=2),)), "node 2 of 2"),
         (b'{"step":7,"entries":[{"type":"tensor","name":1}]}', "wrong type"),
         (b'{"step":7,"entries":[{"type":"pickle"}]}', "wrong type"),
         (b'{"step":7,"entries":[{"type":"value","name":"v","path":[["a"]],"node":0}]}', "wrong type"),
@@ -112,7 +103,17 @@ def changed(**changes: Any) -> StateIndex:
 def test_an_index_that_lies_is_refused(index: StateIndex | bytes, reason: str) -> None:
     raw = index if isinstance(index, bytes) else msgspec.json.encode(index)
     with pytest.raises(Damaged, match=reason), at_most(20 << 20):
-        _decoded(raw, "p", 7, 2)
+        decode_index(raw, "p", 7)
+
+
+@pytest.mark.parametrize(
+    "entry", [*(changed(shards=(ShardRef((0,), (4,), node),)).entries[0] for node in (2, -1)), ValueEntry(name="v", path=None, node=2)]
+)
+def test_a_format_3_index_with_an_unknown_node_is_refused(entry: TensorEntry | ValueEntry, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository = Repository.open(DiskTier(str(Path(__file__).parents[2] / "golden/v3/run")))
+    monkeypatch.setattr(dcp_state, "decode_index", lambda *arguments: {entry.name: entry})
+    with pytest.raises(Damaged, match=r"node (2|-1) of 2"):
+        DcpState.open(repository.tier, repository.visible()[0])
 
 
 HUGE = (1 << 40,)
@@ -132,9 +133,9 @@ MISPLACED = [
 
 def committed(index: StateIndex, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint of w = [0, 1, 2, 3] with an index that was not compared with it."""
-    monkeypatch.setattr(sharded_writer, "check_shares", lambda index, manifests: None)
-    monkeypatch.setattr("unbroken.integrations.dcp.index_of", lambda step, metadata, owners: index)
-    dcp.save({"w": torch.arange(4.0)}, storage_writer=StorageWriter(folder, step=7))
+    monkeypatch.setattr(dcp_folder, "check_entries", lambda *arguments: None)
+    monkeypatch.setattr("unbroken.integrations.dcp_metadata.index_of", lambda step, metadata: index)
+    dcp.save({"w": torch.arange(4.0), "v": 1}, storage_writer=StorageWriter(folder, step=7))
 
 
 @pytest.mark.parametrize("index", BELIED, ids=["huge", "dtype", "longer", "name", "shape", "value"])
@@ -164,7 +165,7 @@ def test_I3_an_index_that_nests_values_where_they_cannot_be_is_damage(
 
 def test_the_leader_refuses_shares_that_belie_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lying = changed(shape=(8,), shards=(ShardRef((0,), (8,), 0),))
-    monkeypatch.setattr("unbroken.integrations.dcp.index_of", lambda step, metadata, owners: lying)
+    monkeypatch.setattr("unbroken.integrations.dcp_metadata.index_of", lambda step, metadata: lying)
     with pytest.raises(CheckpointException, match="with another dtype or shape than planned"):
         dcp.save({"w": torch.arange(4.0)}, storage_writer=StorageWriter(tmp_path, step=7))
     assert unbroken.open(tmp_path).steps() == []

@@ -148,8 +148,8 @@ def test_only_a_rank_s_own_masters_count() -> None:
     assert found[0, "/own"] == found[1, "/own"] == half_of(master).tobytes()
 
 
-def test_a_part_of_a_sharded_state_is_stored_as_it_is() -> None:
-    manifest = write(start(MemoryTier()), 1, mixed(), {0: ()}, partial=True)
+def test_a_share_in_fine_chunks_is_stored_as_it_is() -> None:
+    manifest = write(start(MemoryTier()), 1, mixed(), {0: ()}, partial=True, fine=True)
     assert sources(manifest) == {}
 
 
@@ -262,7 +262,6 @@ LIES = {
     ),
     "by the rule 'double', which is unknown": lambda m: changed(m, "/model/0", derived_from=Derivation("/opt/0/master", "double")),
     "not its dtype and shape": lambda m: changed(m, "/model/0", size_bytes=400_002),
-    "holds a part of a state": lambda m: replace(m, partial=True),
     "which is not there ": lambda m: changed(m, "/model/0", rank=0, piece=replace(at(m, "/model/0").piece, scope="rank")),
 }
 

@@ -145,7 +145,7 @@ def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(parti
     generation = repository.log.state.generations[-1]
     manifest, ref = repository.write(
         step=10**6, generation=0, nonce=generation.nonce, node=511, world_size=4096, logical=parts if partial else [],
-        per_rank={8: [] if partial else parts}, partial=partial,
+        per_rank={8: [] if partial else parts}, partial=partial, fine=partial,
     )  # fmt: skip
     gaps = sum(-chunk.stored_bytes % 4096 for chunk in manifest.chunks)
     tables = sum(tier.size(path) for path in tier.list("packs")) - 40 * size - gaps + ref.size_bytes

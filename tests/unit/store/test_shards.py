@@ -87,13 +87,13 @@ def test_a_shard_that_lies_about_itself_is_refused(changes: dict[str, Any], reas
         check_manifest(lying, "m")
 
 
-def test_I1_a_commit_of_shards_is_sharded_and_verifies() -> None:
+def test_I1_a_commit_of_shards_has_the_root_of_all_and_loads() -> None:
     trainer, written = shares([shard(0, 4)], [shard(4, 2)])
     commit = trainer.repository.commit(
         manifests=written, milestone=False, journal_head=trainer.journal.head, journal_lines=trainer.journal.num_lines, writer=WRITER,
         clock=StillClock(),
     )  # fmt: skip
-    assert commit.kind == "sharded" and commit.state_root not in {manifest.state_root for manifest, _ in written}
+    assert commit.state_root not in {manifest.state_root for manifest, _ in written}
     assert [len(manifest.pieces) for manifest in trainer.repository.manifests(commit)] == [1, 1]
 
 

@@ -27,6 +27,7 @@ from unbroken.core.ports import Tier
 from unbroken.core.records import BranchEntry, Change, CommitEntry, CondemnEntry, LogState, Loss
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.log import is_exact
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
 Grade = Literal["exact", "sequence", "inexact", "tolerance", "none"]
@@ -249,8 +250,8 @@ def _differing_pieces(repository: Repository, reference: Repository, steps: Sequ
 
 
 def _digests(repository: Repository, commit: CommitEntry) -> dict[str, str]:
-    pieces = [stored for manifest in repository.manifests(commit) for stored in manifest.pieces]
-    return {stored.piece.pointer: stored.digest for stored in pieces if stored.rank is None and stored.piece.role == "restored"}
+    pieces = StoredState(repository.tier, commit).pieces.values()
+    return {stored.piece.pointer: stored.digest for stored in pieces if stored.piece.role == "restored"}
 
 
 def _losses_equal(mine: array[int], theirs: array[int], problems: list[str]) -> bool | None:

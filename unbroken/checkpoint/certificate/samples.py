@@ -19,6 +19,7 @@ from unbroken.core.order.skips import Skips
 from unbroken.core.order.units import SampleOrder, part
 from unbroken.core.ports import Buffer
 from unbroken.core.records import StoredPiece
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
 _BLOCK_SAMPLES = 1 << 18
@@ -78,9 +79,9 @@ def stored_skips(repository: Repository) -> dict[str, Skips]:
     """The lists of skipped samples that the newest checkpoint holds, by digest; {} where none can be read."""
     for commit in repository.visible()[-1:]:
         try:
-            manifest = repository.manifests(commit)[0]
-            wanted = [stored for stored in manifest.pieces if stored.piece.pointer.startswith(f"{SKIPS}/")]
-            return {found.digest: found for stored, data in repository.read_pieces(manifest, wanted) for found in _list(stored, data)}
+            state = StoredState(repository.tier, commit)
+            wanted = [pointer for pointer in state.pieces if pointer.startswith(f"{SKIPS}/")]
+            return {found.digest: found for stored, data in state.read(wanted) for found in _list(stored, data)}
         except Damaged:  # named by `verify`, which reads every byte
             return {}
     return {}

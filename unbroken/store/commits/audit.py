@@ -19,6 +19,7 @@ from unbroken.store.logs.log import Heads, Key, Log, is_exact, key_of, visible
 from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, is_cut_at_leaves, load_manifest
 from unbroken.store.packs.packs import Packed, audit_pack, packed
+from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.sealed import read_sealed
 
 
@@ -145,6 +146,7 @@ class _Audit:
             try:
                 if check_cut(manifests) != commit.state_root:
                     found[commit.manifests[0].path] = "with the other manifests it does not give the state root of their commit"
+                self._sharded_tensors(commit, manifests)
             except Damaged as e:
                 found[e.path] = e.reason
         if found:
@@ -158,6 +160,14 @@ class _Audit:
             if key not in condemned and commit in now.commits:
                 bad |= found
         return sorted(bad.items())
+
+    def _sharded_tensors(self, commit: CommitEntry, manifests: list[Manifest]) -> None:
+        """Check the index's digests of sharded tensors, which reads those tensors a second time."""
+        if (index := manifests[-1].index) is not UNSET:
+            digests = ShardReader(self._tier, manifests.__getitem__).sharded_digests(index)
+            for one in index.pieces:
+                if digests.get(one.piece.pointer, one.digest) != one.digest:
+                    raise Damaged(commit.manifests[-1].path, f"tensor {one.piece.pointer} does not match its digest")
 
     def _was_pruned(self, commit: CommitEntry) -> bool:
         """Return whether an unreadable log entry may have pruned this commit, none of whose manifests remain."""

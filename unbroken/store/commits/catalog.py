@@ -6,12 +6,16 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec import UNSET
+
 from unbroken.core.errors import Damaged, Transient
 from unbroken.core.ports import Tier
 from unbroken.core.records import ChunkRef, CommitEntry, LogState, Manifest, ManifestRef
 from unbroken.store import paths
+from unbroken.store.logs.fence import Share
 from unbroken.store.logs.log import Key, key_of, visible
 from unbroken.store.packs.chains import Located, locate
+from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.manifests import load_manifest
 
 _WAITING = 4
@@ -69,6 +73,7 @@ class Catalog:
         self._tier = tier
         self._tables: dict[Key, dict[str, tuple[Located, ...]]] = {}
         self._written: dict[str, tuple[Located, ...]] = {}
+        self._packs: dict[tuple[Key, str], set[str]] = {}
         self._seen = Seen()
 
     def put(self, key: Key, manifests: Mapping[str, Manifest]) -> None:
@@ -86,14 +91,22 @@ class Catalog:
     def forget_others(self, keys: Collection[Key]) -> None:
         """Drop what belongs to none of these commits."""
         self._tables = {key: tables for key, tables in self._tables.items() if key in keys}
+        self._packs = {name: packs for name, packs in self._packs.items() if name[0] in keys}
 
     def chunks(self, commit: CommitEntry) -> tuple[Located, ...]:
         """All chunks of a commit, bases too. Raises Damaged when one of its manifests is."""
         return tuple(chunk for ref in commit.manifests for chunk in self._table(commit, ref))
 
     def packs(self, commit: CommitEntry) -> set[str]:
-        """The packs that a commit needs. Raises Damaged when one of its manifests is."""
-        return {chunk.ref.pack for chunk in self.chunks(commit)}
+        """Return the packs that a commit needs, from its index if it has one. Raises Damaged if a manifest that is read is damaged."""
+        if commit.indexed is UNSET:
+            return {chunk.ref.pack for chunk in self.chunks(commit)}
+        name = key_of(commit), commit.manifests[-1].path
+        if name not in self._packs:
+            last = load_manifest(self._tier, commit.manifests[-1], commit)
+            assert last.index is not UNSET, "load_manifest checks this"
+            self._packs[name] = {*last.index.packs, *pack_ends([last])}
+        return self._packs[name]
 
     def index(
         self,
@@ -115,9 +128,8 @@ class Catalog:
         condemned = condemned_objects(state)
         result: dict[str, Known] = {}
         for commit in visible(state, lossy=lossy):
-            own = [ref for ref in commit.manifests if len(commit.manifests) == 1 or paths.manifest_node(ref.path) == node]
             try:
-                chunks = [chunk for ref in own for chunk in self._table(commit, ref)]
+                chunks = [chunk for ref in manifests_of(commit, node) for chunk in self._table(commit, ref)]
             except Damaged:  # safe: its chunks are only written anew; whoever reads this commit gets the error
                 continue
             for chunk in chunks:
@@ -136,34 +148,45 @@ class Catalog:
         return tables[ref.path]
 
     def borrowed(
-        self, manifest: Manifest, ref: ManifestRef, state: LogState, elsewhere: Collection[str], there: Mapping[str, int]
+        self, share: Share, ends: Mapping[str, int], state: LogState, elsewhere: Collection[str], there: Mapping[str, int]
     ) -> set[Key]:
-        """For a manifest that another process wrote: the commits that must still be visible when it is committed.
+        """Check the files of another process's manifest, and return the commits that must stay visible until it is committed.
 
-        Its packs are its generation's own or those of visible commits. Raises Transient when an object is neither, gone, too short, or
-        condemned, here or `elsewhere`. `there` are the sizes of objects that a listing has named: no listing proves that one is not there,
-        so the others are asked for.
+        Args:
+            share: The checkpoint that is being committed.
+            ends: The manifest and its packs, each with its minimum size.
+            state: The log.
+            elsewhere: The objects that other lineages have condemned.
+            there: Sizes from a listing. Listings may lag, so other files are requested one by one.
+
+        Raises:
+            Transient: A file is missing, truncated or condemned, or belongs neither to this generation nor to a visible commit.
         """
-        ends = {ref.path: ref.size_bytes}
-        for chunk in manifest.chunks:
-            ends[chunk.pack] = max(ends.get(chunk.pack, 0), _end(chunk))
         for path, end in ends.items():
             size = there[path] if path in there else _size(self._tier, path)
             if size < end:
-                raise Transient(f"step {manifest.step} needs {path}, which is {'gone' if size < 0 else 'cut short'}: write it again")
+                raise Transient(f"step {share.step} needs {path}, which is {'gone' if size < 0 else 'cut short'}: write it again")
         if condemned := ends.keys() & (condemned_objects(state) | set(elsewhere)):
-            raise Transient(f"step {manifest.step} reuses {min(condemned)}, which was found damaged: write it again")
-        own = {paths.origin(g.nonce) for g in state.generations if g.number >= manifest.generation}
-        foreign = {chunk.pack for chunk in manifest.chunks if paths.pack_origin(chunk.pack) not in own}
+            raise Transient(f"step {share.step} reuses {min(condemned)}, which was found damaged: write it again")
+        own = {paths.origin(g.nonce) for g in state.generations if g.number >= share.generation}
+        foreign = {path for path in ends if (origin := paths.pack_origin(path)) is not None and origin not in own}
         keys: set[Key] = set()
         for commit in reversed(visible(state)):
-            shared = foreign & self.packs(commit) if foreign else set()
+            try:
+                shared = foreign & self.packs(commit) if foreign else set()
+            except Damaged:  # another commit may hold the packs
+                continue
             if shared:
                 keys.add(key_of(commit))
                 foreign -= shared
         if foreign:
-            raise Transient(f"step {manifest.step} reuses {min(foreign)}, which no visible checkpoint holds: write it again")
+            raise Transient(f"step {share.step} reuses {min(foreign)}, which no visible checkpoint holds: write it again")
         return keys
+
+
+def manifests_of(commit: CommitEntry, node: int) -> list[ManifestRef]:
+    """Return the manifests of a commit in which a node looks for chunks to reuse: its own, or the only one."""
+    return [ref for ref in commit.manifests if len(commit.manifests) == 1 or paths.manifest_node(ref.path) == node]
 
 
 def _size(tier: Tier, path: str) -> int:

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from unbroken.core.codec.items import ITEM_BYTES
@@ -27,8 +26,9 @@ from unbroken.store.logs.fence import check_collector
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.log import Log, key_of, reach
 from unbroken.store.packs.chains import Located, locate, tabulate
+from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.loading import Chunks
-from unbroken.store.packs.manifests import check_cut, load_manifest
+from unbroken.store.packs.manifests import check_cut, kind_of_manifests, load_manifest
 from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, Origin, read_stored
 from unbroken.store.sealed import ENCODED_FORMAT, PLAIN_FORMAT
 
@@ -85,7 +85,7 @@ def survey(tier: Tier, log: Log) -> Plan:
         if (
             commit.step <= limits.get(commit.generation, -1)
             and key_of(commit) not in condemned
-            and commit.kind not in ("sharded", "quantised")
+            and commit.kind != "quantised"
             and not packs & bad
         ):
             held.append(Held(commit, manifests))
@@ -203,10 +203,10 @@ class Compactor:
 
     def _commit(self, one: Held, moved: dict[Place, ChunkRef], plan: Plan, origin: Origin) -> None:
         manifests = [_rewritten(manifest, moved, plan) for manifest in one.manifests]
+        manifests[-1] = reindexed(manifests[-1], manifests[:-1])
         check_cut(manifests)
         refs = tuple(self._writing.rename(manifest, origin) for manifest in manifests)
-        is_incremental = any(chunk.base is not UNSET for manifest in manifests for chunk in manifest.chunks)
-        entry = replace(one.commit, manifests=refs, kind="incremental" if is_incremental else "full")
+        entry = replace(one.commit, manifests=refs, kind=kind_of_manifests(manifests))
 
         def make(state: LogState) -> CommitEntry:
             check_collector(state, self._generation.number)

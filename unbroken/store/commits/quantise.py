@@ -25,17 +25,20 @@ from unbroken.core.ports import Buffer, Clock, Nonces, Tier, failpoint
 from unbroken.core.records import CommitEntry, Deviation, Generation, LogState, Loss, Manifest, ManifestRef, Piece, StoredPiece, Writer
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog, Index
-from unbroken.store.commits.writing import Share, ShareWriter
-from unbroken.store.logs.fence import check_collector
+from unbroken.store.commits.writing import ShareWriter
+from unbroken.store.logs.fence import Share, check_collector
 from unbroken.store.logs.holds import Hold, Holds
 from unbroken.store.logs.log import Key, Log, is_exact, key_of, visible
 from unbroken.store.packs.chains import Located
 from unbroken.store.packs.deltas import Encoder, Encoding
+from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, is_cut_at_leaves, load_manifests
 from unbroken.store.packs.packs import Chunk, Origin, Place
 from unbroken.store.packs.parts import AnyPart, LatePart, Part
+from unbroken.store.packs.shard_reader import ShardReader
+from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
 from unbroken.store.sealed import QUANTISED_FORMAT
 
 LINKS = 24
@@ -48,6 +51,7 @@ _STATE_DICTS = frozenset({"py:state_dict", "py:OrderedDict"})
 """What holds weights in a Store's state: a module, or what its `state_dict()` gave."""
 
 Group = Literal["weights", "moments"]
+_Class = tuple[Group, bool]
 
 
 @dataclass(frozen=True)
@@ -84,7 +88,6 @@ def choose(state: LogState, rules: Rules, bases: Mapping[Key, str]) -> tuple[Fat
         key = key_of(commit)
         reason = (
             "quantised already" if commit.kind == "quantised"
-            else "sharded" if commit.kind == "sharded"
             else f"among the newest {rules.keep_exact} exact ones" if key in newest
             else f"branch {bases[key]} begins here" if key in bases
             else "milestone" if commit.milestone and not rules.milestones
@@ -108,6 +111,27 @@ def group_of(piece: Piece, parent: str) -> Group | None:
     if piece.pointer.rpartition("/")[2] in FIRST_MOMENTS | SECOND_MOMENTS:
         return "moments"
     return "weights" if piece.kind == "value" and parent in _STATE_DICTS else None
+
+
+def _classify(manifests: Sequence[Manifest]) -> dict[str, _Class]:
+    """Return the tensors to quantise by pointer, each with its group and whether it is a second moment."""
+    pieces = {piece.pointer: piece for m in manifests for piece in (tensor_of(s.piece) for s in m.pieces if s.rank is None)}
+    is_dcp = any(map(is_dcp_index, pieces.values()))
+    found = {}
+    for pointer, stored in pieces.items():
+        piece, parent = _from_flat_name(stored) if is_dcp else stored, pieces.get(pointer.rpartition("/")[0])
+        if group := group_of(piece, "" if parent is None else parent.dtype):
+            found[pointer] = group, domain_of(piece) != "plain"
+    return found
+
+
+def _from_flat_name(piece: Piece) -> Piece:
+    """Infer the kind of a DCP tensor from its dotted name, such as "model.0.weight" or "optim.state.0.weight.exp_avg"."""
+    words = piece.pointer.rpartition("/")[2].split(".")
+    if moment := next((word for word in words if word in FIRST_MOMENTS | SECOND_MOMENTS), None):
+        return replace(piece, pointer=f"/{moment}", kind="optimizer_state")
+    is_weight = words[0] in ("model", "module") or words[-1] in ("weight", "bias")
+    return replace(piece, kind="parameter") if is_weight and not any(word.startswith("optim") for word in words) else piece
 
 
 def in_words(loss: Loss) -> str:
@@ -172,15 +196,19 @@ class Quantiser:
         bases = [] if before is None else load_manifests(self._tier, before)
         key = (-1, -1) if before is None else key_of(before)
         state = replace(self._log.state, commits=() if before is None else (before,))
-        indices = [Catalog(self._tier).index(state, node=manifest.node, lossy=True) for manifest in manifests]
-        encoders = [_Quantising(self._rules, self._tier, key, bases) for _ in manifests]
-        written = [self._write(*one) for one in zip(manifests, encoders, indices, strict=True)]
+        encoder = _Quantising(self._rules, self._tier, key, bases, _classify(manifests))
+        written: list[tuple[Manifest, ManifestRef]] = []
+        for exact in manifests:
+            done = [manifest for manifest, _ in written]
+            digests = None if exact.index is UNSET else ShardReader(self._tier, [*done, exact].__getitem__).sharded_digests(exact.index)
+            known = Catalog(self._tier).index(state, node=exact.node, lossy=True)
+            written.append(self._write(reindexed(exact, done, digests), encoder, known))
         root = check_cut([manifest for manifest, _ in written])
         for manifest, _ in written:
             for _ in read_pieces(self._tier, manifest, manifest.pieces):
                 pass
         failpoint("quantise.written")
-        weights, moments = (encoders[0].meters[group].measured() for group in get_args(Group))
+        weights, moments = (encoder.meters[group].measured() for group in get_args(Group))
         entry = replace(
             commit,
             kind="quantised",
@@ -199,7 +227,17 @@ class Quantiser:
         per_rank = {rank: [part for owner, part in parts if owner == rank] for rank in manifest.ranks}
         logical = [part for owner, part in parts if owner is None]
         origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
-        return self._writing.write(share, logical, per_rank, index=index, hold=hold, origin=origin, encoder=encoder)
+        return self._writing.write(
+            share,
+            logical,
+            per_rank,
+            index=index,
+            hold=hold,
+            origin=origin,
+            encoder=encoder,
+            partial=manifest.partial is not UNSET,
+            summary=manifest.index,
+        )
 
     def _commit(self, commit: CommitEntry, entry: CommitEntry, packs: set[str]) -> None:
         def make(state: LogState) -> CommitEntry:
@@ -220,24 +258,25 @@ class _Quantising(Encoder):
     format = QUANTISED_FORMAT
     is_parallel = False  # reading the next piece discards the chunks of this one
 
-    def __init__(self, rules: Rules, tier: Tier, key: Key, bases: Sequence[Manifest]) -> None:
+    def __init__(self, rules: Rules, tier: Tier, key: Key, bases: Sequence[Manifest], classes: Mapping[str, _Class]) -> None:
         super().__init__(Encoding(max_depth=LINKS), tier, key, bases)
         schemes: dict[Group, Scheme] = {"weights": rules.weights, "moments": rules.moments}
         self.meters = {group: Meter(scheme) for group, scheme in schemes.items()}
         self._schemes = schemes
+        self._classes = classes
         self._tier = tier
         self._made: dict[tuple[str, int], tuple[Quantised, Located | None]] = {}
 
     def parts(self, manifest: Manifest, index: Index) -> list[tuple[int | None, AnyPart]]:
         """Each piece of a checkpoint with its rank. Large ones are read, and quantised, when they are asked for."""
-        dtypes = {stored.piece.pointer: stored.piece.dtype for stored in manifest.pieces}
         small = [stored for stored in manifest.pieces if not is_large(stored.size_bytes)]
         parts: list[tuple[int | None, AnyPart]] = [
             (stored.rank, Part(stored.piece, memoryview(data))) for stored, data in read_pieces(self._tier, manifest, small)
         ]
         for stored in manifest.pieces:
             if is_large(stored.size_bytes):
-                group = group_of(stored.piece, dtypes.get(stored.piece.pointer.rpartition("/")[0], ""))
+                found = self._classes.get(tensor_pointer(stored.piece)) if stored.rank is None else None
+                group = None if found is None else found[0]
                 is_known = is_cut_at_leaves(stored, manifest.chunks) and all(index.get(manifest.chunks[e.chunk].id) for e in stored.extents)
                 if is_known or stored.derived_from is not UNSET:  # what is derived from another piece takes nothing as it is
                     group = None
@@ -261,7 +300,7 @@ class _Quantising(Encoder):
             return exact
         self._made.clear()
         piece, restored = stored.piece, bytearray()
-        is_first_moment = group == "moments" and domain_of(piece) == "plain"
+        is_first_moment = group == "moments" and not self._classes[tensor_pointer(piece)][1]
         for nth in range(-(-len(exact) // CHUNK_BYTES)):
             part = exact[nth * CHUNK_BYTES : (nth + 1) * CHUNK_BYTES]
             located, base = (None, None) if is_first_moment else self.base(Place(None, piece, nth))
@@ -270,7 +309,7 @@ class _Quantising(Encoder):
                 continue
             made = self._encode(group, part, piece, base)
             self._made[piece.pointer, nth] = made, located
-            self.meters[group].add(piece.pointer, piece.dtype, part, made.restored)
+            self.meters[group].add(tensor_pointer(piece), piece.dtype, part, made.restored)
             restored += made.restored
         return memoryview(bytes(restored))
 
@@ -278,7 +317,7 @@ class _Quantising(Encoder):
         scheme = self._schemes[group]
         if group == "weights":
             return encode(part, piece.dtype, scheme, "difference", base)
-        if domain_of(piece) == "plain":
+        if not self._classes[tensor_pointer(piece)][1]:
             return encode(part, piece.dtype, scheme, "plain")
         if base is None:  # the first of a chain, whose error the next ones begin with
             return encode(part, piece.dtype, "int8" if scheme == "int4" else scheme, "root")

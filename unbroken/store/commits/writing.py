@@ -5,19 +5,19 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from unbroken.core.codec.digest import digest
 from unbroken.core.codec.lossy import LOSSY
 from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Permanent, Unsound
 from unbroken.core.ports import Nonces, Tier, failpoint
-from unbroken.core.records import ChunkRef, Extent, Generation, Manifest, ManifestRef, StoredPiece
+from unbroken.core.records import CheckpointIndex, ChunkRef, Extent, Generation, Manifest, ManifestRef, StoredPiece
 from unbroken.store import paths, sealed
 from unbroken.store.commits.catalog import Index
+from unbroken.store.logs.fence import Share
 from unbroken.store.logs.holds import Hold, Holds
 from unbroken.store.logs.log import Key
 from unbroken.store.packs.chains import Located, tabulate
@@ -28,20 +28,18 @@ from unbroken.store.packs.manifests import check_manifest, roots
 from unbroken.store.packs.packs import Chunk, Origin, write_packs
 from unbroken.store.packs.parts import FINE, AnyPart, Part
 from unbroken.store.pipeline import ahead, cpu_threads, side_by_side
-from unbroken.store.sealed import DERIVED_FORMAT, ENCODED_FORMAT, PLAIN_FORMAT, QUANTISED_FORMAT, SHARDED_FORMAT, SQUEEZED_FORMAT, seal
+from unbroken.store.sealed import (
+    DERIVED_FORMAT,
+    ENCODED_FORMAT,
+    INDEXED_FORMAT,
+    PLAIN_FORMAT,
+    QUANTISED_FORMAT,
+    SQUEEZED_FORMAT,
+    seal,
+)
 
 AHEAD_BYTES = 16 << 20
 """From this size on chunks are hashed, encoded and written in separate threads."""
-
-
-class Share(NamedTuple):
-    """Which part of which checkpoint is written."""
-
-    step: int
-    generation: int
-    nonce: str
-    node: int
-    world_size: int
 
 
 class ShareWriter:
@@ -65,16 +63,19 @@ class ShareWriter:
         look: Look | None = None,
         encoder: Encoder | None = None,
         partial: bool = False,
+        fine: bool = False,
+        summary: CheckpointIndex | UnsetType = UNSET,
     ) -> tuple[Manifest, ManifestRef]:
         """Write a share, reusing chunks in `index` and deriving exact copies. Raise Unsound, keeping nothing, if `look` finds faults."""
 
         def make() -> Manifest:
-            layout = Layout(logical, per_rank, look, FINE if partial else None, derive=not partial)
+            layout = Layout(logical, per_rank, look, FINE if fine else None, derive=not fine)
             chunks = self._store_chunks(layout, index, hold, origin, encoder)
             if layout.faults:
                 raise Unsound(list(layout.faults))
             table, first = tabulate(chunks)
-            return _manifest(whose, tuple(sorted(per_rank)), table, [_moved(stored, first) for stored in layout.pieces], partial)
+            manifest = _manifest(whose, tuple(sorted(per_rank)), table, [_moved(stored, first) for stored in layout.pieces], partial)
+            return msgspec.structs.replace(manifest, index=summary)
 
         return self._keep(make, hold, origin)
 
@@ -90,7 +91,9 @@ class ShareWriter:
             replaced = {stored.piece.pointer: _moved(stored, len(base.chunks)) for stored in layout.pieces}
             pieces = [replaced.get(s.piece.pointer, s) if s.rank is None else s for s in base.pieces]
             whose = Share(base.step, generation.number, generation.nonce, base.node, base.world_size)
-            return _manifest(whose, base.ranks, (*base.chunks, *new), pieces)
+            return msgspec.structs.replace(
+                _manifest(whose, base.ranks, (*base.chunks, *new), pieces), partial=base.partial, index=base.index
+            )
 
         return self._keep(make, hold, origin)
 
@@ -183,10 +186,10 @@ class ShareWriter:
 
 
 def _format_of(manifest: Manifest) -> int:
+    if manifest.partial is not UNSET:
+        return INDEXED_FORMAT
     if any(stored.derived_from is not UNSET for stored in manifest.pieces):
         return DERIVED_FORMAT
-    if manifest.partial is not UNSET:
-        return SHARDED_FORMAT
     if any(chunk.codec in LOSSY for chunk in manifest.chunks):
         return QUANTISED_FORMAT
     return PLAIN_FORMAT if all(chunk.codec == IDENTITY for chunk in manifest.chunks) else ENCODED_FORMAT

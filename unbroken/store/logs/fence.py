@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from unbroken.core.errors import Fenced, Transient
-from unbroken.core.records import CommitEntry, LogState, Manifest
+from unbroken.core.records import CommitEntry, LogState
 from unbroken.store.logs.log import Key, branch_of, key_of, newest_number, reach, visible
 
 
@@ -20,19 +20,29 @@ class Base(NamedTuple):
     root: str
 
 
-def check_writer(state: LogState, manifest: Manifest, opened: int | None) -> None:
+class Share(NamedTuple):
+    """Identifies one node's part of a checkpoint."""
+
+    step: int
+    generation: int
+    nonce: str
+    node: int
+    world_size: int
+
+
+def check_writer(state: LogState, share: Share, opened: int | None) -> None:
     """Raise Fenced unless this snapshot may be committed.
 
     The newest generation may commit. The process that opened it may also commit its ancestors' snapshots up to the step that their
     successor resumed from.
     """
-    name = f"step {manifest.step} of generation {manifest.generation} is not committed"
-    if (manifest.generation, manifest.nonce) not in {(g.number, g.nonce) for g in state.generations}:
+    name = f"step {share.step} of generation {share.generation} is not committed"
+    if (share.generation, share.nonce) not in {(g.number, g.nonce) for g in state.generations}:
         raise Fenced(f"{name}: the log knows no such generation")
     newest = newest_number(state)
-    if newest not in (manifest.generation, opened):
+    if newest not in (share.generation, opened):
         raise Fenced(f"{name}: generation {newest} was opened meanwhile")
-    if manifest.step > reach(state).get(manifest.generation, -1):
+    if share.step > reach(state).get(share.generation, -1):
         raise Fenced(f"{name}: the lineage of generation {newest} left it behind before that step")
 
 

@@ -27,6 +27,7 @@ class Holds:
         self.doomed: set[str] = set()
         self._under_way: list[Hold] = []
         self._written: dict[str, Hold] = {}
+        self._abandoned: set[str] = set()
 
     def begin(self, hold: Hold) -> None:
         """A write starts; until it ends it may borrow from every commit in `hold.borrowed`."""
@@ -60,6 +61,12 @@ class Holds:
             self._written.pop(ref.path, None)
         stale = [p for p, hold in self._written.items() if hold.generation <= commit.generation and hold.step <= commit.step]
         self.give_up(stale)
+        self.doomed |= self._abandoned
+        self._abandoned = set()
+
+    def abandon(self, objects: Iterable[str]) -> None:
+        """Doom another process's objects at the next commit. Until then, a log entry whose reply was lost may still name them."""
+        self._abandoned.update(objects)
 
     def give_up(self, manifests: Iterable[str]) -> None:
         """These manifests will not be committed."""

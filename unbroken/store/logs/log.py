@@ -11,6 +11,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
+from msgspec import UNSET
+
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged, Transient
 from unbroken.core.limits import LOG_SUMMARY_EVERY
@@ -28,7 +30,10 @@ from unbroken.core.records import (
     Writer,
 )
 from unbroken.store import paths
-from unbroken.store.sealed import ENCODED_FORMAT, PLAIN_FORMAT, QUANTISED_FORMAT, SHARDED_FORMAT, read_bounded, seal, unseal
+from unbroken.store.sealed import ENCODED_FORMAT, INDEXED_FORMAT, PLAIN_FORMAT, QUANTISED_FORMAT, SHARDED_FORMAT, read_bounded, seal, unseal
+
+RECENT_GENERATIONS = 16
+"""Each entry repeats this many generations, so that a lost generation entry does no harm."""
 
 _MAX_LOST_SLOTS = 1000
 _MAX_PRUNED = 1024
@@ -253,18 +258,16 @@ class Log:
 
     def _line(self, entry: Entry, writer: Writer, clock: Clock) -> LogEntry:
         n = self.head + 1
-        line = LogEntry(
+        opened = (entry.generation,) if isinstance(entry, GenerationEntry) else ()
+        return LogEntry(
             n=n,
             previous=self._previous,
             time=clock.utc(),
             writer=writer,
-            lineage=self.state.generations,
+            lineage=(*self.state.generations, *opened)[-RECENT_GENERATIONS:],
             entry=entry,
             summary=self.state if n > 0 and n % LOG_SUMMARY_EVERY == 0 else None,
         )
-        if isinstance(entry, GenerationEntry):
-            return _with_lineage(line, (*self.state.generations, entry.generation))
-        return line
 
     def _reread(self) -> None:
         head = self.head
@@ -356,13 +359,7 @@ def _format_of(line: LogEntry) -> int:
     """Return the lowest format that supports every commit in the entry and its summary."""
     commits = (line.summary.commits if line.summary is not None else ()) + ((line.entry,) if isinstance(line.entry, CommitEntry) else ())
     formats = {"full": PLAIN_FORMAT, "incremental": ENCODED_FORMAT, "sharded": SHARDED_FORMAT, "quantised": QUANTISED_FORMAT}
-    return max((formats[commit.kind] for commit in commits), default=PLAIN_FORMAT)
-
-
-def _with_lineage(line: LogEntry, lineage: tuple[Generation, ...]) -> LogEntry:
-    return LogEntry(
-        n=line.n, previous=line.previous, time=line.time, writer=line.writer, lineage=lineage, entry=line.entry, summary=line.summary
-    )
+    return max((formats[commit.kind] if commit.indexed is UNSET else INDEXED_FORMAT for commit in commits), default=PLAIN_FORMAT)
 
 
 def _check_line(line: LogEntry, n: int, path: str) -> None:

@@ -80,8 +80,6 @@ def check_derived(manifest: Manifest, path: str) -> None:
     copies = by_master(manifest.pieces)
     if not copies:
         return
-    if manifest.partial is not UNSET:
-        raise Damaged(path, "holds a part of a state, in which no piece can be derived from another")
     masters = {(stored.rank, stored.piece.pointer): stored for stored in manifest.pieces if (stored.rank, stored.piece.pointer) in copies}
     for place, several in copies.items():
         for stored in several:

@@ -14,7 +14,7 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import Derivation, Extent, Piece, StoredPiece
 from unbroken.store.packs.derived import Copies
 from unbroken.store.packs.packs import Chunk, Place, chunk_leaves
-from unbroken.store.packs.parts import AnyPart, Grain, LatePart, Part
+from unbroken.store.packs.parts import AnyPart, Grain, LatePart, bytes_of
 
 _MANY_CHUNKS = 1000
 """Above this many chunks, averaging less than a leaf, pack footers are compressed."""
@@ -62,12 +62,12 @@ class Layout:
     def __iter__(self) -> Iterator[Chunk]:
         copies = self._copies
         for rank, part in self._parts if copies is None else copies.early:
-            data = _bytes_of(part)
+            data = bytes_of(part)
             yield from self._chunks(rank, part, data)
             if copies is not None:
                 copies.look(rank, part, data)
         for rank, part in () if copies is None else copies.late:
-            data = _bytes_of(part)
+            data = bytes_of(part)
             source = copies.source(rank, part.piece, data) if copies is not None else None
             if source is None:
                 yield from self._chunks(rank, part, data)
@@ -137,12 +137,6 @@ class Layout:
 
     def _add(self, rank: int | None, piece: Piece, size: int, value: str, extents: tuple[Extent, ...]) -> None:
         self.pieces.append(StoredPiece(piece=piece, rank=rank, size_bytes=size, digest=value, extents=extents))
-
-
-def _bytes_of(part: AnyPart) -> memoryview:
-    if isinstance(part, Part) and part.ready is not None:
-        part.ready()
-    return memoryview(part.data).cast("B")
 
 
 def _in_order(logical: Sequence[AnyPart], per_rank: Mapping[int, Sequence[AnyPart]]) -> Iterator[tuple[int | None, AnyPart]]:

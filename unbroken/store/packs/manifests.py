@@ -16,11 +16,12 @@ from unbroken.core.codec.planes import IDENTITY, NEEDS_BASE
 from unbroken.core.errors import Damaged
 from unbroken.core.limits import LEAF_BYTES, MAX_CHAIN, MAX_PIECES
 from unbroken.core.ports import Tier
-from unbroken.core.records import ChunkRef, CommitEntry, Manifest, ManifestRef, StoredPiece
+from unbroken.core.records import ChunkRef, CommitEntry, Manifest, ManifestRef, Piece, StoredPiece
 from unbroken.store import paths
 from unbroken.store.packs.derived import check_derived
+from unbroken.store.packs.index import check_against, check_index, root_of
 from unbroken.store.packs.packs import ALIGN_BYTES, MAX_CHUNK_BYTES
-from unbroken.store.packs.shards import check_partials, check_shard
+from unbroken.store.packs.shards import check_partials, check_shard, is_dcp_index
 from unbroken.store.sealed import read_bounded, unseal
 
 _FEW, _READERS = 4, 16
@@ -60,6 +61,7 @@ def check_manifest(manifest: Manifest, path: str) -> None:
         _check_extents(stored, manifest.chunks, path)
         check_shard(stored, path)
     check_derived(manifest, path)
+    check_index(manifest, path)
     if roots(manifest.pieces, ranks) != (manifest.state_root, manifest.rank_roots):
         raise Damaged(path, "the roots do not follow from the pieces' digests")
 
@@ -82,11 +84,15 @@ def load_written(tier: Tier, ref: ManifestRef, whoever: str) -> Manifest:
 def load_manifest(tier: Tier, ref: ManifestRef, commit: CommitEntry) -> Manifest:
     """The manifest that a commit names, verified. Raises Damaged, NewerFormat, Transient."""
     manifest = load_written(tier, ref, f"the commit of step {commit.step}")
-    is_sharded = manifest.partial is not UNSET
-    has_root = is_sharded or manifest.state_root == commit.state_root
+    if manifest.index is not UNSET:
+        has_root = root_of(manifest.index) == commit.state_root and manifest.node == len(commit.manifests) - 1
+    elif manifest.partial is not UNSET:  # its root is checked through the index, or together with the other manifests
+        has_root = len(commit.manifests) > 1 and (commit.indexed is UNSET or ref != commit.manifests[-1])
+    else:
+        has_root = manifest.state_root == commit.state_root and commit.indexed is UNSET
     if commit.kind != "quantised" and any(chunk.codec in LOSSY for chunk in manifest.chunks):
         raise Damaged(ref.path, "holds quantised tensors, which its commit does not say")
-    if (manifest.step, manifest.generation, is_sharded) != (commit.step, commit.generation, commit.kind == "sharded") or not has_root:
+    if (manifest.step, manifest.generation) != (commit.step, commit.generation) or not has_root:
         raise Damaged(ref.path, f"belongs to step {manifest.step} of generation {manifest.generation} or has another state root")
     return manifest
 
@@ -122,7 +128,13 @@ def check_cut(manifests: Sequence[Manifest]) -> str:
     ranks = sorted(rank for m in manifests for rank in m.ranks)
     if ranks != list(range(first.world_size)):
         raise Damaged(name, f"snapshots of ranks {ranks[:16]} where each of 0..{first.world_size - 1} must be there once")
-    return first.state_root if first.partial is UNSET else check_partials(manifests, name)
+    root = first.state_root if first.partial is UNSET else check_partials(manifests, name)
+    if (index := manifests[-1].index) is UNSET:
+        return root
+    if [m.node for m in manifests] != list(range(len(manifests))):
+        raise Damaged(name, "its manifests are not in node order")
+    check_against(index, manifests, name)
+    return root_of(index)
 
 
 def commit_entry(
@@ -139,7 +151,7 @@ def commit_entry(
     return CommitEntry(
         step=first.step,
         generation=first.generation,
-        kind=_kind([manifest for manifest, _ in manifests]),
+        kind=kind_of_manifests([manifest for manifest, _ in manifests]),
         milestone=milestone,
         manifests=tuple(ref for _, ref in sorted(manifests, key=lambda pair: pair[0].node)),
         state_root=state_root,
@@ -147,13 +159,19 @@ def commit_entry(
         journal_head=journal_head,
         journal_lines=journal_lines,
         time=time,
+        indexed=UNSET if manifests[-1][0].index is UNSET else True,
     )
 
 
-def _kind(manifests: Sequence[Manifest]) -> Literal["full", "incremental", "sharded"]:
-    if manifests[0].partial is not UNSET:
-        return "sharded"
-    return "incremental" if any(c.base is not UNSET for manifest in manifests for c in manifest.chunks) else "full"
+def kind_of(pieces: Iterable[Piece], *, has_deltas: bool) -> Literal["full", "incremental", "sharded"]:
+    """Return the kind of an exact commit. A full checkpoint of torch.distributed.checkpoint is "sharded"."""
+    return "incremental" if has_deltas else "sharded" if any(map(is_dcp_index, pieces)) else "full"
+
+
+def kind_of_manifests(manifests: Sequence[Manifest]) -> Literal["full", "incremental", "sharded"]:
+    """Return the kind of the exact commit of these manifests."""
+    has_deltas = any(chunk.base is not UNSET for manifest in manifests for chunk in manifest.chunks)
+    return kind_of((stored.piece for manifest in manifests for stored in manifest.pieces), has_deltas=has_deltas)
 
 
 def is_cut_at_leaves(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:

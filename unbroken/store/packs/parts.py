@@ -74,3 +74,10 @@ LEAVES = Grain(LEAF_BYTES, LEAF_BYTES)
 
 
 AnyPart = Part | LatePart
+
+
+def bytes_of(part: AnyPart) -> memoryview:
+    """Return a part's bytes once they are ready."""
+    if isinstance(part, Part) and part.ready is not None:
+        part.ready()
+    return memoryview(part.data).cast("B")

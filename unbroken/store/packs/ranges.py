@@ -10,7 +10,7 @@ import numpy as np
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.ports import Buffer
 from unbroken.core.records import StoredPiece
-from unbroken.store.packs.loading import Chunks, check_claim, fresh
+from unbroken.store.packs.loading import OWN_PAGES_BYTES, Chunks, check_claim, fresh
 
 Array = np.ndarray[Any, Any]
 
@@ -53,6 +53,12 @@ def read_box(stored: StoredPiece, box: Box, chunks: Chunks, item: int) -> memory
     return cut(rows, place, box, item).reshape(-1).data
 
 
+def crop(data: Buffer, place: Box, box: Box, item: int) -> memoryview:
+    """Return the bytes of `box` from those of `place`, which contains it. Copies only if they are not contiguous."""
+    table = np.frombuffer(data, np.uint8).reshape(*place.shape, item)
+    return np.ascontiguousarray(table[box.slices(place)]).reshape(-1).data
+
+
 def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryview:
     """The bytes of a box out of parts of its tensor, `item` bytes per element; ValueError if they do not make it up.
 
@@ -66,7 +72,8 @@ def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryvie
     needed = {place: common for place in found if (common := place.common(want))}
     if reason := misfit(want, needed.values()):
         raise ValueError(reason)
-    memory = memoryview(fresh(want.volume * item))[: want.volume * item]
+    size = want.volume * item
+    memory = memoryview(fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size))[:size]
     out = np.frombuffer(memory, np.uint8).reshape(*want.shape, item)
     for place, common in needed.items():
         out[common.slices(want)] = np.frombuffer(found[place], np.uint8).reshape(*place.shape, item)[common.slices(place)]

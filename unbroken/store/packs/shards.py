@@ -10,8 +10,11 @@ from msgspec.structs import replace
 
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.digest import state_root, text_digest
+from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
 from unbroken.core.records import Manifest, Piece, StoredPiece
+
+DCP_INDEX = "/index"
 
 _MAX_DIMS = 64
 _MAX_ELEMENTS = 1 << 62
@@ -29,8 +32,23 @@ def global_shape(piece: Piece) -> tuple[int, ...]:
 
 
 def tensor_pointer(piece: Piece) -> str:
-    """Pointer of the tensor that a shard belongs to: all but the last token of its own."""
-    return piece.pointer.rpartition("/")[0]
+    """Return the pointer of a stored shard's tensor, or the pointer of any other piece."""
+    return piece.pointer if piece.offsets is UNSET else piece.pointer.rpartition("/")[0]
+
+
+def unsharded(piece: Piece) -> Piece:
+    """Describe the global tensor of a shard in memory, which already has its tensor's pointer. Other pieces are returned unchanged."""
+    return piece if piece.offsets is UNSET else replace(piece, shape=global_shape(piece), global_shape=UNSET, offsets=UNSET)
+
+
+def tensor_of(piece: Piece) -> Piece:
+    """Describe the global tensor of a stored shard. Other pieces are returned unchanged."""
+    return piece if piece.offsets is UNSET else replace(unsharded(piece), pointer=tensor_pointer(piece))
+
+
+def is_dcp_index(piece: Piece) -> bool:
+    """Return whether this is the piece that marks a checkpoint of torch.distributed.checkpoint and lists its entries."""
+    return piece.pointer == DCP_INDEX and piece.kind == "index"
 
 
 def shard_pointer(tensor: str, offsets: Sequence[int]) -> str:
@@ -45,7 +63,7 @@ def check_shard(stored: StoredPiece, path: str) -> None:
         return
     if piece.offsets is UNSET or piece.global_shape is UNSET or not len(piece.offsets) == len(piece.shape) == len(piece.global_shape):
         raise Damaged(path, f"shard {piece.pointer!r} has offsets, shape and global shape of different lengths")
-    if len(piece.shape) > _MAX_DIMS or math.prod(max(n, 1) for n in piece.global_shape) > _MAX_ELEMENTS:
+    if piece.dtype not in ITEM_BYTES or len(piece.shape) > _MAX_DIMS or math.prod(max(n, 1) for n in piece.global_shape) > _MAX_ELEMENTS:
         raise Damaged(path, f"shard {piece.pointer!r} belongs to a tensor of a shape that none can have")
     if any(at + n > end for at, n, end in zip(piece.offsets, piece.shape, piece.global_shape, strict=True)):
         raise Damaged(path, f"shard {piece.pointer!r} at {list(piece.offsets)} leads outside {list(piece.global_shape)}")
@@ -81,7 +99,7 @@ def check_tensor(pointer: str, shards: Sequence[Piece], name: str) -> None:
 
 
 def merged(pieces: Iterable[StoredPiece]) -> list[StoredPiece]:
-    """Each tensor whose shards are among these as one piece as text: its digest is over those of the shards. Others as they are."""
+    """List the pieces of a format 3 checkpoint with each sharded tensor once. Its digest covers the shards' digests."""
     found: list[StoredPiece] = []
     tensors: dict[str, list[StoredPiece]] = {}
     for stored in pieces:

@@ -1,4 +1,4 @@
-"""Present a sharded checkpoint as one nested state of whole tensors. Does not import torch."""
+"""Present a DCP checkpoint as one nested state of whole tensors. Does not import torch."""
 
 from __future__ import annotations
 
@@ -6,35 +6,29 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
-import numpy as np
 
-from unbroken.checkpoint.sharded_reader import Sharded, state_pointer
-from unbroken.core.boxes import whole
-from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.checkpoint.dcp_state import DcpState, state_pointer
 from unbroken.core.errors import Damaged
 from unbroken.core.ports import Buffer
-from unbroken.core.records import CommitEntry, Piece, StoredPiece, TensorEntry, ValueEntry
+from unbroken.core.records import Piece, StoredPiece, TensorEntry, ValueEntry
 from unbroken.state import pointers
-from unbroken.store.packs.loading import fresh
-from unbroken.store.repository import Repository
+from unbroken.store.packs.stored_state import StoredState
 
 _ALIAS = "alias"
 
 Source = tuple[Piece, Callable[[], Buffer]]
 
 
-class Joined(Mapping[str, tuple[Piece, Buffer]]):
-    """The state by pointer, as that of an unsharded checkpoint; a tensor is put together when it is asked for.
+class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
+    """The state by pointer, as a `Store` would have saved it. A piece is read each time it is requested."""
 
-    Memory: one tensor and one of its shards. Reads all manifests.
-    """
-
-    def __init__(self, repository: Repository, commit: CommitEntry) -> None:
-        self._sharded = Sharded(repository, commit)
+    def __init__(self, state: StoredState) -> None:
+        self._state = state
+        self._flat = DcpState(state)
         self._sources: dict[str, Source] = {}
-        self._where = commit.manifests[-1].path
+        self._where = state.commit.manifests[-1].path
         tree: dict[str | int, Any] = {}
-        for entry in self._sharded.entries.values():
+        for entry in self._flat.entries.values():
             self._put(tree, entry)
         self._walk("", tree)
 
@@ -52,7 +46,7 @@ class Joined(Mapping[str, tuple[Piece, Buffer]]):
         return len(self._sources)
 
     def piece(self, pointer: str) -> Piece:
-        """What a piece is, without its bytes."""
+        """Describe a piece without reading it."""
         return self._sources[pointer][0]
 
     def _put(self, tree: dict[str | int, Any], entry: TensorEntry | ValueEntry) -> None:
@@ -89,30 +83,18 @@ class Joined(Mapping[str, tuple[Piece, Buffer]]):
 
     def _value(self, pointer: str, entry: ValueEntry) -> None:
         top = state_pointer(entry.name)
-        for stored in self._sharded.value_pieces(entry):
-            at = pointer + stored.piece.pointer.removeprefix(top)
-            self._sources[at] = msgspec.structs.replace(stored.piece, pointer=at), self._reader(entry.node, stored, top, pointer)
+        for flat in self._flat.pointers_of(entry.name):
+            at, stored = pointer + flat.removeprefix(top), self._state.pieces[flat]
+            self._sources[at] = msgspec.structs.replace(stored.piece, pointer=at), self._reader(stored, top, pointer)
 
-    def _reader(self, node: int, stored: StoredPiece, top: str, pointer: str) -> Callable[[], Buffer]:
+    def _reader(self, stored: StoredPiece, top: str, pointer: str) -> Callable[[], Buffer]:
         def read() -> Buffer:
-            data = self._sharded.piece(node, stored)
+            data = self._state.get(stored.piece.pointer)
             if stored.piece.dtype != _ALIAS:
                 return data
-            return (
-                pointer + bytes(data).decode("utf-8", "replace").removeprefix(top)
-            ).encode()  # an alias names its tensor, which is moved, too
+            return (pointer + bytes(data).decode("utf-8", "replace").removeprefix(top)).encode()  # the alias's target has moved too
 
         return read
 
     def _tensor(self, entry: TensorEntry) -> Buffer:
-        region = whole(entry.shape)
-        needs = self._sharded.needs(entry, region)
-        self._sharded.check_claims(needs)
-        item = ITEM_BYTES[entry.dtype]
-        if not region.volume:
-            return b""
-        memory = memoryview(fresh(region.volume * item))[: region.volume * item]  # which the tensor may take over
-        out = np.frombuffer(memory, np.uint8).reshape(*entry.shape, item)
-        for need, data in zip(needs, self._sharded.read_each(needs), strict=True):
-            out[need.box.slices(region)] = data
-        return memory
+        return self._state.get(state_pointer(entry.name)) if all(entry.shape) else b""

@@ -1,0 +1,297 @@
+"""Open generations, plan saves and commit them. `Store`, DCP and the agent all commit through `Committer`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec import UNSET
+
+from unbroken.checkpoint.placement import Placement, place, size_of
+from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
+from unbroken.core.codec.digest import digest
+from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.errors import SaveFailed, StoreError
+from unbroken.core.limits import LEAF_BYTES
+from unbroken.core.ports import Clock, Tier, failpoint
+from unbroken.core.records import (
+    BeginRecord,
+    CheckpointIndex,
+    CommitEntry,
+    EventRecord,
+    Generation,
+    Keep,
+    Record,
+    RootRecord,
+    StepRecord,
+    StoredPiece,
+    Writer,
+)
+from unbroken.store import paths
+from unbroken.store.commits.logged import event_of
+from unbroken.store.logs.fence import Share
+from unbroken.store.logs.journal import JournalWriter
+from unbroken.store.logs.log import is_exact
+from unbroken.store.packs.deltas import FullEvery
+from unbroken.store.packs.index import Layout, make_index, on_node, root_of
+from unbroken.store.packs.leaves import DIGEST_BYTES, hash_runs, leaf_runs, tensor_digest
+from unbroken.store.packs.manifests import kind_of, load_written
+from unbroken.store.packs.shard_reader import ShardReader
+from unbroken.store.repository import Part, Repository
+
+
+class LiveJournal:
+    """The journal of one generation, which one thread may append to while another commits."""
+
+    def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
+        self.generation = generation
+        self.last_applied = generation.base_step
+        self._tier = tier
+        self._writer = JournalWriter(tier, lineage, generation.number, generation.nonce)
+        self._lock = threading.Lock()
+        self._failure: StoreError | None = None
+        self._marks: dict[Record, tuple[str, int]] = {}
+
+    def add(self, records: Iterable[Record]) -> None:
+        """Append records in order. Once a line has been lost, every call raises StoreError."""
+        with self._lock:
+            for record in records:
+                if self._failure is not None:
+                    raise self._failure
+                try:
+                    self._writer.add(record)
+                except StoreError as error:
+                    self._failure = error
+                    raise
+                if isinstance(record, StepRecord) or (isinstance(record, EventRecord) and record.name == "staged"):
+                    self.last_applied = record.step
+
+    def mark(self, record: RootRecord) -> tuple[str, int]:
+        """Append a root record unless it repeats the last. Return its chain value and the number of lines through it."""
+        with self._lock:
+            if record not in self._marks:
+                self._writer.add(record)
+                self._marks = {record: (self._writer.head, self._writer.num_lines)}
+            return self._marks[record]
+
+    def sync(self) -> None:
+        """Make all lines durable."""
+        self.check_folder()
+        self._writer.sync()
+
+    def check_folder(self) -> None:
+        """Raise SaveFailed if the run folder was removed, so that it is not recreated."""
+        try:
+            self._tier.size(paths.RUN)
+        except FileNotFoundError:
+            raise SaveFailed("the run folder has been removed") from None
+
+
+class Committer:
+    """The one process that changes a lineage's log. It works from receipts, so it needs neither tensors nor the nodes' manifests.
+
+    Args:
+        repository: The lineage.
+        writer: This process, as recorded in log entries.
+        clock: The source of timestamps.
+        check_lease: Raises Fenced if another writer has taken over. It is called just before a commit.
+    """
+
+    def __init__(self, repository: Repository, writer: Writer, clock: Clock, check_lease: Callable[[], None] = lambda: None) -> None:
+        self.repository = repository
+        self._writer = writer
+        self._clock = clock
+        self._check_lease = check_lease
+
+    def begin(
+        self,
+        *,
+        step: int,
+        root: str,
+        source: str,
+        nonce: str,
+        world_size: int,
+        keep: Keep,
+        loaded_root: str,
+        base: CommitEntry | None = None,
+        differences: tuple[str, ...] = (),
+    ) -> LiveJournal:
+        """Open a generation, which fences all older writers, and return its journal.
+
+        Args:
+            step: The step that it continues from.
+            root: The state root of that step, or "" for a fresh start.
+            source: "fresh", "memory" or "disk".
+            nonce: A new random name for the generation.
+            world_size: The number of ranks.
+            keep: The retention rules to record.
+            loaded_root: The root of the state that was loaded, or "" if none was.
+            base: The checkpoint that it continues from, if any.
+            differences: How the environment differs from the stored one.
+
+        Raises:
+            Transient: The base is no longer valid. Choose it again.
+        """
+        repository = self.repository
+        generation = repository.open_generation(
+            base_step=step, base_root=root, source=source, nonce=nonce, world_size=world_size, writer=self._writer, clock=self._clock
+        )
+        journal = LiveJournal(repository.tier, repository.lineage, generation)
+        begin = BeginRecord(
+            generation=generation.number,
+            base_step=step,
+            source=source,
+            loaded_root=loaded_root,
+            world_size=world_size,
+            time_s=self._clock.monotonic(),
+            differences=differences,
+            loss=UNSET if base is None or is_exact(base) else base.loss,
+        )
+        journal.add([begin, *event_of(keep, step, repository.facts)])
+        return journal
+
+    def plan(
+        self,
+        generation: Generation,
+        step: int,
+        holdings: Sequence[Holdings] = (),
+        *,
+        milestone: bool = False,
+        full_every: FullEvery | None = None,
+        tiled: bool = False,
+    ) -> Ticket:
+        """Decide who writes what, and return the ticket for all nodes.
+
+        Args:
+            generation: The generation of the snapshot.
+            step: Its step.
+            holdings: What each node holds, in node order. A single node may omit it.
+            milestone: Never remove this checkpoint.
+            full_every: Store deltas between full checkpoints at this interval.
+            tiled: See `Ticket`.
+
+        Raises:
+            CheckFailed: The shards of a tensor do not tile it.
+        """
+        return Ticket(
+            run_id=self.repository.facts.run_id,
+            log_head=self.repository.log.head,
+            generation=generation,
+            step=step,
+            milestone=milestone,
+            placement=place(holdings).encode() if len(holdings) > 1 or tiled else b"",
+            encoding=(full_every or FullEvery()).encoding(self.repository.visible(), step, self._clock.utc(), milestone=milestone),
+            tiled=tiled,
+        )
+
+    def commit(
+        self,
+        ticket: Ticket,
+        receipts: Sequence[Receipt],
+        journal: LiveJournal,
+        *,
+        extra: Sequence[Part] = (),
+        failpoint_name: str = "saving.before_commit",
+    ) -> CommitEntry:
+        """Write the index, the journal and the log entry, in that order. The checkpoint is durable and visible on return.
+
+        Args:
+            ticket: The ticket that the nodes wrote with.
+            receipts: Their receipts, in node order.
+            journal: The journal of the ticket's generation.
+            extra: Small logical pieces to store beside the index. The ticket must have a placement.
+            failpoint_name: The failpoint to pass just before the log entry.
+
+        Raises:
+            SaveFailed: The receipts are not those of all ranks for this ticket.
+            Fenced: Another writer has taken over.
+            Transient: A file that a node needs was withdrawn or lost. Write the snapshot again.
+        """
+        commit = None
+        try:
+            commit = self._commit(ticket, receipts, journal, extra, failpoint_name)
+            return commit
+        finally:
+            self.abandon(one for one in receipts if commit is None or one.manifest not in commit.manifests)
+
+    def abandon(self, receipts: Iterable[Receipt]) -> None:
+        """Give up a save. Its files are collected after the next commit."""
+        for receipt in receipts:
+            self.repository.abandon(receipt.manifest, receipt.packs)
+
+    def _commit(self, ticket: Ticket, receipts: Sequence[Receipt], journal: LiveJournal, extra: Sequence[Part], name: str) -> CommitEntry:
+        generation = ticket.generation
+        rank_roots = _rank_roots(ticket, receipts)
+        whose = Share(ticket.step, generation.number, generation.nonce, len(receipts), generation.world_size)
+        needs = {receipt.manifest: receipt.packs for receipt in receipts}
+        root = receipts[0].state_root
+        if ticket.placement:
+            index = self._index(Placement.decode(ticket.placement), receipts, extra)
+            needs[self.repository.write_index(whose, index, extra)] = {}
+            root = root_of(index)
+        head, num_lines = journal.mark(RootRecord(step=ticket.step, state_root=root, rank_roots=rank_roots))
+        journal.sync()
+        failpoint(name)
+        self._check_lease()
+        pieces = [*(part.piece for part in extra), *(stored.piece for receipt in receipts for stored in receipt.pieces)]
+        entry = CommitEntry(
+            step=ticket.step,
+            generation=generation.number,
+            kind=kind_of(pieces, has_deltas=any(receipt.has_deltas for receipt in receipts)),
+            milestone=ticket.milestone,
+            manifests=tuple(needs),
+            state_root=root,
+            size_bytes=sum(receipt.size_bytes for receipt in receipts) + sum(part.size_bytes for part in extra),
+            journal_head=head,
+            journal_lines=num_lines,
+            time=self._clock.utc(),
+            indexed=True if ticket.placement else UNSET,
+        )
+        return self.repository.publish(entry, whose, needs, writer=self._writer, clock=self._clock)
+
+    def _index(self, placement: Placement, receipts: Sequence[Receipt], extra: Sequence[Part]) -> CheckpointIndex:
+        own = [StoredPiece(piece=part.piece, size_bytes=part.size_bytes, digest=digest(part.data), extents=()) for part in extra]
+        by_node: list[Sequence[StoredPiece]] = [*(receipt.pieces for receipt in receipts), own]
+        pieces = [(stored, on_node(stored.piece.shape, node)) for node, of_node in enumerate(by_node) for stored in of_node]
+        pieces += self._sharded(placement, receipts, {stored.piece.pointer for stored, _ in pieces})
+        packs: dict[str, int] = {}
+        for receipt in receipts:
+            packs |= {pack: max(end, packs.get(pack, 0)) for pack, end in receipt.packs.items()}
+        return make_index(sorted(pieces, key=lambda pair: pair[0].piece.pointer), (receipt.ranks for receipt in receipts), packs)
+
+    def _sharded(self, placement: Placement, receipts: Sequence[Receipt], unsharded: set[str]) -> list[tuple[StoredPiece, Layout]]:
+        """Join the nodes' leaf digests into tensor digests. Leaves that no node could hash are read from storage."""
+        tensors = [(piece, placement.layouts[layout]) for piece, layout in placement.pieces if piece.pointer not in unsharded]
+        leaves: dict[str, dict[int, bytes]] = {piece.pointer: {} for piece, _ in tensors}
+        for receipt in receipts:
+            for number, first, digests in receipt.leaves:
+                leaves[placement.pieces[number][0].pointer][first] = digests
+        missing = (
+            (piece.pointer, run)
+            for piece, layout in tensors
+            if sum(map(len, leaves[piece.pointer].values())) // DIGEST_BYTES * LEAF_BYTES < size_of(piece)
+            for run in leaf_runs(piece.shape, ITEM_BYTES[piece.dtype], layout)
+            if run.first not in leaves[piece.pointer]
+        )
+        tier = self.repository.tier
+        storage = ShardReader(tier, lambda node: load_written(tier, receipts[node].manifest, "its receipt"))
+        for pointer, first, digests in hash_runs(missing, storage.read_regions):
+            leaves[pointer][first] = digests
+        return [
+            (StoredPiece(piece=piece, size_bytes=size_of(piece), digest=tensor_digest(leaves[piece.pointer].items()), extents=()), layout)
+            for piece, layout in tensors
+        ]
+
+
+def _rank_roots(ticket: Ticket, receipts: Sequence[Receipt]) -> tuple[str, ...]:
+    """Return the roots in rank order. Raises SaveFailed unless the receipts form a consistent cut (I5)."""
+    for node, receipt in enumerate(receipts):
+        name = paths.manifest_name(receipt.manifest.path)
+        if name is None or (name.step, name.generation, name.node) != (ticket.step, ticket.generation.number, node):
+            raise SaveFailed(f"{receipt.manifest.path} is not the manifest of node {node} for step {ticket.step}")
+    if len(receipts) > 1 and not ticket.placement:
+        raise SaveFailed(f"step {ticket.step} was planned for one node, but {len(receipts)} wrote it")
+    roots = sorted(pair for receipt in receipts for pair in zip(receipt.ranks, receipt.rank_roots, strict=True))
+    if [rank for rank, _ in roots] != list(range(ticket.generation.world_size)):
+        raise SaveFailed(f"only {len(dict(roots))} of {ticket.generation.world_size} ranks still have the snapshot, or one has it twice")
+    return tuple(root for _, root in roots)

@@ -1,0 +1,155 @@
+"""What a process remembers of a DCP folder between saves, since DCP creates a storage writer for each. Does not import torch.
+
+Each rank is one node of the checkpoint. DCP's coordinator also holds the lease and commits.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from unbroken.checkpoint.dcp_state import INDEX, decode_index, describes, state_pointer
+from unbroken.checkpoint.node_writer import NodeWriter
+from unbroken.checkpoint.placement import Placement
+from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
+from unbroken.checkpoint.reader import PassedOver
+from unbroken.checkpoint.writer import CheckpointWriter
+from unbroken.core.errors import CheckFailed, Refused
+from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.ports import SystemClock, SystemNonces, Tier
+from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Keep
+from unbroken.store.packs.deltas import FullEvery
+from unbroken.store.repository import Part, naming
+from unbroken.store.tiers.choose import identity_of, name_of, tier_at
+
+_shared: dict[tuple[str, str], Shared] = {}
+_lock = threading.Lock()
+
+
+class Loaded(NamedTuple):
+    """What this process has loaded from a folder: the checkpoint, and the damaged ones that were skipped for it."""
+
+    commit: CommitEntry | None = None
+    passed_over: tuple[PassedOver, ...] = ()
+
+
+def shared(place: str, lineage: str = MAIN_LINEAGE) -> Shared:
+    """Return this process's state for a lineage in a folder or object store."""
+    name = identity_of(place), lineage
+    with _lock:
+        if name not in _shared or not _shared[name].is_ours:
+            _shared[name] = Shared(tier_at(place), lineage)
+        return _shared[name]
+
+
+class Shared:
+    """Saves of one process into one folder, one after another."""
+
+    def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
+        self.loaded = Loaded()
+        self.alone = threading.Lock()
+        self._saved: CommitEntry | None = None
+        self.tier = tier
+        self._place = name_of(tier)
+        self._saving: CheckpointWriter | None = None
+        self._lineage = lineage
+        self._follower = NodeWriter(tier, lineage)
+        self._under_way: Ticket | None = None
+        self._pid = os.getpid()
+
+    @property
+    def is_ours(self) -> bool:
+        """False in a forked child of the process that made it."""
+        return self._pid == os.getpid()
+
+    def wait_alone(self) -> None:
+        """Wait for another save of this process into the folder to end; `alone.release()` afterwards."""
+        if not self.alone.acquire(timeout=DRAIN_TIMEOUT_S):
+            raise Refused(f"another save of this process into {self._place} has not ended in {DRAIN_TIMEOUT_S:.0f} s")
+
+    @property
+    def writer(self) -> NodeWriter:
+        """The writer of this rank's share."""
+        return self._saving.node if self._saving is not None and self._under_way is not None else self._follower
+
+    def plan(self, step: int, holdings: Sequence[Holdings], *, milestone: bool, full_every: FullEvery) -> Ticket:
+        """Begin a save of ranks with these holdings. Call on the coordinator.
+
+        Raises Fenced if another process writes here, Refused for a step out of order, ForeignFolder or NewerFormat.
+        """
+        with naming(self._place):
+            saving = self._open()
+            if self._under_way is not None:
+                saving.give_up()
+            self._condemn(saving)
+            base = self._base(saving, step)
+            loaded_root = self.loaded.commit.state_root if self.loaded.commit is not None else ""
+            milestone = milestone or ((again := self._saved_before(saving, step)) is not None and again.milestone)
+            generation = saving.prepare(step, base, loaded_root, len(holdings)).generation
+            self._under_way = saving.committer.plan(generation, step, holdings, milestone=milestone, full_every=full_every, tiled=True)
+        return self._under_way
+
+    def commit(self, step: int, receipts: Sequence[Receipt], index: Part, *, keep: int) -> list[str]:
+        """Commit the ranks' shares with the piece `/index`, apply retention and return warnings. Call on the coordinator."""
+        saving, ticket = self._saving, self._under_way
+        if saving is None or ticket is None or ticket.step != step:
+            raise Refused(f"step {step} was not begun here")
+        with naming(self._place):
+            saving.check()
+            check_entries(index, ticket, receipts)
+            self._saved = saving.commit(ticket, receipts, [index])
+        self._under_way = None
+        self.loaded = Loaded()
+        saving.collect(Keep(newest=keep))
+        notes, saving.notes = saving.notes, []
+        return notes
+
+    def leave(self) -> None:
+        """Release the folder for another writer."""
+        if self._saving is not None:
+            self._saving.release()
+        self._saving = None
+        self._under_way = None
+
+    def _open(self) -> CheckpointWriter:
+        if self._saving is not None and not (self._saving.is_held and self._saving.repository.is_there()):
+            self.leave()  # the folder was taken over, removed, or put back to an earlier copy: what is known of it is of no use
+        if self._saving is None:
+            self._saving = CheckpointWriter.open(self.tier, SystemClock(), SystemNonces(), self._lineage, kind="dcp")
+        self._saving.check()
+        return self._saving
+
+    def _condemn(self, saving: CheckpointWriter) -> None:
+        if self.loaded.passed_over:
+            saving.condemn(self.loaded.passed_over)
+            self.loaded = self.loaded._replace(passed_over=())
+
+    def _base(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
+        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the newest. Raise Refused if none was loaded."""
+        last = saving.last
+        if last is None or step > last.step:
+            return None
+        if again := self._saved_before(saving, step):
+            return again
+        if self.loaded.commit is not None and self.loaded.commit.step <= step:
+            return self.loaded.commit
+        raise Refused(
+            f"step {step} does not follow step {last.step}, the newest saved step. Nothing was changed. To roll back, first load "
+            "an earlier step in this process; for a new run, use another folder"
+        )
+
+    def _saved_before(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
+        """The newest checkpoint, if it is one of `step` that this process has saved: at the end of a run, say. The new one replaces it."""
+        last = saving.last
+        return last if last is not None and last == self._saved and last.step == step else None
+
+
+def check_entries(index: Part, ticket: Ticket, receipts: Sequence[Receipt]) -> None:
+    """Raise CheckFailed unless the ranks wrote everything that the planner's metadata lists."""
+    written = {piece.pointer: piece for piece, _ in Placement.decode(ticket.placement).pieces}
+    written |= {stored.piece.pointer: stored.piece for receipt in receipts for stored in receipt.pieces}
+    for name, entry in decode_index(index.data, INDEX, ticket.step).items():
+        if (piece := written.get(state_pointer(name))) is None or not describes(entry, piece):
+            raise CheckFailed(f"{name} was not written, or with another dtype or shape than planned")

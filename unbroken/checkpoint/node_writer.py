@@ -1,0 +1,208 @@
+"""Write one node's share of a checkpoint. `Store`, DCP and the agent all save through `NodeWriter`."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from unbroken.checkpoint.node_state import NodeState
+from unbroken.checkpoint.placement import Placement, size_of
+from unbroken.checkpoint.protocol import Receipt, Ticket
+from unbroken.core.boxes import Box, misfit, whole
+from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.errors import CheckFailed, NoCheckpoint, Refused, SaveFailed
+from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.ports import Buffer, Clock, Nonces, SystemClock, Tier
+from unbroken.core.records import MAIN_LINEAGE, Manifest, ManifestRef, Piece
+from unbroken.store.packs.deltas import Remembered
+from unbroken.store.packs.index import pack_ends
+from unbroken.store.packs.layout import Look
+from unbroken.store.packs.leaves import LeafRun, Region, hash_runs, leaf_runs
+from unbroken.store.packs.parts import LEAVES, AnyPart, LatePart, Part
+from unbroken.store.packs.shards import shard_pointer, tensor_pointer
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import name_of
+
+Fetch = Callable[[int, Sequence[Region]], Buffer | None]
+"""Returns `NodeState.read(regions)` of another node, or None to leave the affected leaves to the committer."""
+
+TILES = 8
+"""Tiles along the second dimension. Tensor parallelism of 2, 4 or 8 then reads nothing extra, and others at most an eighth."""
+
+_MIN_TILE_BYTES = 256 << 10
+_POLL_S = 0.05
+
+
+class NodeWriter:
+    """Writes a node's packs and manifests, one checkpoint at a time. It needs no lease, because only the committer changes the log.
+
+    Keep it between saves: it caches the node's chunk table and the base for the next delta.
+
+    Attributes:
+        altered: The step and pointers of an in-memory delta base that failed verification in the last write, or None.
+    """
+
+    def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE, *, clock: Clock | None = None, nonces: Nonces | None = None) -> None:
+        self.altered: tuple[int, list[str]] | None = None
+        self._tier = tier
+        self._lineage = lineage
+        self._clock = clock or SystemClock()
+        self._nonces = nonces
+        self._own: Repository | None = None
+        self._followed: Repository | None = None
+        self._remembered: Remembered | None = None
+
+    @classmethod
+    def of(cls, repository: Repository) -> NodeWriter:
+        """Return the writer for the committer's own process."""
+        writer = cls(repository.tier, repository.lineage)
+        writer._own = repository
+        return writer
+
+    def write(
+        self,
+        ticket: Ticket,
+        node: int,
+        state: NodeState,
+        *,
+        fetch: Fetch | None = None,
+        look: Look | None = None,
+        is_intact: Callable[[], bool] | None = None,
+        announce: Callable[[ManifestRef], None] | None = None,
+    ) -> Receipt:
+        """Write this node's share durably. It becomes visible only through `Committer.commit`.
+
+        Args:
+            ticket: The result of `Committer.plan`.
+            node: This node's position in the holdings that were planned.
+            state: The node's pieces.
+            fetch: Reads from other nodes, to hash leaves that span nodes. Without it, the committer reads those from storage.
+            look: Inspects the logical bytes while they are hashed.
+            is_intact: Reports whether `state` is still unchanged in memory. While it is, it is the base of the next delta.
+            announce: Called when the manifest is durable, before anything is fetched.
+
+        Raises:
+            CheckFailed: The state does not match the plan, or lacks shards.
+            Unsound: `look` found a fault.
+            Refused: This node does not see the committer's storage.
+            StoreError: Writing failed.
+        """
+        repository = self._own or self._follow(ticket, node)
+        placement = Placement.decode(ticket.placement) if ticket.placement else None
+        share = list(_share(state, placement or Placement((), ()), node, ticket.tiled))
+        base, generation = self._remembered, ticket.generation
+        manifest, ref = repository.write(
+            step=ticket.step,
+            generation=generation.number,
+            nonce=generation.nonce,
+            node=node,
+            world_size=generation.world_size,
+            logical=[part for part, _ in share],
+            per_rank=state.per_rank,
+            look=look,
+            encoding=ticket.encoding,
+            remembered=base,
+            partial=placement is not None,
+            fine=ticket.tiled,
+        )
+        self.altered = (base.key[0], sorted(base.altered)) if base is not None and base.altered else None
+        self._remembered = None
+        if ticket.encoding is not None and is_intact is not None:
+            views: dict[tuple[int | None, str], memoryview] = {(None, part.piece.pointer): view for part, view in share if view is not None}
+            views |= {(rank, p.piece.pointer): p.data for rank, parts in state.per_rank.items() for p in parts if isinstance(p, Part)}
+            self._remembered = Remembered((ticket.step, generation.number), views, is_intact)
+        if announce is not None:
+            announce(ref)
+        return Receipt(
+            manifest=ref,
+            ranks=manifest.ranks,
+            rank_roots=manifest.rank_roots,
+            state_root=manifest.state_root,
+            size_bytes=sum(stored.size_bytes for stored in manifest.pieces),
+            has_deltas=any(chunk.base is not UNSET for chunk in manifest.chunks),
+            packs=pack_ends([manifest]),
+            pieces=tuple(replace(s, extents=()) for s in manifest.pieces if s.rank is None and s.piece.offsets is UNSET),
+            leaves=() if placement is None else _hash_leaves(placement, manifest, state, fetch),
+        )
+
+    def _follow(self, ticket: Ticket, node: int) -> Repository:
+        """Read the log up to the ticket's entry. A shared file system may show it late."""
+        end = self._clock.monotonic() + REPLY_TIMEOUT_S
+        while True:
+            with suppress(NoCheckpoint):
+                if self._followed is None or self._followed.facts.run_id != ticket.run_id or not self._followed.is_there():
+                    self._followed = Repository.open(self._tier, self._lineage, self._nonces)
+                self._followed.refresh()
+                if self._followed.facts.run_id == ticket.run_id and self._followed.log.head >= ticket.log_head:
+                    return self._followed
+            if self._clock.monotonic() > end:
+                raise Refused(f"node {node} does not see the coordinator's files in {name_of(self._tier)}: all ranks need the same folder")
+            self._clock.sleep(_POLL_S)
+
+
+def _share(state: NodeState, placement: Placement, node: int, tiled: bool) -> Iterator[tuple[AnyPart, memoryview | None]]:
+    """Yield the parts to write, with their bytes if those stay in memory. Pieces that the placement omits are written whole."""
+    own = [[Box(shard.offsets, shard.shape) for shard in layout if shard.node == node] for layout in placement.layouts]
+    planned = {piece.pointer: (piece, own[layout]) for piece, layout in placement.pieces}
+    for pointer, (_, boxes) in planned.items():
+        if boxes and pointer not in state.unsharded and pointer not in state.tensors:
+            raise CheckFailed(f"node {node} was planned to write {pointer}, but does not hold it")
+    for pointer, part in state.unsharded.items():
+        if pointer not in planned or planned[pointer][1]:
+            yield part, part.data if isinstance(part, Part) else None
+    for pointer, held in state.tensors.items():
+        piece, boxes = planned.get(pointer, (held, [whole(held.shape)]))
+        if (piece.dtype, piece.shape) != (held.dtype, held.shape):
+            raise CheckFailed(f"node {node} holds {pointer} with another dtype or shape than planned")
+        if pointer not in planned and (reason := misfit(boxes[0], state.boxes(pointer))):
+            raise CheckFailed(f"the ranks' shards do not make up {pointer}: {reason}")
+        if tiled and pointer in planned:
+            boxes = [tile for box in boxes for tile in _tiles(box, ITEM_BYTES[piece.dtype])]
+        for box in boxes:
+            shard, read = _shard(piece, box), partial(state.read_box, pointer, box)
+            yield LatePart(shard, size_of(shard), read, None if tiled else LEAVES), state.resident(pointer, box)
+
+
+def _shard(piece: Piece, box: Box) -> Piece:
+    if box.shape == piece.shape:
+        return piece
+    return replace(piece, pointer=shard_pointer(piece.pointer, box.offsets), shape=box.shape, offsets=box.offsets, global_shape=piece.shape)
+
+
+def _tiles(box: Box, item_bytes: int) -> list[Box]:
+    """Split a box along its second dimension, unless the tiles would cost more metadata than they save reading."""
+    num = min(TILES, box.volume * item_bytes // _MIN_TILE_BYTES, box.shape[1] if len(box.shape) > 1 else 1)
+    if num < 2:
+        return [box]
+    return [
+        Box((box.offsets[0], box.offsets[1] + start, *box.offsets[2:]), (box.shape[0], end - start, *box.shape[2:]))
+        for start, end in itertools.pairwise(i * box.shape[1] // num for i in range(num + 1))
+    ]
+
+
+def _hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fetch: Fetch | None) -> tuple[tuple[int, int, bytes], ...]:
+    """Hash this node's leaves of the tensors that it stored as shards."""
+
+    @cache
+    def own_runs(shape: tuple[int, ...], dtype: str, layout: int) -> list[LeafRun]:
+        return [run for run in leaf_runs(shape, ITEM_BYTES[dtype], placement.layouts[layout]) if run.node == manifest.node]
+
+    def read(node: int, regions: Sequence[Region]) -> list[memoryview] | None:
+        if node == manifest.node:
+            return [state.read_box(pointer, box) for pointer, box in regions]
+        if fetch is None or (data := fetch(node, regions)) is None:
+            return None
+        ends = [0, *itertools.accumulate(box.volume * ITEM_BYTES[state.tensors[pointer].dtype] for pointer, box in regions)]
+        if len(data) != ends[-1]:
+            raise SaveFailed(f"node {node} sent {len(data)} bytes, expected {ends[-1]}")
+        return [memoryview(data)[start:end] for start, end in itertools.pairwise(ends)]
+
+    sharded = {tensor_pointer(stored.piece) for stored in manifest.pieces if stored.piece.offsets is not UNSET}
+    numbers = {piece.pointer: number for number, (piece, _) in enumerate(placement.pieces)}
+    runs = ((p.pointer, run) for p, layout in placement.pieces if p.pointer in sharded for run in own_runs(p.shape, p.dtype, layout))
+    return tuple((numbers[pointer], first, digests) for pointer, first, digests in hash_runs(runs, read))

@@ -1,0 +1,156 @@
+"""Read boxes of tensors from the manifests of several nodes. Only the manifests and chunks that hold them are fetched."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec import UNSET
+
+from unbroken.core.boxes import Box, misfit, whole
+from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.errors import Damaged
+from unbroken.core.ports import Buffer, Tier
+from unbroken.core.records import CheckpointIndex, Manifest, StoredPiece
+from unbroken.store.packs.leaves import Region, hash_runs, leaf_runs, tensor_digest
+from unbroken.store.packs.loading import OWN_PAGES_BYTES, Chunks, check_claim, read_pieces
+from unbroken.store.packs.manifests import is_cut_at_leaves
+from unbroken.store.packs.ranges import cut, join, spans
+from unbroken.store.packs.shards import box_of, tensor_pointer
+
+HELD_BYTES = 2 << 30
+"""The most that `preload` keeps in memory. The rest is read and verified again when it is used."""
+
+
+class Fragment(NamedTuple):
+    """The wanted `box` of a stored piece that lies at `place`. Both are in the coordinates of the global tensor."""
+
+    node: int
+    stored: StoredPiece
+    place: Box
+    box: Box
+
+
+class NodeManifest(NamedTuple):
+    """An open manifest. `pieces` has its logical pieces by pointer, with shards under the pointer of their tensor."""
+
+    manifest: Manifest
+    chunks: Chunks
+    pieces: dict[str, list[StoredPiece]]
+
+
+class ShardReader:
+    """Reads from the manifests that `load` returns by node number. All data is verified, and errors are Damaged. Not thread-safe."""
+
+    def __init__(self, tier: Tier, load: Callable[[int], Manifest]) -> None:
+        self._tier = tier
+        self._load = load
+        self._nodes: dict[int, NodeManifest] = {}
+        self._held: dict[tuple[int, int], bytes] = {}
+        self._held_bytes = 0
+
+    def node(self, number: int) -> NodeManifest:
+        """Return a node's manifest, loading it on first use."""
+        if number not in self._nodes:
+            manifest = self._load(number)
+            pieces: dict[str, list[StoredPiece]] = {}
+            for stored in manifest.pieces:
+                if stored.rank is None:
+                    pieces.setdefault(tensor_pointer(stored.piece), []).append(stored)
+            self._nodes[number] = NodeManifest(manifest, Chunks(self._tier, manifest), pieces)
+        return self._nodes[number]
+
+    def fragments(self, nodes: Iterable[int], region: Region, where: str) -> list[Fragment]:
+        """Find the pieces on `nodes` that make up a region. Raises Damaged, naming the file `where`, if they do not tile it."""
+        pointer, box = region
+        found = []
+        for node in nodes:
+            for stored in self.node(node).pieces.get(pointer, ()):
+                place = box_of(stored.piece) or whole(stored.piece.shape)
+                if common := place.common(box):
+                    found.append(Fragment(node, stored, place, common))
+        if reason := misfit(box, (one.box for one in found)):
+            raise Damaged(where, f"tensor {pointer!r}: {reason}")
+        return found
+
+    def preload(self, fragments: Iterable[Fragment]) -> None:
+        """Read and verify the chunks of these fragments, and keep up to HELD_BYTES of them for `read`."""
+        for node, group in itertools.groupby(sorted(fragments, key=_position), key=lambda one: one.node):
+            own, (manifest, chunks, _) = list(group), self.node(node)
+            for _ in read_pieces(self._tier, manifest, [one.stored for one in own if one.stored.derived_from is not UNSET]):
+                pass
+            numbers = self._missing(own)
+            with chunks.foreseen(numbers):
+                for number in numbers:
+                    data = chunks.get(number).data
+                    if self._held_bytes + len(data) <= HELD_BYTES:
+                        self._held[node, number] = bytes(data)
+                        self._held_bytes += len(data)
+
+    def read(self, fragments: Sequence[Fragment]) -> Iterator[tuple[int, memoryview]]:
+        """Yield each fragment's position in `fragments` and its bytes, in storage order."""
+        in_order = sorted(enumerate(fragments), key=lambda pair: _position(pair[1]))
+        for node, group in itertools.groupby(in_order, key=lambda pair: pair[1].node):
+            manifest, chunks, _ = self.node(node)
+            entire: dict[str, list[tuple[int, Fragment]]] = {}
+            by_rows = []
+            for i, one in group:
+                is_direct = one.box == one.place and one.stored.size_bytes >= OWN_PAGES_BYTES and not self._held
+                if one.stored.derived_from is not UNSET or (is_direct and is_cut_at_leaves(one.stored, manifest.chunks)):
+                    entire.setdefault(one.stored.piece.pointer, []).append((i, one))
+                else:
+                    by_rows.append((i, one))
+            for stored, data in read_pieces(self._tier, manifest, [same[0][1].stored for same in entire.values()]) if entire else ():
+                for i, one in entire[stored.piece.pointer]:
+                    yield i, join(one.box, [(one.place, data)], ITEM_BYTES[stored.piece.dtype])
+            with chunks.foreseen(self._missing(one for _, one in by_rows)):
+                yield from ((i, self._read_rows(one)) for i, one in by_rows)
+
+    def assemble(self, wanted: Sequence[tuple[Box, Sequence[Fragment]]]) -> Iterator[tuple[int, memoryview]]:
+        """Yield each box's position in `wanted` and its bytes, as soon as all its fragments are read."""
+        yield from ((i, memoryview(b"")) for i, (_, fragments) in enumerate(wanted) if not fragments)
+        flat = [(i, one) for i, (_, fragments) in enumerate(wanted) for one in fragments]
+        arrived: dict[int, list[tuple[Box, Buffer]]] = {}
+        for position, data in self.read([one for _, one in flat]):
+            i, one = flat[position]
+            arrived.setdefault(i, []).append((one.box, data))
+            if len(arrived[i]) == len(wanted[i][1]):
+                yield i, join(wanted[i][0], arrived.pop(i), ITEM_BYTES[one.stored.piece.dtype])
+
+    def check_claims(self, fragments: Iterable[Fragment]) -> None:
+        """Validate the sizes that the manifests declare, before memory is allocated for them."""
+        for one in fragments:
+            if one.stored.derived_from is UNSET:
+                check_claim(one.stored, self.node(one.node).chunks)
+
+    def read_regions(self, node: int, regions: Sequence[Region]) -> list[Buffer]:
+        """Return the bytes of regions that one node stores."""
+        found = dict(self.assemble([(region[1], self.fragments([node], region, f"manifest of node {node}")) for region in regions]))
+        return [found[i] for i in range(len(regions))]
+
+    def sharded_digests(self, index: CheckpointIndex) -> dict[str, str]:
+        """Recompute the digests of all sharded tensors from the stored data, by pointer."""
+        runs = (
+            (one.piece.pointer, run)
+            for one in index.pieces
+            if self.node(index.layouts[one.layout][0].node).pieces[one.piece.pointer][0].piece.offsets is not UNSET
+            for run in leaf_runs(one.piece.shape, ITEM_BYTES[one.piece.dtype], index.layouts[one.layout])
+        )
+        by_tensor = itertools.groupby(hash_runs(runs, self.read_regions), key=lambda hashed: hashed[0])
+        return {pointer: tensor_digest(hashed[1:] for hashed in group) for pointer, group in by_tensor}
+
+    def _read_rows(self, one: Fragment) -> memoryview:
+        rows = bytearray()
+        for number, start, end in spans(one.stored, one.place, one.box):
+            rows += memoryview(self._held.get((one.node, number)) or self.node(one.node).chunks.get(number).data)[start:end]
+        return cut(rows, one.place, one.box, ITEM_BYTES[one.stored.piece.dtype]).reshape(-1).data
+
+    def _missing(self, fragments: Iterable[Fragment]) -> list[int]:
+        """Return the numbers of the chunks that fragments of one node need and that are not preloaded."""
+        needed = {(one.node, number) for one in fragments for number, _, _ in spans(one.stored, one.place, one.box)}
+        return sorted(number for node, number in needed if (node, number) not in self._held)
+
+
+def _position(one: Fragment) -> tuple[int, int]:
+    return one.node, one.stored.extents[0].chunk if one.stored.extents else -1
