@@ -11,10 +11,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
+from unbroken.core.dates import date_parser
 from unbroken.core.intervals import to_seconds
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
-from unbroken.planner.tables import Row, date_parser, read_rows, read_text
+from unbroken.planner.tables import Row, read_rows, read_text
 
 MAX_JOBS = 500
 MAX_NODES = 131_072

@@ -7,12 +7,9 @@ import csv
 import io
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import TypeVar
-
-from dateutil import parser as dates
 
 from unbroken.planner.quantities import to_money
 
@@ -20,7 +17,6 @@ MAX_FILE_BYTES = 32 << 20
 _MAX_TITLE_LINES = 50
 _DELIMITERS = ",;\t|"
 _EMPTY = frozenset({"", "-", "n/a", "#n/a", "na", "none", "null", "unknown"})
-_LOCAL_DATE = re.compile(r"(\d{1,2})([./-])(\d{1,2})\2\d{2,4}\b")
 
 T = TypeVar("T")
 
@@ -111,38 +107,6 @@ def read_rows(
     if not rows:
         raise ValueError(f"{path}: there are no rows below the header")
     return rows
-
-
-def date_parser(values: Iterable[str]) -> Callable[[str], float]:
-    """Return a function from a date to Unix time. `values` are all dates of the file; they settle the order of day and month."""
-    local = [match for value in values if (match := _LOCAL_DATE.match(value))]
-    day_first = any(int(match[1]) > 12 or match[2] == "." for match in local)
-    month_first = any(int(match[3]) > 12 for match in local)
-
-    def parse(text: str) -> float:
-        is_local = bool(_LOCAL_DATE.match(text))
-        if is_local and day_first == month_first:
-            raise ValueError("the order of day and month is ambiguous in this file; write dates as 2025-03-01 14:30")
-        try:
-            moment = _to_datetime(text, day_first=is_local and day_first)
-            return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-        except (ValueError, ArithmeticError):
-            raise ValueError("give a date such as 2025-03-01 14:30, or a time with a unit such as 36h") from None
-
-    return parse
-
-
-def _to_datetime(text: str, *, day_first: bool) -> datetime:
-    try:
-        return datetime.fromisoformat(text)
-    except ValueError:
-        if len(text) > 64 or re.fullmatch(r"[\d.,]{1,6}|\d+[.,]\d+", text):
-            raise
-    first: datetime
-    first, second = (dates.parse(text, default=datetime(2000 + n, n, n), dayfirst=day_first) for n in (1, 3))
-    if first != second:
-        raise ValueError("the year, the month or the day is missing")
-    return first
 
 
 def _find_header(path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]) -> tuple[int, str, list[str]]:

@@ -12,10 +12,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from unbroken.core.dates import date_parser
 from unbroken.core.intervals import to_seconds
 from unbroken.planner.faults import MAX_FAULTS, Fault, Trace
 from unbroken.planner.formulas import DAY_S
-from unbroken.planner.tables import date_parser, read_rows, read_text
+from unbroken.planner.tables import read_rows, read_text
 
 MAX_ROWS = 200_000
 _INFINITEHBD_NODES = 400

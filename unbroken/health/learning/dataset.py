@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from unbroken.health.learning.tables import find_tables, read_table
+from unbroken.health.learning.times import YEAR_2000_S, AmbiguousTimes, TimeUnit
 
 Floats = NDArray[np.float64]
 Flags = NDArray[np.bool_]
@@ -40,22 +42,19 @@ class Dataset:
         return np.asarray(following["onset"] - following["time"] <= horizon_s - lead_s)
 
 
-def load_dataset(paths: list[Path], failures_path: Path | None = None) -> Dataset:
+def load_dataset(paths: list[Path], failures_path: Path | None = None, time_unit: TimeUnit | None = None) -> Dataset:
     """Load telemetry, one file at a time.
 
     Args:
         paths: Tables, or directories of tables. A `failed` column marks the samples at which a node was down.
         failures_path: A table with the `time` and `node` of further failures.
+        time_unit: The unit of times that could be seconds or serial dates. By default the other tables decide.
 
     Raises:
         ValueError: A table is invalid, failures are not given, or the data exceeds `MAX_ROWS`.
     """
-    summaries = []
-    reports = [read_table(failures_path, with_readings=False)] if failures_path else []
-    for path in find_tables(paths):
-        if failures_path and path.resolve() == failures_path.resolve():
-            continue
-        table = read_table(path)
+    summaries, reports = [], []
+    for table in _read_tables(find_tables(paths), failures_path, time_unit):
         if "failed" in table:
             reports.append(table.loc[table.pop("failed") > 0, KEYS].drop_duplicates())
         if table.drop(columns=KEYS).notna().any(axis=None):
@@ -72,6 +71,23 @@ def load_dataset(paths: list[Path], failures_path: Path | None = None) -> Datase
     rows = add_trends(summary.drop(pd.MultiIndex.from_frame(_round_up(down)), errors="ignore"))
     is_covered = down["node"].isin(rows["node"]) & (down["time"] <= rows["time"].max() + SAME_FAILURE_S)
     return Dataset(rows, onsets(down[is_covered]))
+
+
+def _read_tables(paths: list[Path], failures_path: Path | None, unit: TimeUnit | None) -> Iterator[pd.DataFrame]:
+    """Yield the telemetry and the failures. A table with ambiguous times counts seconds only if the other telemetry does."""
+    ambiguous, inferred = [], unit
+    for path in (path for path in paths if not failures_path or path.resolve() != failures_path.resolve()):
+        try:
+            table = read_table(path, unit)
+        except AmbiguousTimes:
+            ambiguous.append(path)
+            continue
+        if inferred is None and len(table):
+            inferred = "seconds" if table["time"].max() < YEAR_2000_S else "days"
+        yield table
+    yield from (read_table(path, inferred) for path in ambiguous)
+    if failures_path:
+        yield read_table(failures_path, inferred, with_readings=False).assign(failed=1)
 
 
 def onsets(down: pd.DataFrame) -> pd.DataFrame:

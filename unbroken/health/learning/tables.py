@@ -9,19 +9,22 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from unbroken.health.files import NODES
 from unbroken.health.formats.text import delimiter, read_text
+from unbroken.health.learning.times import AmbiguousTimes, TimeUnit, to_unix_seconds
 from unbroken.health.records import MIB
 
 MAX_FILE_BYTES = 512 * MIB
+MAX_TITLE_LINES = 50
 ALIASES = {"timestamp": "time", "host": "node", "hostname": "node", "failure": "failed"}
 NOT_READINGS = {"time", "node", "device", "gpu", "index", "uuid", "pci", "name", "driver", "label", "target"}
 SUFFIXES = (".csv", ".csv.gz", ".parquet")
 
 
 def find_tables(paths: list[Path]) -> list[Path]:
-    """Replace each directory with the non-empty tables below it."""
+    """Replace each directory with the non-empty tables below it, and each run folder with its telemetry."""
     files = []
-    for path in paths:
+    for path in (path / NODES if (path / NODES).is_dir() else path for path in paths):
         found = sorted(one for one in path.rglob("*") if one.name.endswith(SUFFIXES) and one.stat().st_size) if path.is_dir() else [path]
         if not found:
             raise ValueError(f"{path} contains no CSV or Parquet file. Record some with `unbroken health --watch --record DIR`.")
@@ -29,10 +32,11 @@ def find_tables(paths: list[Path]) -> list[Path]:
     return files
 
 
-def read_table(path: Path, *, with_readings: bool = True) -> pd.DataFrame:
+def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool = True) -> pd.DataFrame:
     """Return `node`, `time` in Unix seconds, and the numeric columns. Text columns are left out.
 
     Raises:
+        AmbiguousTimes: The times could be seconds or serial dates, and `unit` is None.
         ValueError: The file is unreadable, lacks a column, or has an invalid or ambiguous value.
     """
     try:
@@ -42,32 +46,46 @@ def read_table(path: Path, *, with_readings: bool = True) -> pd.DataFrame:
         if "time" not in raw or "node" not in raw or raw.columns.has_duplicates:
             raise ValueError(f"the first row must name distinct columns, including time and node; found {list(raw.columns)[:8]}")
         _require(raw["node"], raw["node"].notna(), "a node name")
-        columns = {"node": raw["node"].astype(str).str.strip(), "time": _seconds(raw["time"])}
+        columns = {"node": raw["node"].astype(str).str.strip(), "time": _seconds(raw["time"], unit)}
         for name in raw.columns if with_readings else ():
             if name not in NOT_READINGS and not name.startswith("unnamed:") and (numbers := _numbers(raw[name])) is not None:
                 columns[name] = numbers
         return pd.DataFrame(columns)
+    except AmbiguousTimes as error:
+        raise AmbiguousTimes(f"{path}: {error}") from None
     except (ValueError, OSError) as error:
         raise ValueError(f"{path}: {error}") from None
 
 
 def _read_csv(path: Path) -> pd.DataFrame:
-    text = read_text(str(path), MAX_FILE_BYTES).lstrip("\n")
-    if re.fullmatch(r"telemetry-\d{8}\.csv", path.name):  # the recorder may be in the middle of a row
+    text = read_text(str(path), MAX_FILE_BYTES).lstrip("\n").rstrip("\x1a")
+    if re.fullmatch(r"(telemetry|failure|error)-\d{8}\.csv", path.name):  # the recorder may be in the middle of a row
         text = text.rpartition("\n")[0]
-    options = {"sep": delimiter(text), "skipinitialspace": True, "low_memory": False}
-    header = pd.read_csv(io.StringIO(text.partition("\n")[0]), **options).columns
-    node_columns = {name: str for name in header if name.strip().lower() in ("node", "host", "hostname")}
-    return pd.read_csv(io.BytesIO(text.encode()), dtype=node_columns, na_values=["[N/A]", "-"], **options)
+    titles = text[:MIB].split("\n")[:MAX_TITLE_LINES]
+    skipped = next((number for number, line in enumerate(titles) if _is_header(line)), 0)
+    first, _, body = text.split("\n", skipped)[-1].partition("\n")
+    options = {"sep": delimiter(first), "skipinitialspace": True, "low_memory": False}
+    keys = {name: str for name in pd.read_csv(io.StringIO(first), **options).columns if _key(name) in ("node", "time")}
+    body = re.sub(rf"(?m)^(#.*|{re.escape(first)})$", "", body)
+    return pd.read_csv(io.BytesIO(f"{first}\n{body}".encode()), dtype=keys, na_values=["[N/A]", "-"], **options)
 
 
-def _seconds(column: pd.Series) -> pd.Series:
-    if pd.api.types.is_numeric_dtype(column):
-        seconds = column.astype(float)
-    else:
-        times = pd.to_datetime(column.astype(str).str.strip(), format="ISO8601", utc=True, errors="coerce")
-        seconds = (times - pd.Timestamp(0, tz="UTC")).dt.total_seconds()
-    _require(column, seconds.between(0, 1e10), "Unix seconds or an ISO 8601 time such as 2025-03-01T12:00:00Z")
+def _key(title: str) -> str:
+    name = title.strip(' \t"').lower()
+    return ALIASES.get(name, name)
+
+
+def _is_header(line: str) -> bool:
+    return {"node", "time"} <= set(map(_key, line.split(delimiter(line))))
+
+
+def _seconds(column: pd.Series, unit: TimeUnit | None) -> pd.Series:
+    codes, distinct = pd.factorize(column, use_na_sentinel=False)  # each time is repeated for every device
+    text = pd.Series(distinct).astype(str).fillna("").str.strip()
+    is_rounded = text.str.fullmatch(r"\d([.,]\d{1,5})?E\+(09|1\d)").to_numpy(bool)
+    _require(column, pd.Series(~is_rounded[codes]), "all its digits, but a spreadsheet has rounded it. Export the column as text")
+    seconds = pd.Series(to_unix_seconds(text, _to_numbers(text), unit).to_numpy()[codes])
+    _require(column, seconds.between(0, 1e10), "Unix time, or an unambiguous date such as 2025-03-01T12:00:00Z")
     return seconds
 
 
@@ -75,12 +93,25 @@ def _numbers(column: pd.Series) -> pd.Series | None:
     numbers = column
     if not pd.api.types.is_numeric_dtype(column):
         text = column.astype(str).str.strip().str.lower().replace({"true": "1", "yes": "1", "false": "0", "no": "0"})
-        if column.name != "failed" and not text.str.fullmatch(r"-?\d[\d.,]*( ?%| \w+)?").any():
+        numbers = _to_numbers(text)
+        if column.name != "failed" and numbers.isna().all() and not text.str.fullmatch(r"[^\w]{0,2}\d[\d.,]*( ?[^\w ]\w?| \w+)?").any():
             return None
-        numbers = pd.to_numeric(text, errors="coerce")
         _require(column, numbers.notna() | column.isna(), "a plain number such as 1234.5, or an empty cell")
     numbers = numbers.astype(float)
     return numbers.where(np.isfinite(numbers))
+
+
+def _to_numbers(text: pd.Series) -> pd.Series:
+    """Parse numbers with either decimal mark and any grouping. A column that fits both marks, such as "1,234" alone, gives NaN."""
+    text = text.str.replace("−", "-").str.replace("[ '’\u202f](?=\\d{3}\\b)", "", regex=True)
+    point = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(,\d{3})+)(\.\d+)?", na=False)
+    comma = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(\.\d{3})+)(,\d+)?", na=False)
+    needs_point, needs_comma = (point & ~comma).any(), (comma & ~point).any()
+    if needs_point and not needs_comma:
+        text = text.mask(point, text.str.replace(",", ""))
+    elif needs_comma and not needs_point:
+        text = text.mask(comma, text.str.replace(".", "").str.replace(",", "."))
+    return pd.to_numeric(text, errors="coerce").astype(float)
 
 
 def _require(column: pd.Series, is_valid: pd.Series, expected: str) -> None:

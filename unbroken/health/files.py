@@ -1,0 +1,47 @@
+"""The small JSON files through which monitors share results. They are advisory, so an unreadable file counts as absent."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+from typing import TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+MAX_FILE_BYTES = 32 << 20
+NODES = "health/nodes"
+"""The default location of verdicts and telemetry, relative to the run folder."""
+
+T = TypeVar("T")
+
+
+def job_directory(run: str, lineage: str) -> Path:
+    """Return the directory in which the monitors of a run exchange their reports."""
+    return Path(run, "health/jobs", lineage)
+
+
+def node_directory(root: Path, node: str) -> Path:
+    """Return the directory with a node's verdict and telemetry."""
+    return root / quote(node, safe="")
+
+
+def read_json(path: Path, kind: type[T]) -> T | None:
+    """Return a file's record, or None if the file is missing or invalid."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind) if 0 < path.stat().st_size <= MAX_FILE_BYTES else None
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def write_json(path: Path, record: object, mode: int = 0o666) -> None:
+    """Replace a file atomically. Raises OSError if that fails."""
+    partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    try:
+        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(msgspec.json.encode(record))
+        partial.replace(path)
+    except OSError:
+        partial.unlink(missing_ok=True)
+        raise
