@@ -92,7 +92,7 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
             command = commands[match[1]]
             command = getattr(command, "commands", {}).get(match[2].strip().partition(" ")[0], command)
             flags = {flag for option in command.params for flag in option.opts} | {"--help"}
-            if match[1] in ("run", "check"):
+            if match[1] in ("run", "check", "preflight"):
                 flags |= set(parser()._option_string_actions)
             assert set(re.findall(r"--[a-z-]+", match[2].partition(".py")[0])) <= flags, line
         if match := re.match(r"make ([a-z-]+)", line):

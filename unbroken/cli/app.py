@@ -23,6 +23,7 @@ from unbroken.cli import (
     ls,
     materialize,
     plan,
+    preflight,
     prune,
     quantise,
     repair,
@@ -55,6 +56,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
     },
     "Check": {
         "doctor": doctor.command,
+        "preflight": preflight.command,
         "check": check.command,
         "verify": verify.command,
         "certify": certify.command,
@@ -76,6 +78,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
 
 _SETTINGS: dict[str, dict[str, Any]] = {
     "run": {"context_settings": run.PASS_EVERYTHING_ON, "add_help_option": False},
+    "preflight": {"context_settings": {"ignore_unknown_options": True}},
     "check": {"context_settings": run.PASS_EVERYTHING_ON},
 }
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 from rich.table import Table
 
+from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
 from unbroken.core.intervals import to_seconds
 from unbroken.core.os import hostname
@@ -36,9 +37,13 @@ HEADLINE_READINGS = {
 }
 MAX_DEVICES_NAMED = 8
 MAX_DURATION_H = 480
+DEFAULT_COSTS_S = (120.0, 600.0)
 DEFAULT_MODEL = Path("health-model.json")
 
 TelemetryArgument = Annotated[list[Path], typer.Argument(metavar="TELEMETRY...", help="CSV or Parquet files, or directories of them.")]
+TimeUnitOption = Annotated[
+    Literal["seconds", "days"] | None, typer.Option(help="Whether a time such as 45717 is in seconds or a spreadsheet's date.")
+]
 FailuresOption = Annotated[Path | None, typer.Option(metavar="FILE", help="A table with the time and node of each failure.")]
 
 
@@ -58,7 +63,9 @@ def command(
     check: Annotated[
         list[str] | None, typer.Option(metavar="COMMAND", help="Also run this: exit 0 is healthy, 2 failing, others suspect. Repeatable.")
     ] = None,
-    record: Annotated[Path | None, typer.Option(metavar="DIR", help="Record telemetry for `health train`.")] = None,
+    record: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Record telemetry and the verdict, for `health train` and `plan`.")
+    ] = None,
     record_mib: Annotated[int, typer.Option(metavar="N", min=1, help="Keep at most this many MiB of telemetry per node.")] = 256,
     model: Annotated[Path | None, typer.Option(metavar="FILE", help="Also apply a model from `health train`.")] = None,
     as_json: JsonOption = False,
@@ -105,19 +112,21 @@ def train(
     *,
     failures: FailuresOption = None,
     model: Annotated[Path, typer.Option("--model", "--out", metavar="FILE", help="Where to write the model.")] = DEFAULT_MODEL,
-    alarm_cost: Annotated[str, typer.Option(metavar="TIME", help="Training time lost by acting on an alarm.")] = "2min",
-    failure_cost: Annotated[str, typer.Option(metavar="TIME", help="Training time lost by an unexpected failure.")] = "10min",
+    alarm_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by acting on an alarm. Default: 2min.")] = None,
+    failure_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by an unexpected failure. Default: 10min.")] = None,
+    gpus: Annotated[str | None, typer.Option(metavar="N", help="Take both costs from the planner, for a job of this size.")] = None,
+    run: Annotated[str | None, typer.Option("--from", metavar="DIR", help="Take both costs from the planner, for this run.")] = None,
+    settings: planning.SetOption = None,
+    time_unit: TimeUnitOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Fit a 30-minute failure model on the earliest 70 % of the telemetry, and score it on the rest."""
     with errors_as_exit_codes(as_json):
-        threshold = _seconds("--alarm-cost", alarm_cost) / _seconds("--failure-cost", failure_cost)
-        if threshold >= 1:
-            raise ValueError(f"--alarm-cost {alarm_cost} must be below --failure-cost {failure_cost}, or no alarm is worth acting on.")
+        threshold = _threshold(alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run)
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
 
-        data = load_dataset(telemetry, failures)
+        data = load_dataset(telemetry, failures, time_unit)
         trained = learning.train(data, threshold)
         score = learning.evaluate(trained, data)
         trained.save(model)
@@ -132,13 +141,26 @@ def evaluate(
     failures: FailuresOption = None,
     model: Annotated[Path, typer.Option(metavar="FILE", help="The model to score.")] = DEFAULT_MODEL,
     as_json: JsonOption = False,
+    time_unit: TimeUnitOption = None,
 ) -> None:
     """Score a model on the telemetry after its training period."""
     with errors_as_exit_codes(as_json):
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
 
-        (print_json if as_json else _print_score)(learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures)))
+        score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit))
+        (print_json if as_json else _print_score)(score)
+
+
+def _threshold(alarm_cost: str | None, failure_cost: str | None, inputs: dict[str, float], run: str | None) -> float:
+    from unbroken.planner.policies import alarm_costs_s
+
+    alarm_s, failure_s = alarm_costs_s(planning.scenario_of(inputs, run, "meta-rsc1")) if inputs or run else DEFAULT_COSTS_S
+    alarm_s = alarm_s if alarm_cost is None else _seconds("--alarm-cost", alarm_cost)
+    failure_s = failure_s if failure_cost is None else _seconds("--failure-cost", failure_cost)
+    if alarm_s >= failure_s:
+        raise ValueError(f"--alarm-cost {alarm_s:g}s must be below --failure-cost {failure_s:g}s, or no alarm is worth acting on.")
+    return alarm_s / failure_s
 
 
 def _seconds(option: str, text: str) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -27,7 +28,10 @@ def command(
     settings: planning.SetOption = None,
     explain: planning.ExplainOption = False,
     jobs: Annotated[str | None, typer.Option(metavar="FILE", help="Rank the jobs of a CSV: job, nodes, value, hours, deadline.")] = None,
-    node_risks: Annotated[str | None, typer.Option(metavar="FILE", help="With --jobs: the free nodes, as a CSV: node, risk.")] = None,
+    node_risks: Annotated[
+        str | None,
+        typer.Option(metavar="PATH", help="With --jobs: the free nodes, as a CSV (node, risk) or a folder with health verdicts."),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Compare recovery strategies and recommend settings, or rank jobs."""
@@ -75,10 +79,15 @@ def _print_plan(plan: Plan) -> None:
 
 
 def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool) -> None:
+    from unbroken.health.verdicts import daily_risks
     from unbroken.planner.jobs import place_jobs, read_jobs, read_risks
     from unbroken.planner.timeline import to_unix
 
-    placements = place_jobs(read_jobs(path, to_unix(SystemClock().utc())), read_risks(risks_path) if risks_path else {}, capacity)
+    now_s = to_unix(SystemClock().utc())
+    jobs, risks = read_jobs(path, now_s), {}
+    if risks_path:
+        risks = daily_risks(Path(risks_path), now_s) if Path(risks_path).is_dir() else read_risks(risks_path)
+    placements = place_jobs(jobs, risks, capacity)
     if as_json:
         print_json({"jobs": placements})
         return

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
+from statistics import median
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import asdict
 
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
@@ -14,6 +17,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
+    from unbroken.health.job.reports import JobHealth
     from unbroken.planner.status import Status
 
 _STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "dead": "bold red"}
@@ -26,8 +30,9 @@ def command(
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Show whether a run is alive, its progress, and what a failure would lose now."""
+    """Show whether a run is alive, its progress, its nodes' health, and what a failure would lose now."""
     with errors_as_exit_codes(as_json), contextlib.suppress(KeyboardInterrupt), planning.opened(directory, lineage) as repository:
+        from unbroken.health.job.reports import read_health
         from unbroken.planner.status import read_status
         from unbroken.planner.timeline import to_unix
         from unbroken.store.logs.lease import RENEW_S, read_lease
@@ -37,11 +42,15 @@ def command(
         if "://" in folder:
             say("a copy in a bucket does not show whether the run is alive; give the run folder for that")
         while True:
-            status = read_status(repository, read_lease(folder, repository.lineage), to_unix(clock.utc()), total_steps)
+            now_s = to_unix(clock.utc())
+            health = read_health(folder, repository.lineage, now_s)
+            status = read_status(repository, read_lease(folder, repository.lineage), now_s, total_steps)
             if as_json:
-                print_json(status)
+                print_json(asdict(status) | {"health": health})
             else:
                 _print(status, clear=watch)
+                if health is not None:
+                    _print_health(health, now_s)
             if not watch:
                 return
             clock.sleep(RENEW_S)
@@ -64,3 +73,19 @@ def _print(status: Status, *, clear: bool) -> None:
     for name, tier in status.tiers.items():
         rows.append([name, f"{tier.step:,}", f"{tier.at_risk_steps:,}" + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else "")])
     planning.print_rows(rows)
+
+
+def _print_health(health: JobHealth, now_s: float) -> None:
+    out = console()
+    counts = ", ".join(f"{count} {state}" for state, count in Counter(verdict.state for verdict in health.nodes).items())
+    out.print(f"\nnode health: {counts} (checked {duration(max(0, now_s - health.checked_s))} ago)")
+    if health.silent:
+        out.print(f"no health report from node {', '.join(map(str, health.silent))}")
+    if ranks := health.rank_times.values():
+        phases = {phase: median(getattr(times, f"{phase}_s") for times in ranks) for phase in ("compute", "collective", "loader")}
+        out.print("median rank: " + ", ".join(f"{phase} {duration(seconds)}" for phase, seconds in phases.items()))
+    rows = [["node", "state", "where", "reason"]]
+    for verdict in health.nodes:
+        left = f" ({duration(verdict.probation_until_s - now_s)} left)" if verdict.state == "probation" else ""
+        rows += [[verdict.node, verdict.state + left, finding.device, finding.reason] for finding in verdict.reasons[:3]]
+    planning.print_rows(rows + [["unknown", fault.severity, fault.device, fault.reason] for fault in health.link_faults])

@@ -29,6 +29,13 @@ def check(argv: Sequence[str]) -> None:
         parse(argv, scratch)
 
 
+def script_of(argv: Sequence[str]) -> str:
+    """Return the script or module that a command line would run. Raises as `check` does."""
+    with _importing_torch():
+        from unbroken.cluster.launch import parser
+    return str(parser().parse_args(list(argv)).training_script)
+
+
 @contextmanager
 def _importing_torch() -> Iterator[None]:
     """Import torch for the launcher. Its C++ code would print a stack trace for each lost node; workers keep the default level."""

@@ -10,7 +10,7 @@ import tempfile
 import uuid
 from argparse import ArgumentParser
 from collections.abc import Callable, Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -25,11 +25,15 @@ from torch.distributed.run import config_from_args, determine_local_world_size, 
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
 from unbroken.cluster.forked import ForkServer
+from unbroken.cluster.health.options import HealthOptions, Placement, health_options
+from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.multinode import MultiNodeAgent
-from unbroken.cluster.progress import ProgressMonitor
+from unbroken.cluster.progress import ProgressMonitor, last_told
 from unbroken.cluster.rendezvous import Endpoint, endpoint_of
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.os import hostname
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
 from unbroken.core.settings import find_file, gather, read_file
@@ -58,6 +62,7 @@ class Command(Struct, frozen=True, kw_only=True):
     grace_s: float
     survivors: str
     standby: str
+    health: HealthOptions | None
     wants_json: bool
     log_dir: str | None
 
@@ -191,6 +196,7 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
         grace_s=settings["grace_s"].value,
         survivors=settings["survivors"].value,
         standby=settings["standby"].value,
+        health=health_options(settings),
         wants_json=args.json,
         log_dir=log_dir,
     )
@@ -262,6 +268,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     if server is not None:
         server.open()
     agent = _make_agent(command, around)
+    health = command.health and HealthSupervisor(command.health, lambda: _placement(config, agent, launch_file), lambda: agent.history)
     result: RunResult | None = None
     interrupted: Interrupted | None = None
     try:
@@ -269,6 +276,8 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     except Interrupted as error:
         interrupted = error
     finally:
+        if health:
+            health.close()
         if server is not None:
             server.close()
         agent.get_worker_group().spec.rdzv_handler.shutdown()
@@ -299,6 +308,23 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
         end_signal=end_signal,
         committed=committed,
         evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
+    )
+
+
+def _placement(config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> Placement | None:
+    """Return this node's position in the job, or None before the rendezvous. Called in the health supervisor's thread."""
+    group: Any = agent.get_worker_group()
+    ranks = tuple(worker.global_rank for worker in group.workers)
+    if None in (group.master_addr, group.group_rank, group.group_world_size) or min(ranks) < 0:
+        return None
+    return Placement(
+        job=text_digest(config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else "")[:16],
+        index=group.group_rank,
+        num_nodes=group.group_world_size,
+        ranks=ranks,
+        master=group.master_addr,
+        scratch=os.path.dirname(launch_file),
+        run=last_told(launch_file),
     )
 
 

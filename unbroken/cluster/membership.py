@@ -26,6 +26,7 @@ MAX_HISTORY = 1024
 """Failures kept for the restart policy; no rule looks further back."""
 
 MAX_NAMED = 8
+NODE_LOST = "the loss of its node"
 
 _CONSEQUENCES = ("StepLost", "ExchangeFailed", "DistBackendError", "DistNetworkError", "Connection closed", "Connection reset")
 """Errors that a worker gets because a peer has gone."""
@@ -182,9 +183,7 @@ class Membership:
         if lost or not causes:
             index = min(lost or (index for index, node in self._members.items() if index))
             ranks = ranks_of(self.job, index)
-            cause = Failure(
-                at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error="the loss of its node"
-            )
+            cause = Failure(at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error=NODE_LOST)
         else:
             cause = replace(min(causes, key=_precedence), codes=tuple(code for one in causes for code in one.codes))
         progress = reports[0] if reports else cause  # node 0's agent keeps the journal, so it knows the exact step

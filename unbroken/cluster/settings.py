@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
 from unbroken.core.intervals import to_seconds
 from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
 
@@ -72,6 +73,7 @@ LAUNCH = Table(
             help="What workers get to finish their step and commit after a signal, before they are killed.",
             check=_seconds,
         ),
+        *HEALTH_SETTINGS,
     ),
 )
 """Every setting of the launcher."""

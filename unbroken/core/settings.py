@@ -35,7 +35,7 @@ OTHER_VARIABLES = frozenset(
     PREFIX + name
     for name in (
         *("CONFIG", "LAUNCHER_PID", "KEEPER_PID", "LAUNCH_FILE", "STOP_FILE", "STOP_SIGNALS", "REPLAY", "SEVERAL_NODES"),
-        *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ"),
+        *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE"),
     )
 )
 """UNBROKEN_* variables that are not settings."""
@@ -50,6 +50,7 @@ class Setting:
         check: Returns the parsed value, or raises ValueError with only the remedy.
         from_text: Converts an environment variable before `check`.
         shown: Formats a value for errors, without secrets.
+        is_secret: Listings show the value through `shown` too.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Setting:
     check: Callable[[Any], Any]
     from_text: Callable[[str], Any] = str
     shown: Callable[[Any], str] = repr
+    is_secret: bool = False
 
     @property
     def variable(self) -> str:

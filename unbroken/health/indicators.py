@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-Kind = Literal["gpu", "npu", "infiniband", "ethernet", "disk", "host"]
+Kind = Literal["gpu", "npu", "infiniband", "ethernet", "disk", "host", "rank", "link"]
 ACCELERATOR_KINDS = ("gpu", "npu")
 
 
@@ -95,6 +95,16 @@ DISK = {
     "reallocated_sectors": Indicator("count", "smartctl", "reallocated sectors"),
     "pending_sectors": Indicator("count", "smartctl", "unreadable sectors awaiting reallocation"),
 }
+RANK = {
+    "compute_s": Indicator("s", "unbroken run", "a rank's time per step in forward, backward and update"),
+    "collective_s": Indicator("s", "unbroken run", "a rank's time per step in the gradient exchange"),
+    "loader_s": Indicator("s", "unbroken run", "a rank's time per step waiting for data"),
+}
+LINK = {
+    "latency_s": Indicator("s", "unbroken run", "round-trip time to a peer"),
+    "loss": Indicator("ratio", "unbroken run", "share of a peer's probe packets that were lost"),
+    "bytes_per_s": Indicator("B/s", "unbroken run", "rate of a probe transfer from a peer"),
+}
 
 INDICATORS: dict[Kind, dict[str, Indicator]] = {
     "gpu": ACCELERATOR,
@@ -103,6 +113,8 @@ INDICATORS: dict[Kind, dict[str, Indicator]] = {
     "ethernet": PORT | ETHERNET,
     "disk": DISK,
     "host": HOST,
+    "rank": RANK,
+    "link": LINK,
 }
 
 THROTTLE_BITS = {

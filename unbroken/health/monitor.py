@@ -10,6 +10,7 @@ from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Finding, Sample
 from unbroken.health.report import Report, build_report
+from unbroken.health.verdicts import unix_time, update_verdict
 
 
 class Monitor:
@@ -18,7 +19,7 @@ class Monitor:
     Args:
         clock: Dates the samples.
         predictor: The rules.
-        recorder: Receives every sample, if given.
+        recorder: Receives every sample, if given. The node's verdict is kept beside the telemetry.
         model_path: A trained model to apply besides the rules.
     """
 
@@ -32,6 +33,16 @@ class Monitor:
 
     def update(self, sample: Sample) -> Report:
         """Assess and record the newest sample."""
+        findings, risk = self.assess(sample)
+        report = build_report(sample, findings)
+        report.time, report.node, report.risk = self._clock.utc(), hostname(), risk
+        if self._recorder is not None:
+            self._recorder.record(report.time, sample, failed=report.verdict == "failing")
+            update_verdict(self._recorder.root, report.node, unix_time(self._clock), findings, risk)
+        return report
+
+    def assess(self, sample: Sample) -> tuple[list[Finding], float | None]:
+        """Return the findings for the newest sample, and the model's estimate if there is one."""
         now, risk = self._clock.monotonic(), None
         findings = self._predictor.assess(now, sample)
         if self._estimator is not None:
@@ -42,8 +53,4 @@ class Monitor:
             if risk is not None and risk >= self._estimator.model.threshold:
                 reason = f"the model estimates a {risk:.0%} risk of failure within {self._estimator.model.horizon_s / 60:g} minutes"
                 findings.append(Finding("host", "suspect", "model", reason, "Take a checkpoint and move the job to another node."))
-        report = build_report(sample, findings)
-        report.time, report.node, report.risk = self._clock.utc(), hostname(), risk
-        if self._recorder is not None:
-            self._recorder.record(report.time, sample, failed=report.verdict == "failing")
-        return report
+        return findings, risk

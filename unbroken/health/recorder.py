@@ -5,13 +5,14 @@ from __future__ import annotations
 import csv
 import io
 from pathlib import Path
-from urllib.parse import quote
 
 from unbroken.core.log import logger
+from unbroken.health.files import node_directory
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.records import Sample
 
 NUM_SEGMENTS = 16
+NUM_PRESERVED = {"failure": 6, "error": 2}
 COLUMNS = ["time", "node", "device", "failed", "xid_events", "suspect_events"]
 COLUMNS += dict.fromkeys(name for indicators in INDICATORS.values() for name in indicators)
 
@@ -35,16 +36,15 @@ class Recorder:
     """
 
     def __init__(self, directory: Path, node: str, max_bytes: int) -> None:
-        self._directory, self._node, self._max_bytes = directory / quote(node, safe=""), node, max_bytes
+        self.root = directory
+        self._directory, self._node, self._max_bytes = node_directory(directory, node), node, max_bytes
         self._directory.mkdir(parents=True, exist_ok=True)
         self._segment: Path | None = None
 
     def record(self, time: str, sample: Sample, *, failed: bool) -> None:
         """Append a sample. A write error is logged and does not stop the monitoring."""
-        text = io.StringIO()
         shared = {"time": time, "node": self._node, "failed": int(failed)}
-        csv.DictWriter(text, COLUMNS, lineterminator="\n").writerows({**shared, **row} for row in telemetry_rows(sample))
-        data = text.getvalue().encode()
+        data = _encode([{**shared, **row} for row in telemetry_rows(sample)])
         try:
             if self._segment is None or self._segment.stat().st_size + len(data) > self._max_bytes // NUM_SEGMENTS:
                 data = f"{','.join(COLUMNS)}\n".encode() + data
@@ -55,10 +55,48 @@ class Recorder:
             self._segment = None  # never append after a partial row
             logger.warning("Cannot record telemetry in %s: %s", self._directory, error)
 
+    def preserve(self, time: str, *, failed: bool) -> None:
+        """Copy the newest rows to a file that rotation spares. These files together take at most half of `max_bytes` more.
+
+        Args:
+            time: When the job failed.
+            failed: Label this time as a failure of the node. False for an error of the script.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        header, limit, rows = ",".join(COLUMNS).encode(), self._max_bytes // NUM_SEGMENTS, b""
+        for segment in self._files("telemetry"):
+            first, _, body = segment.read_bytes().partition(b"\n")
+            if first != header:  # another version wrote it
+                break
+            rows = body[: body.rfind(b"\n") + 1] + rows
+            if len(rows) > limit:
+                rows = rows[-limit:].partition(b"\n")[2]
+                break
+        label = _encode([{"time": time, "node": self._node, "device": "job", "failed": int(failed)}])
+        kind = "failure" if failed else "error"
+        earlier = self._files(kind)
+        for path in earlier[NUM_PRESERVED[kind] - 1 :]:
+            path.unlink()
+        self._next_file(kind, earlier).write_bytes(header + b"\n" + rows + label)
+
+    def _files(self, kind: str) -> list[Path]:
+        return sorted(self._directory.glob(f"{kind}-{'[0-9]' * 8}.csv"), reverse=True)
+
+    def _next_file(self, kind: str, newest_first: list[Path]) -> Path:
+        return self._directory / f"{kind}-{int(newest_first[0].stem[-8:]) + 1 if newest_first else 0:08d}.csv"
+
     def _rotate(self, needed_bytes: int) -> Path:
-        segments = sorted(self._directory.glob(f"telemetry-{'[0-9]' * 8}.csv"), reverse=True)
+        segments = self._files("telemetry")
         for segment in segments:
             needed_bytes += segment.stat().st_size
             if needed_bytes > self._max_bytes:
                 segment.unlink()
-        return self._directory / f"telemetry-{int(segments[0].stem[-8:]) + 1 if segments else 0:08d}.csv"
+        return self._next_file("telemetry", segments)
+
+
+def _encode(rows: list[dict[str, object]]) -> bytes:
+    text = io.StringIO()
+    csv.DictWriter(text, COLUMNS, lineterminator="\n").writerows(rows)
+    return text.getvalue().encode()

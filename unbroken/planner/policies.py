@@ -66,3 +66,13 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         replace_s=scenario.requeue_s if name in ("full", "incremental") else scenario.restart_s,
         restore_s=scenario.read_s if blocks else scenario.restore_s,
     )
+
+
+def alarm_costs_s(scenario: Scenario) -> tuple[float, float]:
+    """Return the training time lost by leaving a node after an alarm, and by its unexpected failure.
+
+    An alarm is worth acting on if the probability of a failure exceeds their ratio.
+    """
+    policy = policy_for("incremental", scenario)
+    alarm_s = scenario.stall_s + min(scenario.migration_s, policy.restart_s + policy.restore_s)
+    return alarm_s, scenario.detect_s + policy.replace_s + policy.restore_s + policy.interval_s / 2

@@ -501,7 +501,7 @@ def options_in_force(environment: dict[str, str]) -> OptionsInForce:
             InForce(
                 section=section,
                 name=found.setting.name,
-                value=found.given,
+                value=found.setting.shown(found.given) if found.given and found.setting.is_secret else found.given,
                 origin=found.origin,
                 variable=found.setting.variable,
                 help=found.setting.help,

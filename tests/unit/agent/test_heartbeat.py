@@ -151,3 +151,16 @@ def test_coverage_is_not_taken_for_a_debugger(heartbeat: Heartbeat, page: Heartb
     monkeypatch.setattr(sys, "gettrace", CTracer)
     heartbeat.begin(1)
     assert not page.read().traced
+
+
+def test_phase_times_follow_recent_steps_and_exclude_evaluations(page: HeartbeatPage, heartbeat: Heartbeat) -> None:
+    for number in range(100):
+        assert (page.phase_times() is None) == (number < 8)
+        heartbeat.begin(number)
+        for phase, seconds in {Phase.DATA: 1, Phase.UNIT: 2 if number > 80 else 9, Phase.COLLECTIVE: 4, Phase.UPDATE: 8}.items():
+            heartbeat.mark(phase)
+            now[0] += seconds
+        with heartbeat.within(Phase.EVAL):
+            now[0] += 50
+        heartbeat.done()
+    assert page.phase_times() == {"compute_s": 10, "collective_s": 4, "loader_s": 1, "units": 1}

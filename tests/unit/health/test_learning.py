@@ -11,6 +11,7 @@ from unbroken.cli.health import app
 from unbroken.health.learning.dataset import Dataset, load_dataset
 from unbroken.health.learning.model import Model, RiskEstimator, calibrate, evaluate, train
 from unbroken.health.learning.scoring import score_alarms
+from unbroken.health.learning.tables import read_table
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Device, Sample
 
@@ -82,7 +83,10 @@ def test_alarms_are_counted_once_per_horizon():
     [
         ("when,node,x\n1,a,1", "including time and node"),
         ("time,node,x\n01/02/2025,a,1", "row 1 has time='01/02/2025'"),
-        ("time;node;x\n1;a;1,5", "a plain number"),
+        ("time;node;x\n1;a;1,500", "a plain number"),
+        ("time,node,x\n45730,a,1\n45731,a,1", "--time-unit"),
+        ("time,node,x\n1.74E+09,a,1", "rounded"),
+        ("time,node,x\n1,a,1\n,a,1", "row 2 has time"),
         ("time,node,x\n1,a,1", "no failures are given"),
         ("time,node,x,failed\n", "no readings"),
         ("time,node,x,failed\n1,a,1,0", "too few failures"),
@@ -106,3 +110,49 @@ def test_recording_is_bounded_across_restarts_and_can_be_loaded(tmp_path):
     data = load_dataset([tmp_path])
     assert data.failures.to_numpy().tolist() == [["007", 300 * 297]]
     assert data.rows["temp_c:max"].tolist()[-100:] == list(range(197, 297))
+
+
+def test_preserved_telemetry_is_bounded(tmp_path):
+    recorder = Recorder(tmp_path, "a", 64_000)
+    for step in range(200):
+        recorder.record(str(300 * step), gpu(step), failed=False)
+        recorder.preserve(str(300 * step + 1), failed=step < 100)
+    kept = sorted(tmp_path.glob("a/failure-*"))
+    assert len(kept) == 6 and all(4000 < path.stat().st_size < 6000 for path in kept)
+    assert load_dataset(kept[-1:]).rows["temp_c:max"].tolist()[-10:] == list(range(90, 100))
+
+
+@pytest.mark.parametrize(
+    "times",
+    [
+        ("45730.5", "45730.503472"),
+        ("45730,5", "45730,503472"),
+        ("45730.5", "2025-03-14 12:05"),
+        ("1741953600000", "1741953900000"),
+        ("1741953600000000000", "1741953900000000000"),
+        ("1,741,953,600", "1,741,953,900"),
+        ("202503141200", "202503141205"),
+        ("14.03.2025 12:00", "14.03.2025 12:05"),
+        ("3/14/2025 12:00 PM", "3/14/2025 12:05 PM"),
+    ],
+)
+def test_times_and_numbers_as_spreadsheets_export_them(tmp_path, times):
+    (path := tmp_path / "t.csv").write_text("Fleet export\n\nTime;Node;x\n{};a;1,5\nTime;Node;x\n{};a;1.200,25\n".format(*times))
+    assert read_table(path).to_numpy().tolist() == [["a", 1741953600, 1.5], ["a", 1741953900, 1200.25]]
+
+
+@pytest.mark.parametrize(
+    ("times", "unit", "failure_s"),
+    [((0, 50000), None, 45730), (("2025-03-13", "2025-03-15"), None, 1741910400), ((45729, 45731), "days", 1741910400)],
+)
+def test_a_lone_failure_time_is_read_like_the_telemetry(tmp_path, times, unit, failure_s):
+    (tmp_path / "t.csv").write_text("time,node,x\n{},a,1\n{},a,1\n".format(*times))
+    (tmp_path / "f.csv").write_text("time,node\n45730,a\n")
+    assert load_dataset([tmp_path], tmp_path / "f.csv", unit).failures["time"].tolist() == [failure_s]
+
+
+def test_the_threshold_follows_the_planners_costs(tmp_path):
+    load(fleet(15), tmp_path)
+    costs = [f"--set={one}" for one in ("stall_s=2", "migration_s=20", "detect_s=10", "requeue_s=300", "restore_s=30", "interval_s=200")]
+    CliRunner().invoke(app, ["train", str(tmp_path), "--gpus=1024", *costs, f"--model={tmp_path}/m.json"], catch_exceptions=False)
+    assert Model.load(tmp_path / "m.json").threshold == 22 / 440

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import os
 import shlex
 import shutil
 import subprocess
@@ -12,14 +13,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from urllib.parse import SplitResult, urlsplit
 
-from unbroken.core.os import kill_group, wait_any
+from unbroken.core.os import kill_group, memory_file, wait_any
 from unbroken.health.formats import dcgm
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample
 
 MAX_OUTPUT_BYTES = 4 * MIB
 
 
-def run(command: Sequence[str], timeout_s: float) -> tuple[int, str]:
+def run(command: Sequence[str], timeout_s: float, stdin: bytes = b"") -> tuple[int, str]:
     """Run a command without a shell. Return its exit code and its combined output.
 
     Raises:
@@ -30,9 +31,10 @@ def run(command: Sequence[str], timeout_s: float) -> tuple[int, str]:
     if shutil.which(command[0]) is None:
         raise FileNotFoundError("not installed")
     deadline, output = time.monotonic() + timeout_s, bytearray()
-    with subprocess.Popen(
-        command, bufsize=0, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
-    ) as process:
+    with open(memory_file("stdin", len(stdin), fill=False), "rb") as source:  # a pipe would block if the command does not read
+        os.pwrite(source.fileno(), stdin, 0)
+        process = subprocess.Popen(command, 0, stdin=source, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+    with process:
         assert process.stdout is not None
         kill = atexit.register(partial(kill_group, process.pid))  # Ctrl-C does not reach another session
         try:

@@ -1,0 +1,53 @@
+"""The monitor's process. It exits when the launcher closes its standard input, even if a driver or a file system hangs."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import signal
+import sys
+import threading
+
+import msgspec
+
+from unbroken.cluster.health.monitor import NodeMonitor
+from unbroken.cluster.health.options import Update
+from unbroken.core.errors import describe
+from unbroken.core.log import logger
+from unbroken.core.ports import SystemClock, stop_signals
+
+FINISH_TIMEOUT_S = 1.5
+
+
+def _work(updates: queue.SimpleQueue[Update | None]) -> None:
+    if (update := updates.get()) is None:
+        return
+    monitor, logged = NodeMonitor(update.options, update.placement, SystemClock()), set()
+    while update is not None:
+        try:
+            monitor.tick(update.placement, update.failures)
+        except Exception as error:  # noqa: BLE001 - the next round may succeed
+            if type(error) not in logged:
+                logged.add(type(error))
+                logger.warning("A health check failed, and training continues: %s", describe(error))
+        update = Update(update.options, update.placement)
+        with contextlib.suppress(queue.Empty):
+            update = updates.get(timeout=monitor.tick_s)
+    monitor.close()
+
+
+def main() -> None:
+    """Pass the launcher's updates to the monitoring thread."""
+    for number in stop_signals():  # job-wide signals are meant for the workers; unlike SIG_IGN, a handler is not inherited by tools
+        signal.signal(number, lambda *_: None)
+    updates: queue.SimpleQueue[Update | None] = queue.SimpleQueue()
+    worker = threading.Thread(target=_work, args=(updates,), daemon=True)
+    worker.start()
+    for line in sys.stdin.buffer:
+        updates.put(msgspec.json.decode(line, type=Update))
+    updates.put(None)
+    worker.join(FINISH_TIMEOUT_S)
+
+
+if __name__ == "__main__":
+    main()

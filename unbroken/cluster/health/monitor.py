@@ -1,0 +1,183 @@
+"""Every node's part: sample the hardware and the ranks, probe the neighbours, record telemetry and publish a report."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import psutil
+from msgspec.structs import asdict, replace
+
+from unbroken.cluster.health.clients import ask_agent
+from unbroken.cluster.health.options import HealthOptions, Placement
+from unbroken.cluster.health.reviewer import Reviewer
+from unbroken.cluster.membership import NODE_LOST
+from unbroken.core.errors import MissingExtra
+from unbroken.core.hosts import is_loopback
+from unbroken.core.log import logger
+from unbroken.core.os import HANG_EXIT_CODE, hostname
+from unbroken.core.ports import Clock, environment
+from unbroken.core.restart_policy import Failure
+from unbroken.health.collectors.sampler import collect, node_collectors
+from unbroken.health.files import NODES, job_directory, read_json, write_json
+from unbroken.health.indicators import INDICATORS
+from unbroken.health.job.reports import BASELINE_FILE, Baseline, NodeReport, RankTimes, read_reports, report_path, write_report
+from unbroken.health.monitor import Monitor
+from unbroken.health.network.prober import Prober, neighbours
+from unbroken.health.network.routes import Routes, routes_path
+from unbroken.health.predictor import Predictor
+from unbroken.health.recorder import Recorder
+from unbroken.health.records import MIB, Device, worst
+
+PROBES_PER_SAMPLE = 12
+MIN_TICK_S = 0.1
+SOURCE_TIMEOUT_S = 10.0
+KERNEL_LOG_S = 3600.0
+MAX_FINDINGS = 32
+NEWS_FILE = "news.json"
+"""A node changes this file to have its report reviewed before the next interval."""
+
+_DEVICE_ERROR = re.compile(r"\b(ECC|NVLink|Xid)\b|unspecified launch failure|(CUDA|HIP) error: unknown error|busy or unavailable")
+
+
+def node_name(given: str | None, master: str, index: int, num_nodes: int) -> str:
+    """Return this node's name. Nodes that meet on loopback share a host, so their index tells them apart."""
+    host = environment("SLURMD_NODENAME") or hostname()
+    return given or (f"{host}-{index}" if num_nodes > 1 and is_loopback(master) else host)
+
+
+class NodeMonitor:
+    """Call `tick` every `tick_s` seconds. `root` is the directory that contains `dev`, `proc` and `sys`."""
+
+    def __init__(self, options: HealthOptions, placement: Placement, clock: Clock, root: Path = Path("/")) -> None:
+        self.tick_s = max(MIN_TICK_S, options.interval_s / PROBES_PER_SAMPLE)
+        self._options, self._clock = options, clock
+        checks = [options.check] if options.check else []
+        self._collectors = node_collectors(
+            clock, timeout_s=SOURCE_TIMEOUT_S, since_s=KERNEL_LOG_S, dcgm_url=options.dcgm, checks=checks, root=root
+        )
+        try:
+            self._hardware = Monitor(clock, Predictor(), model_path=Path(options.model) if options.model else None)
+        except (ValueError, MissingExtra) as error:
+            logger.warning("health_model is ignored: %s", error)
+            self._hardware = Monitor(clock, Predictor())
+        self._join(placement)
+
+    def tick(self, placement: Placement, failures: Sequence[Failure] = ()) -> None:
+        """Probe one link, and take a sample if one is due or the job has failed. Raises OSError if a result cannot be stored."""
+        if placement != self._placement:
+            self.close()
+            self._join(placement)
+        is_due = bool(failures) or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
+        if is_due and placement.run is not None and not os.path.isdir(placement.run[0]):  # never recreate a deleted run folder
+            return
+        try:
+            if is_due:
+                self._sample()
+            for failure in failures:
+                self._record_failure(failure)
+            if self._prober is not None:
+                self._probe(self._prober, refresh=is_due)
+        finally:  # a full disk must not silence the alerts
+            if self._reviewer is not None:
+                self._review(self._reviewer, is_due)
+
+    def close(self) -> None:
+        """Stop listening, and withdraw this node's report and routes."""
+        if self._prober is not None:
+            self._prober.close()
+        for path in (report_path(self._directory, self._placement.index), routes_path(self._directory, self._placement.ranks[0])):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def _join(self, placement: Placement) -> None:
+        self._placement, options, run = placement, self._options, placement.run
+        self._nodes = Path(options.dir or Path(run[0] if run else placement.scratch, NODES))
+        self._directory = job_directory(*run[:2]) if run else self._nodes / ".jobs" / placement.job
+        is_shared = placement.num_nodes > 1 and bool(run or options.dir)  # otherwise each node reviews itself
+        self._prober = Prober(placement.master, placement.ranks[0]) if is_shared else None
+        reviews = placement.index == 0 or not is_shared
+        self._reviewer = Reviewer(options, placement, self._directory, self._nodes, self._clock) if reviews else None
+        name = node_name(options.node, placement.master, placement.index, placement.num_nodes)
+        self._report = NodeReport(name, placement.index, placement.ranks, contact=self._prober.contact if self._prober else None)
+        self._recorder: Recorder | None = None
+        self._routes: Routes | None = None
+        self._news: str | None = None
+        self._announced: set[tuple[str, str, str]] | None = None
+        self._baseline = Baseline()
+        self._sampled_s, self._fresh_since_s = -math.inf, math.inf
+
+    def _sample(self) -> None:
+        self._sampled_s = self._clock.monotonic()
+        status = ask_agent(self._placement.run)
+        rank_times = msgspec.convert(status.facts.get("rank_times", {}) if status else {}, dict[int, RankTimes], str_keys=True)
+        self._report = replace(self._report, rank_times=rank_times, links=self._prober.links if self._prober else [])
+        sample = collect(self._collectors, self._clock, SOURCE_TIMEOUT_S)
+        sample.devices += _job_devices(self._report)
+        findings, risk = self._hardware.assess(sample)
+        findings = sorted(findings, key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
+        self._report = replace(self._report, findings=findings, model_risk=risk, cpu_busy_pct=psutil.cpu_percent(), time=self._clock.utc())
+        self._publish()
+        if self._options.record_mib:
+            self._recorder = self._recorder or self._recorder_for(self._report.node)
+            self._recorder.record(self._report.time, sample, failed=worst(findings) == "failing")
+
+    def _publish(self) -> None:
+        for directory in (self._directory, self._nodes):
+            directory.mkdir(parents=True, exist_ok=True)
+        self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(self._options.interval_s, SOURCE_TIMEOUT_S)
+        problems = {(finding.device, finding.rule, str(finding.severity)) for finding in self._report.findings}
+        if problems != self._announced:
+            write_json(self._directory / NEWS_FILE, secrets.token_hex(8))
+            self._announced = problems
+
+    def _record_failure(self, failure: Failure) -> None:
+        """Keep the telemetry of the node that caused a failure. Node 0 does that for a node that is gone."""
+        if failure.asked_to_end:
+            return
+        node = self._report.node if failure.rank in self._placement.ranks else None
+        if failure.error == NODE_LOST:
+            node = self._reviewer.lose(failure.rank, self._all_reports()) if self._reviewer is not None else None
+        if node is not None and self._options.record_mib:
+            code = dict(failure.codes).get(failure.rank, 0)
+            is_fault = code < 0 or code == HANG_EXIT_CODE or bool(_DEVICE_ERROR.search(failure.error))
+            self._recorder_for(node).preserve(self._clock.utc(), failed=is_fault)
+
+    def _recorder_for(self, node: str) -> Recorder:
+        return Recorder(self._nodes, node, self._options.record_mib * MIB)
+
+    def _probe(self, prober: Prober, *, refresh: bool) -> None:
+        wanted = neighbours(self._placement.index, self._placement.num_nodes)
+        if refresh or len({link.peer for link in prober.links}) < len(wanted):
+            reports = read_reports(self._directory, wanted, self._fresh_since_s)
+            prober.set_peers({report.index: report.contact for report in reports if report.contact is not None})
+            self._baseline = read_json(self._directory / BASELINE_FILE, Baseline) or Baseline()
+        prober.probe_next(self._baseline.bytes_per_s)
+        if (routes := prober.routes(self._baseline.avoided)) != self._routes:
+            write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
+            self._routes = routes
+
+    def _review(self, reviewer: Reviewer, is_due: bool) -> None:
+        news = read_json(self._directory / NEWS_FILE, str)
+        if is_due or news != self._news:
+            self._news = news
+            reviewer.review(self._all_reports())
+
+    def _all_reports(self) -> list[NodeReport]:
+        others = range(1, self._placement.num_nodes) if self._prober is not None else ()
+        return [self._report, *read_reports(self._directory, others, self._fresh_since_s)]
+
+
+def _job_devices(report: NodeReport) -> list[Device]:
+    """Present ranks and links as devices, so that they are recorded and a model can learn from them."""
+    readings = [(Device(f"rank{rank}", "rank", "heartbeat"), asdict(times)) for rank, times in report.rank_times.items()]
+    readings += [(Device(f"{link.interface}:node{link.peer}", "link", "probe"), asdict(link)) for link in report.links]
+    for device, values in readings:
+        device.values = {name: values[name] for name in INDICATORS[device.kind] if values[name] is not None}
+    return [device for device, _ in readings]

@@ -1,0 +1,159 @@
+"""The monitor's settings, and what the launcher tells it about the job."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from msgspec import Struct
+
+from unbroken.core.intervals import to_seconds
+from unbroken.core.restart_policy import Failure
+from unbroken.core.settings import Found, Setting, boolean, number, whole
+
+
+class HealthOptions(Struct, frozen=True):
+    """The values of `SETTINGS`, without the prefix `health_`."""
+
+    interval_s: float = 30.0
+    dir: str | None = None
+    record_mib: int = 32
+    node: str | None = None
+    check: str | None = None
+    dcgm: str | None = None
+    model: str | None = None
+    notify: str | None = None
+
+
+class Placement(Struct, frozen=True, kw_only=True):
+    """This node's position in the job.
+
+    Attributes:
+        job: A name that all nodes of the job share.
+        master: The address of node 0.
+        scratch: The launcher's temporary directory.
+        run: The run folder, the lineage and the agent's first rank, once the workers have opened a run.
+    """
+
+    job: str
+    index: int
+    num_nodes: int
+    ranks: tuple[int, ...]
+    master: str
+    scratch: str
+    run: tuple[str, str, int] | None = None
+
+
+class Update(Struct, frozen=True):
+    """One line on the monitor's standard input. `failures` are those since the previous line."""
+
+    options: HealthOptions
+    placement: Placement
+    failures: tuple[Failure, ...] = ()
+
+
+def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
+    """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
+    values = {name: settings[f"health_{name}"].value for name in HealthOptions.__struct_fields__}
+    return HealthOptions(**values) if settings["health"].value else None
+
+
+def is_webhook(target: str) -> bool:
+    """Return True if `health_notify` is a URL and not a command."""
+    return target.lower().startswith(("http://", "https://"))
+
+
+def _interval(value: Any) -> float:
+    seconds = to_seconds(f"{value}s" if str(value).replace(".", "").isdigit() else value)
+    if not 0.1 <= seconds <= 600:
+        raise ValueError("give a time from 0.1 to 600 seconds")
+    return seconds
+
+
+def _path(value: Any) -> str:
+    if not isinstance(value, str) or not value or "://" in value:
+        raise ValueError("give a path on a file system")
+    return os.path.abspath(os.path.expanduser(value))
+
+
+def _directory(value: Any) -> str:
+    path = Path(_path(value))
+    if not os.path.isdir(next(filter(os.path.exists, (path, *path.parents)))):
+        raise ValueError("give a directory, not a file")
+    return str(path)
+
+
+def _model(value: Any) -> str:
+    if not os.path.isfile(path := _path(value)):
+        raise ValueError("no such file; create it with `unbroken health train`")
+    return path
+
+
+def _node(value: Any) -> str:
+    if not re.fullmatch(r"\w[\w.-]{0,252}", str(value), re.ASCII):
+        raise ValueError("give a host name")
+    return str(value)
+
+
+def _command(value: Any) -> str:
+    if not isinstance(value, str) or not (words := shlex.split(value)) or shutil.which(words[0]) is None:
+        raise ValueError("give a command line whose program is on PATH or has a full path")
+    return value
+
+
+def _exporter(value: Any) -> str:
+    from unbroken.health.collectors.tools import exporter_url
+
+    try:
+        return exporter_url(str(value)).geturl()
+    except ValueError:
+        raise ValueError("give an HTTP address without credentials, such as http://localhost:9400/metrics") from None
+
+
+def _target(value: Any) -> str:
+    if not re.match(r"\w+://", str(value)):
+        return _command(value)
+    url = urlsplit(value)
+    if not is_webhook(value) or not url.hostname or url.port == 0 or url.username is not None:
+        raise ValueError("give an http or https URL without a user name, or a command such as curl")
+    return str(value)
+
+
+SETTINGS = (
+    Setting(name="health", default=True, accepts="true or false", help="Monitor the hardware, the network and the ranks.", check=boolean),
+    Setting(name="health_interval_s", default=HealthOptions().interval_s, accepts="seconds", help="Time between samples.", check=_interval),
+    Setting(
+        name="health_dir",
+        default=None,
+        accepts="a directory that all nodes share",
+        help="Where verdicts and telemetry are kept. Default: in the run folder.",
+        check=_directory,
+    ),
+    Setting(
+        name="health_record_mib",
+        default=HealthOptions().record_mib,
+        accepts="a whole number from 0",
+        help="Telemetry kept per node. 0 records none.",
+        check=lambda value: whole(value, at_least=0, at_most=1 << 13),
+        from_text=number,
+    ),
+    Setting(name="health_node", default=None, accepts="a host name", help="This node's name in verdicts.", check=_node),
+    Setting(name="health_check", default=None, accepts="a command line", help="Your own check, run with each sample.", check=_command),
+    Setting(name="health_dcgm", default=None, accepts="an HTTP address", help="A DCGM exporter to scrape.", check=_exporter),
+    Setting(name="health_model", default=None, accepts="a file", help="A model from `unbroken health train`.", check=_model),
+    Setting(
+        name="health_notify",
+        default=None,
+        accepts="a URL or a command line",
+        help="Receives each alert as JSON.",
+        check=_target,
+        shown=lambda value: "<hidden>",
+        is_secret=True,
+    ),
+)

@@ -1,0 +1,89 @@
+"""Run the health monitor beside a launcher, and keep it informed. The launcher's main thread only starts and closes this."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from unbroken.cluster.health.options import HealthOptions, Placement, Update
+from unbroken.core.log import logger
+from unbroken.core.ports import whole_environment
+from unbroken.core.restart_policy import Failure
+
+START_DELAY_S = 10.0
+"""The monitor does not compete with the workers' start, and a shorter launch never pays for it."""
+POLL_S = 2.0
+MAX_STARTS = 5
+MAX_FAILURES_SENT = 8
+EXIT_TIMEOUT_S = 2.0
+
+
+class HealthSupervisor:
+    """Starts the monitor from a daemon thread, and restarts it if it dies.
+
+    Args:
+        options: The monitor's settings.
+        placement: Returns this node's position in the job, or None while it has none.
+        failures: Returns the job's failures, oldest first.
+    """
+
+    def __init__(
+        self, options: HealthOptions, placement: Callable[[], Placement | None], failures: Callable[[], Sequence[Failure]]
+    ) -> None:
+        self._options, self._placement, self._failures = options, placement, failures
+        self._sent_failures: set[float] = set()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._supervise, name="health supervisor", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Give the monitor a moment to record the last failure, then kill it."""
+        self._closing.set()
+        self._thread.join(EXIT_TIMEOUT_S)
+        if self._process is not None:
+            self._process.kill()
+
+    def _supervise(self) -> None:
+        for attempt in range(MAX_STARTS):
+            if self._closing.wait(min(START_DELAY_S, self._options.interval_s) * 2**attempt):
+                return
+            try:
+                cause = f"exit code {self._run_monitor()}"
+            except OSError as error:
+                cause = str(error)
+            if not self._closing.is_set():
+                outlook = "it will be restarted" if attempt + 1 < MAX_STARTS else "this node is no longer monitored"
+                logger.warning("The health monitor stopped (%s). Training continues, and %s.", cause, outlook)
+
+    def _run_monitor(self) -> int:
+        environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
+        environment.pop("UNBROKEN_LAUNCH_FILE", None)  # it marks the processes that are killed with the workers
+        command = [sys.executable, "-m", "unbroken.cluster.health"]
+        self._process = process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment, start_new_session=True
+        )
+        assert process.stdin is not None
+        with contextlib.suppress(BrokenPipeError), process.stdin as pipe:
+            sent, is_last = None, False
+            while process.poll() is None and not is_last:
+                is_last = self._closing.is_set()
+                placement = self._placement()
+                if placement is not None and ((failures := self._new_failures()) or placement != sent):
+                    pipe.write(msgspec.json.encode(Update(self._options, placement, failures)) + b"\n")
+                    pipe.flush()
+                    sent = placement
+                self._closing.wait(min(POLL_S, self._options.interval_s))
+        return process.wait()
+
+    def _new_failures(self) -> tuple[Failure, ...]:
+        recent = self._failures()[-MAX_FAILURES_SENT:]
+        new = tuple(replace(failure, message="") for failure in recent if failure.at_s not in self._sent_failures)
+        self._sent_failures = {failure.at_s for failure in recent}
+        return new

@@ -1,0 +1,101 @@
+"""What the monitors of a job exchange through its directory.
+
+Each node writes a `NodeReport` and reads those of its two neighbours. Only node 0 reads them all. It writes `Baseline` for the other
+nodes and `JobHealth` for `unbroken status`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from unbroken.health.files import job_directory, read_json, write_json
+from unbroken.health.network.links import Link
+from unbroken.health.network.prober import Contact
+from unbroken.health.records import Finding
+from unbroken.health.verdicts import NodeVerdict
+
+BASELINE_FILE = "baseline.json"
+SUMMARY_FILE = "summary.json"
+
+
+class RankTimes(Struct, frozen=True):
+    """Medians over a rank's recent steps. `units` is its number of micro-batches."""
+
+    compute_s: float
+    collective_s: float
+    loader_s: float
+    units: float = 1
+
+
+class NodeReport(Struct, frozen=True):
+    """A node's own view. `index` is its position in the job."""
+
+    node: str
+    index: int
+    ranks: tuple[int, ...] = ()
+    time: str = ""
+    findings: list[Finding] = []
+    model_risk: float | None = None
+    cpu_busy_pct: float = 0
+    rank_times: dict[int, RankTimes] = {}
+    links: list[Link] = []
+    contact: Contact | None = None
+
+
+class Baseline(Struct, frozen=True):
+    """The rate of good links by interface, and the first rank of each node that transfers should avoid."""
+
+    bytes_per_s: dict[str, float] = {}
+    avoided: frozenset[int] = frozenset()
+
+
+class JobHealth(Struct, frozen=True):
+    """Node 0's view at the Unix time `checked_s`.
+
+    Attributes:
+        nodes: The verdicts on the job's nodes, and on recent members that are not healthy.
+        silent: The indexes of the nodes whose monitor does not report.
+        link_faults: Bad links for which neither end can be blamed.
+        links: The links to each node.
+    """
+
+    checked_s: float
+    nodes: list[NodeVerdict] = []
+    silent: list[int] = []
+    link_faults: list[Finding] = []
+    rank_times: dict[int, RankTimes] = {}
+    links: dict[str, list[Link]] = {}
+
+
+def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:
+    """Return the health of a run's nodes, or None if they were never monitored."""
+    health = read_json(job_directory(run, lineage) / SUMMARY_FILE, JobHealth)
+    return None if health is None else replace(health, nodes=[verdict.at(now_s) for verdict in health.nodes])
+
+
+def report_path(directory: Path, index: int) -> Path:
+    """Return the file of a node's report."""
+    return directory / f"node-{index}.json"
+
+
+def write_report(directory: Path, report: NodeReport) -> float:
+    """Publish a report for this user only, because it holds the listener's secret. Returns the time on the file server's clock."""
+    path = report_path(directory, report.index)
+    write_json(path, report, 0o600)
+    return path.stat().st_mtime
+
+
+def read_reports(directory: Path, indexes: Iterable[int], since_s: float) -> list[NodeReport]:
+    """Return the reports written after `since_s` on the file server's clock. The nodes' own clocks need not agree."""
+    reports = []
+    for index in indexes:
+        path = report_path(directory, index)
+        with contextlib.suppress(OSError):
+            if (report := read_json(path, NodeReport)) and path.stat().st_mtime >= since_s:
+                reports.append(report)
+    return reports

@@ -1,0 +1,1 @@
+"""Measure the links between nodes, and rank them for transfers."""

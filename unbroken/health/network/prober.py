@@ -1,0 +1,134 @@
+"""Probe a node's two neighbours in the ring of nodes, on each network that they share. The cost does not grow with the job."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Mapping
+
+import psutil
+from msgspec import Struct
+
+from unbroken.core.hosts import is_loopback
+from unbroken.health.network.links import WINDOW, Link, is_unusual, judge, rank
+from unbroken.health.network.probe import Probe, ProbeListener, measure
+from unbroken.health.network.routes import Routes
+
+MAX_ADDRESSES = 32
+MAX_LINKS_PER_PEER = 9
+
+Key = tuple[int, str]
+"""A peer's index and address."""
+
+
+class Contact(Struct, frozen=True):
+    """How to probe a node. The first address is the one on the job's own network."""
+
+    first_rank: int
+    addresses: tuple[str, ...]
+    port: int
+    secret: bytes
+
+
+def neighbours(index: int, num_nodes: int) -> list[int]:
+    """Return the nodes that a node probes. Two are enough to tell a bad node from a bad link."""
+    return sorted({(index - 1) % num_nodes, (index + 1) % num_nodes} - {index})
+
+
+class Prober:
+    """One node's listener and links.
+
+    Args:
+        master: The address of node 0. If it is a loopback address, no other interface is used.
+        first_rank: This node's lowest rank.
+    """
+
+    def __init__(self, master: str, first_rank: int) -> None:
+        self._listener = ProbeListener(loopback=is_loopback(master))
+        interfaces = {name: found for name, found in psutil.net_if_addrs().items() if not is_loopback(master)}
+        self._names = {one.address: name for name, found in interfaces.items() for one in found}
+        self._networks = {
+            one.address: ipaddress.ip_network(f"{one.address}/{one.netmask}", strict=False)
+            for found in interfaces.values()
+            for one in found
+            if one.family == socket.AF_INET and one.netmask and not is_loopback(one.address)
+        }
+        primary = "127.0.0.1" if is_loopback(master) else _source_address(master)
+        if is_loopback(primary) and not is_loopback(master):  # node 0's name resolves to loopback here, but not on the other nodes
+            primary = master
+        addresses = tuple(dict.fromkeys([primary, *self._networks]))[:MAX_ADDRESSES]
+        self.contact = Contact(first_rank, addresses, self._listener.port, self._listener.secret)
+        self._peers: Mapping[int, Contact] = {}
+        self._links: dict[Key, Link] = {}
+        self._probes: dict[Key, list[Probe | None]] = {}
+        self._ranking: list[Key] = []
+        self._best_rates: dict[str, float] = {}
+        self._turn = 0
+
+    @property
+    def links(self) -> list[Link]:
+        """The links to this node, best first."""
+        return [self._links[key] for key in self._ranking]
+
+    def set_peers(self, peers: Mapping[int, Contact]) -> None:
+        """Choose the nodes to probe, by index. The measurements of unchanged peers are kept."""
+        if peers == self._peers:
+            return
+        kept = {key: link for key, link in self._links.items() if peers.get(link.peer) == self._peers[link.peer]}
+        self._links = {(index, link.address): link for index, peer in peers.items() for link in self._links_from(index, peer)} | kept
+        self._probes = {key: self._probes[key] if key in kept else [] for key in self._links}
+        self._peers, self._ranking = peers, rank(self._ranking, self._links)
+
+    def probe_next(self, job_rates: Mapping[str, float]) -> None:
+        """Probe the next link in turn. `job_rates` has the rate of the job's good links, by interface."""
+        if not self._links:
+            return
+        key = list(self._links)[self._turn % len(self._links)]
+        link, peer = self._links[key], self._peers[key[0]]
+        self._turn += 1
+        reference = max(job_rates.get(link.interface, 0), self._best_rates.get(link.interface, 0))
+        for _ in range(WINDOW):
+            try:
+                probe = measure(link.address, peer.port, peer.secret)
+            except OSError:
+                probe = None
+            self._probes[key] = probes = [*self._probes[key], probe][-WINDOW:]
+            self._links[key] = link = judge(link, probes, reference)
+            if link.state != "ok" or not is_unusual(probe, reference):
+                break
+        if len(probes) > 1:
+            sustained = min(probe.bytes_per_s if probe else 0 for probe in probes)
+            self._best_rates[link.interface] = max(sustained, self._best_rates.get(link.interface, 0))
+        self._ranking = rank(self._ranking, self._links)
+
+    def routes(self, avoided: frozenset[int]) -> Routes:
+        """Return the advice for transfers. `avoided` are the nodes that others found degraded; own measurements take precedence."""
+        best = {self._peers[link.peer].first_rank: link for link in reversed(self.links) if link.bytes_per_s}
+        degraded = avoided.difference(best) | {peer for peer, link in best.items() if link.is_degraded}
+        return Routes({peer: link.address for peer, link in best.items()}, degraded)
+
+    def close(self) -> None:
+        """Stop answering probes."""
+        self._listener.close()
+
+    def _links_from(self, index: int, peer: Contact) -> list[Link]:
+        primary, *others = peer.addresses
+        if primary in self._names or is_loopback(primary):
+            return [Link(index, primary, "lo")]
+        shared = [
+            address
+            for address in others  # container bridges have the same address on every host
+            if address not in self._names and any(ipaddress.ip_address(address) in network for network in self._networks.values())
+        ]
+        return [Link(index, one, self._names.get(_source_address(one), "default")) for one in [primary, *shared][:MAX_LINKS_PER_PEER]]
+
+
+def _source_address(host: str) -> str:
+    """Return the local address from which `host` is reached, or this host's name if there is no route. Sends no packet."""
+    with contextlib.suppress(OSError, UnicodeError):
+        family, kind, _, _, address = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as route:
+            route.connect(address)
+            return str(route.getsockname()[0])
+    return socket.gethostname()

@@ -1,0 +1,35 @@
+"""The monitor's advice for transfers between nodes. As in the agent, a node is identified by its lowest rank."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec import Struct
+
+from unbroken.health.files import job_directory, read_json
+
+
+class Routes(Struct, frozen=True):
+    """The best address of each probed peer, and the peers to avoid."""
+
+    addresses: dict[int, str] = {}
+    degraded: frozenset[int] = frozenset()
+
+    @classmethod
+    def load(cls, run: str, lineage: str, first_rank: int) -> Routes:
+        """Return a node's current routes. They are empty if it has no monitor."""
+        return read_json(routes_path(job_directory(run, lineage), first_rank), cls) or cls()
+
+    def prefer(self, peers: Iterable[int]) -> list[int]:
+        """Move degraded peers to the end, and otherwise keep the order."""
+        return sorted(peers, key=self.degraded.__contains__)
+
+    def address(self, peer: int, default: str) -> str:
+        """Return the peer's address on the best interface. Fall back to `default` if it fails: the peer may have been replaced."""
+        return self.addresses.get(peer, default)
+
+
+def routes_path(directory: Path, first_rank: int) -> Path:
+    """Return the file of a node's routes in a job's directory."""
+    return directory / f"routes-{first_rank}.json"
