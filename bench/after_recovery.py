@@ -1,9 +1,9 @@
 """Compare the speed of the 100 steps after a recovery with that of the 100 before it.
 
-    python -m bench.after_recovery [--trials 5] > bench/results/after_recovery.json
+    python -m bench.after_recovery [--layers 56] [--steps 100] [--trials 5] > bench/results/after_recovery.json
 
-Each trial is a two-rank job whose rank 1 kills itself in step 112. Step times come from the journal. The job's first 10 steps are
-excluded as warm-up, but no step after the recovery is.
+Each trial is the two-rank job of `bench.recovery_by_size` with a snapshot every 10 steps. The job's first 10 steps are excluded as
+warm-up, but no step after the recovery is. Both windows start with no save in progress, and contain the same number of snapshots.
 """
 
 from __future__ import annotations
@@ -13,51 +13,40 @@ import json
 import os
 import platform
 import statistics
-import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
 import torch
 
-from bench.recovery import OURS
-from unbroken.cli.demo.story import read_accounts
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.disk import DiskTier
+from bench.recovery_by_size import Job, run_job
 
-STEPS, HIT, WARM, NUM = 215, 112, 10, 100
-SCRIPT = OURS.replace("STEPS, HIT, EVERY = 70, 62, 5", f"STEPS, HIT, EVERY = {STEPS}, {HIT}, 5")
+EVERY = 10
 
 
-def trial(folder: Path) -> tuple[float, float]:
-    """Return the duration of NUM steps before the kill, and of the first NUM steps after the restore."""
-    assert SCRIPT != OURS
-    (folder / "train.py").write_text(SCRIPT)
-    command = [sys.executable, "-m", "unbroken", "run", "--nproc-per-node", "2", str(folder / "train.py"), str(folder)]
-    done = subprocess.run(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, capture_output=True, text=True, timeout=300, check=False)
-    if done.returncode:
-        raise RuntimeError(done.stderr[-3000:])
-    before, after = list(read_accounts(Repository.open(DiskTier(str(folder / "run")))).values())[:2]
-    opened_s = next(event.at["align"] for event in after.events if event.name == "start")
-    return before.applied[WARM + NUM] - before.applied[WARM], after.applied[min(after.applied) + NUM - 1] - opened_s
+def trial(layers: int, num: int) -> tuple[float, float]:
+    """Return the duration of `num` steps before the kill, and of the first `num` steps after the restore."""
+    steps, _ = run_job("unbroken", Job(layers, steps=EVERY + 2 * num, save_every=EVERY, kill_after=EVERY + num))
+    before, after = steps[EVERY : EVERY + num], [step for step in steps if step[0] > 0]
+    return before[-1][1] - before[0][0], after[num - 1][1] - after[0][0]
 
 
 def main() -> None:
     """Print one JSON document."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--trials", type=int, default=5)
-    trials = parser.parse_args().trials
+    parser.add_argument("--layers", type=int, default=56, help="12.6 MB of state each")
+    parser.add_argument("--steps", type=int, default=100, choices=range(10, 101, EVERY))
+    args = parser.parse_args()
+    trials = args.trials
     found, load = [], os.getloadavg()[0]
     for number in range(trials):
-        with tempfile.TemporaryDirectory(prefix="after-") as folder:
-            found.append(trial(Path(folder)))
+        found.append(trial(args.layers, args.steps))
         print(f"trial {number + 1} of {trials}: {found[-1][0] / found[-1][1]:.3f}", file=sys.stderr, flush=True)
     ratios = sorted(before / after for before, after in found)
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
     document = {
-        "command": f"python -m bench.after_recovery --trials {trials}",
+        "command": f"python -m bench.after_recovery --layers {args.layers} --steps {args.steps} --trials {trials}",
         "machine": machine | {"load_before": load},
-        "steps": NUM,
+        "steps": args.steps,
         "speed_after_to_before": {"median": round(statistics.median(ratios), 4), "all": [round(ratio, 4) for ratio in ratios]},
         "seconds": found,
     }

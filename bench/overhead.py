@@ -1,6 +1,6 @@
 """Compare training throughput under a Run with plain training and with torch's checkpoint methods.
 
-    python -m bench.overhead [--rounds 15] [--others] > bench/results/overhead.json
+    python -m bench.overhead [--rounds 15] [--depth 12] [--others] > bench/results/overhead.json
 
 One process trains a 58.9M-parameter GPT in fp32 with AdamW (706 MB of state). The arms alternate every 10 steps and save after the third,
 so background work falls into the arm's own turn. Work left at the end of a turn is reported separately. Ratios compare adjacent turns,
@@ -52,15 +52,17 @@ class Tokens(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         return window[:-1], window[1:]
 
 
-def parts() -> tuple[ByteGPT, torch.optim.Optimizer]:
+def parts(depth: int) -> tuple[ByteGPT, torch.optim.Optimizer]:
     torch.manual_seed(0)
-    model = ByteGPT(width=640, depth=12, heads=10, context=CONTEXT)
+    model = ByteGPT(width=640, depth=depth, heads=10, context=CONTEXT)
     return model, torch.optim.AdamW(model.parameters(), lr=1e-4)
 
 
-def plain(save: Callable[[Any, int], float] | None = None, settle: Callable[[], None] = lambda: None) -> Iterator[dict[str, float]]:
+def plain(
+    depth: int, save: Callable[[Any, int], float] | None = None, settle: Callable[[], None] = lambda: None
+) -> Iterator[dict[str, float]]:
     """Time a plain loop that calls `save(state, step)` every 10 steps, and how long that blocks."""
-    model, optimizer = parts()
+    model, optimizer = parts(depth)
     data, step = Tokens(), 0
     blocked, began = 0.0, time.perf_counter()
     while True:
@@ -79,9 +81,9 @@ def plain(save: Callable[[Any, int], float] | None = None, settle: Callable[[], 
             blocked = save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, step)
 
 
-def ours(folder: Path) -> Iterator[dict[str, float]]:
+def ours(folder: Path, depth: int) -> Iterator[dict[str, float]]:
     """Time the same loop under a Run, including the journal, hashing and disk writes."""
-    model, optimizer = parts()
+    model, optimizer = parts(depth)
     run = unbroken.Run(
         folder, model=model, optimizer=optimizer, data=unbroken.Batches(Tokens(), global_batch=BATCH), units=1,
         threads=THREADS, lose_at_most=f"{EVERY} steps", keep=1, hang_timeout="600s",
@@ -100,7 +102,7 @@ def ours(folder: Path) -> Iterator[dict[str, float]]:
         run.step()
 
 
-def others(folder: Path) -> dict[str, Iterator[dict[str, float]]]:
+def others(folder: Path, depth: int) -> dict[str, Iterator[dict[str, float]]]:
     """torch's own ways to save the same state."""
     pending: list[Any] = []
 
@@ -139,13 +141,13 @@ def others(folder: Path) -> dict[str, Iterator[dict[str, float]]]:
             os.fsync(file.fileno())
 
     return {
-        "dcp_sync": plain(timed(lambda state, step: dcp.save(state, checkpoint_id=place("sync")))),
-        "dcp_async": plain(timed(asynchronous("async")), settle),
-        "dcp_stager": plain(timed(asynchronous("stager", async_stager=in_thread)), settle),
+        "dcp_sync": plain(depth, timed(lambda state, step: dcp.save(state, checkpoint_id=place("sync")))),
+        "dcp_async": plain(depth, timed(asynchronous("async")), settle),
+        "dcp_stager": plain(depth, timed(asynchronous("stager", async_stager=in_thread)), settle),
         "dcp_process": plain(
-            timed(asynchronous("process", async_stager=in_process, async_checkpointer_type=AsyncCheckpointerType.PROCESS)), settle
+            depth, timed(asynchronous("process", async_stager=in_process, async_checkpointer_type=AsyncCheckpointerType.PROCESS)), settle
         ),
-        "torch_save": plain(timed(torch_save)),
+        "torch_save": plain(depth, timed(torch_save)),
     }
 
 
@@ -177,21 +179,22 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--others", action="store_true")
+    parser.add_argument("--depth", type=int, default=12, help="transformer blocks, 59 MB of state each")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_num_threads(THREADS)
     base = tempfile.mkdtemp(prefix="overhead-")
     try:
-        json.dump(measure(Path(base), options.rounds, options.others), sys.stdout, indent=1)
+        json.dump(measure(Path(base), options.rounds, options.depth, options.others), sys.stdout, indent=1)
         print()
     finally:
         shutil.rmtree(base, ignore_errors=True)
 
 
-def measure(base: Path, rounds: int, with_others: bool) -> dict[str, Any]:
-    arms = {"plain": plain(), "ours": ours(base / "run")}
+def measure(base: Path, rounds: int, depth: int, with_others: bool) -> dict[str, Any]:
+    arms = {"plain": plain(depth), "ours": ours(base / "run", depth)}
     if with_others:
-        arms |= others(base)
+        arms |= others(base, depth)
     for arm in arms.values():
         next(arm), next(arm)  # the first steps, and one turn to warm up
     cpu_before, began = agent_cpu_s(base / "run"), time.perf_counter()
@@ -219,7 +222,7 @@ def measure(base: Path, rounds: int, with_others: bool) -> dict[str, Any]:
         "daemon_cpu_s_per_snapshot": cpu_s / rounds,
     }
     return {
-        "command": f"python -m bench.overhead --rounds {rounds}{' --others' if with_others else ''}",
+        "command": f"python -m bench.overhead --rounds {rounds} --depth {depth}{' --others' if with_others else ''}",
         "machine": {
             "cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__,
             "load_before": os.getloadavg()[0], "commit": _commit(),

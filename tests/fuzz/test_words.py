@@ -28,7 +28,7 @@ from unbroken.core.limits import MAX_MESSAGE_BYTES
 from unbroken.core.os import boot_id, hostname, memory_file
 from unbroken.core.records import Piece, Placed, SlotIndex, Writer
 from unbroken.core.settings import gather, read_file
-from unbroken.core.slots import HEADER_BYTES, MAGIC, Slot, pick, slot_bytes
+from unbroken.core.slots import FORMAT, HEADER_BYTES, MAGIC, Slot, pick, slot_bytes
 from unbroken.state import pointers
 from unbroken.store.logs.lease import WriterLease, holder
 from unbroken.store.packs.packs import MAX_CHUNK_BYTES
@@ -312,7 +312,7 @@ def test_I3_a_forged_slot_with_a_right_digest_is_damage_or_within_bounds(body: A
     numbers[4] = len(raw)
     head = bytearray(HEADER_BYTES)
     head[: len(MAGIC)] = MAGIC
-    head[len(MAGIC) : len(MAGIC) + 4] = struct.pack("<I", 1)
+    head[len(MAGIC) : len(MAGIC) + 4] = struct.pack("<I", FORMAT)
     head[20:24] = struct.pack("<I", 2)
     head[32 : 32 + 88] = struct.pack("<QQQQQQQ32s", *numbers, blake3(raw).digest())
     _use_slot((bytes(head) + raw).ljust(1 << 16, b"\0"), 1 << 16)

@@ -1,0 +1,133 @@
+"""Snapshots of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the next step."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import unbroken
+from tests.contract.test_device import ACCELERATORS, Waits
+from tests.rigs.agent_end import WAIT_S, AgentEnd
+from unbroken.core.errors import SaveWarning
+from unbroken.core.ports import SystemClock
+from unbroken.core.snapshot import NodeSnapshot
+from unbroken.state import device_copy
+from unbroken.state.freeze import Replicas, fingerprints
+from unbroken.state.tree import flatten, rebuild
+from unbroken.training.recovery.snapshots import Snapshots
+
+pytestmark = pytest.mark.usefixtures("runtime")
+
+
+@pytest.fixture(params=ACCELERATORS)
+def device(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.device:
+    monkeypatch.setattr(device_copy, "BLOCK_BYTES", 128 << 10)
+    return torch.device(request.param, torch.accelerator.device_count() - 1)
+
+
+class Worker:
+    """One weight and one buffer. The background copy does not start until `go` is set."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.agent, self.go = AgentEnd(), threading.Event()
+        self.snapshots = Snapshots(self.agent.link, SystemClock(), 0, 1, 0)
+        self.weight, self.buffer = nn.Parameter(torch.ones(70_001, device=device)), torch.ones(9000, device=device)
+        self.items = flatten(self.weight, "/weight", kind="parameter") + flatten(self.buffer, "/buffer", kind="buffer")
+
+    def take(self, step: int, *, overlap: bool = True) -> None:
+        assert self.snapshots.take(self.items, step, milestone=False, wait_s=0, overlap=overlap)
+
+    def newest(self) -> tuple[int, list[list[float]]]:
+        """Return the step of the newest snapshot, and the distinct values of each tensor in it."""
+        snapshot = NodeSnapshot(self.agent.table.find(self.agent.table.cuts()[0].slots))
+        for staged in snapshot.shared():
+            staged.verify()
+        pieces = {staged.piece.pointer: (staged.piece, staged.data) for staged in snapshot.shared()}
+        return snapshot.step, [rebuild(pieces, pointer).unique().tolist() for pointer in pieces]
+
+
+@pytest.fixture
+def worker(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
+    if not hasattr(torch.get_device_module(device), "cudart"):
+        pytest.skip("this device cannot pin existing memory")
+    made, copy = Worker(device), device_copy._copy_with_sums
+    monkeypatch.setattr(device_copy, "_copy_with_sums", lambda *args: made.go.wait(WAIT_S) and copy(*args))
+    made.take(0, overlap=False)
+    yield made
+    made.go.set()
+    made.snapshots.close()
+    made.agent.close()
+
+
+def test_the_copy_overlaps_the_forward_pass_and_delays_the_optimizer(worker: Worker) -> None:
+    optimizer = torch.optim.SGD([worker.weight], lr=1)
+    with Waits() as waits:
+        worker.take(1)
+    worker.buffer.add_(1)
+    worker.weight.sum().backward()
+    assert (waits.num, worker.newest()[0]) == (0, 0)
+    threading.Timer(0.1, worker.go.set).start()
+    optimizer.step()
+    assert worker.snapshots.settle()
+    assert worker.newest() == (1, [[1.0], [1.0]])
+
+
+def test_a_write_during_the_copy_discards_the_snapshot_and_ends_overlapping(worker: Worker, device: torch.device) -> None:
+    worker.take(1)
+    worker.weight.data[-1:].add_(1)
+    torch.accelerator.current_stream(device).synchronize()
+    worker.go.set()
+    with pytest.warns(SaveWarning, match="no snapshot at step 1: /weight was modified outside"):
+        assert not worker.snapshots.settle()
+    assert worker.newest()[0] == 0
+    worker.go.clear()
+    worker.take(2)
+    assert worker.newest() == (2, [[1.0, 2.0], [1.0]])
+
+
+def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(worker: Worker, device: torch.device) -> None:
+    if device.type != "standin":
+        pytest.skip("only the stand-in counts bytes")
+    worker.snapshots.replicas, before = Replicas((0, 1), (0, 1)), torch.standin.counters()
+    worker.take(1, overlap=False)
+    after = torch.standin.counters()
+    assert after["pinned_bytes"] - before["pinned_bytes"] == worker.weight.nbytes
+    assert after["unpinned_bytes"] - before["unpinned_bytes"] < 100
+
+
+def test_a_fingerprint_depends_on_the_values_and_their_order_but_not_on_the_layout(device: torch.device) -> None:
+    def distinct(*values: torch.Tensor) -> int:
+        return len({found for value in values for found in fingerprints(flatten(value)).values()})
+
+    eye = torch.eye(301, dtype=torch.bfloat16)
+    last_bit = eye.clone()
+    last_bit.view(torch.int16)[-1, -1] ^= 1
+    assert distinct(*(value.to(device) for value in (eye, -eye, eye[[2, 1, 0, *range(3, 301)]], last_bit))) == 4
+    unaligned = torch.cat([eye[0, :1], eye.view(-1)]).to(device)[1:]
+    assert distinct(eye.to(device), eye.to(device).t(), unaligned) == 1
+
+
+@pytest.mark.filterwarnings("error::unbroken.SaveWarning")
+def test_a_run_with_a_frozen_layer_resumes_exactly_from_overlapped_snapshots(
+    device: torch.device, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def train(name: str, steps: int) -> torch.Tensor:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(80, 80).requires_grad_(False), nn.Linear(80, 80)).to(device)
+        data, optimizer = unbroken.Batches(TensorDataset(torch.randn(64, 80)), global_batch=4), torch.optim.AdamW(model.parameters())
+        with unbroken.Run(tmp_path / name, model=model, optimizer=optimizer, data=data, lose_at_most="1 steps", total_steps=steps) as run:
+            for batch in run:
+                for micro in batch:
+                    micro.backward(model(micro.data[0].to(device)).square().mean())
+                run.step()
+        return model[1].weight.detach().cpu()
+
+    train("resumed", 3)
+    assert torch.equal(train("resumed", 5), train("whole", 5))
+    assert "per device" in capsys.readouterr().err
