@@ -70,7 +70,7 @@ def ours(folder: str, world_size: int, total: int, *, early: bool = True, reduce
         reduce=reduce,
     )  # fmt: skip
     if not early:
-        run._stepper._update._early.stop()
+        run._stepper._update._early.close()
     for batch in run:
         if run.completed % STEPS == 0:
             yield

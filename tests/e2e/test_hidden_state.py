@@ -275,14 +275,14 @@ def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeyp
             extras[kind].append(run.completed)
 
     whole = life(tmp_path / "whole", STEPS, make, before=draw)
-    genuine, failing = Exchange.scatter, iter([False, False, True] + [False] * STEPS)
+    genuine, failing = Exchange.gather_rows, iter([False, False, True] + [False] * STEPS)
 
-    def fail_once(self: Exchange, *frames: Any) -> torch.Tensor:
+    def fail_once(self: Exchange, row: Any, **options: Any) -> Any:
         if next(failing):
             raise ExchangeFailed("a peer has hung up")
-        return genuine(self, *frames)
+        return genuine(self, row, **options)
 
-    monkeypatch.setattr(Exchange, "scatter", fail_once)
+    monkeypatch.setattr(Exchange, "gather_rows", fail_once)
     assert life(tmp_path / "run", STEPS, make, before=draw) == whole
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
@@ -292,10 +292,10 @@ def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed
         with torch.no_grad():
             parts["extras"]["ema"].weight.mul_(0.9)
 
-    def fail(self: Exchange, *frames: Any) -> torch.Tensor:
+    def fail(self: Exchange, row: Any, **options: Any) -> Any:
         raise ExchangeFailed("a peer has hung up")
 
-    monkeypatch.setattr(Exchange, "scatter", fail)
+    monkeypatch.setattr(Exchange, "gather_rows", fail)
     with pytest.raises(unbroken.StepLost, match=r"extras \['ema'\] have changed within it"):
         life(tmp_path / "run", STEPS, lambda: {"model": Tiny(), "extras": {"ema": nn.Linear(2, 2)}}, before=average)
 

@@ -77,14 +77,14 @@ def test_I13_a_run_closed_inside_a_step_goes_on_as_if_the_step_had_never_begun(t
 @pytest.mark.parametrize("own", [True, False], ids=["Batches", "stateful"])
 def test_I8_a_step_repeated_in_place_draws_the_same_numbers_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: bool) -> None:
     whole = life(tmp_path / "whole", STEPS, own=own)
-    genuine, left = Exchange.scatter, iter([False] * (HIT - 1) + [True] + [False] * STEPS)
+    genuine, left = Exchange.gather_rows, iter([False] * (HIT - 1) + [True] + [False] * STEPS)
 
-    def fail_once(self: Exchange, *frames: Any) -> torch.Tensor:
+    def fail_once(self: Exchange, row: Any, **options: Any) -> Any:
         if next(left):
             raise ExchangeFailed("a peer has hung up")
-        return genuine(self, *frames)
+        return genuine(self, row, **options)
 
-    monkeypatch.setattr(Exchange, "scatter", fail_once)
+    monkeypatch.setattr(Exchange, "gather_rows", fail_once)
     assert life(tmp_path / "run", STEPS, own=own) == whole
     certificate = unbroken.open(tmp_path / "run").certify(tmp_path / "whole")
     assert (certificate.grade, certificate.generations) == ("exact", 1), certificate.problems

@@ -182,15 +182,15 @@ def test_I8_a_failed_collective_in_one_process_loses_the_step_and_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inside: bool
 ) -> None:
     whole = own_loop(tmp_path / "whole", 4, inside=inside)
-    genuine, fails = Exchange.scatter, iter([False, False, True])
+    genuine, fails = Exchange.gather_rows, iter([False, False, True])
 
-    def scatter(self: Exchange, *given: Any) -> torch.Tensor:
+    def fail_once(self: Exchange, row: Any, **options: Any) -> Any:
         if next(fails):
             raise ExchangeFailed("a peer has hung up")
-        return genuine(self, *given)
+        return genuine(self, row, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Exchange, "scatter", scatter)
+        patch.setattr(Exchange, "gather_rows", fail_once)
         with pytest.raises(unbroken.StepLost, match=r"step 3: a collective failed inside run\.update\(\).*hung up"):
             own_loop(tmp_path / "run", 4, inside=inside)
     assert own_loop(tmp_path / "run", 4, inside=inside) == whole[2:]

@@ -13,7 +13,8 @@ import torch.distributed as dist
 from tests.rigs.thread_exchange import bits_of
 from unbroken.core.order.units import blocks
 from unbroken.training.step.exchange import Exchange, ExchangeFailed, join_world
-from unbroken.training.step.reduce import OrderedReduction, RankFacts, UnitFacts
+from unbroken.training.step.facts import RankFacts, UnitFacts
+from unbroken.training.step.reduce import OrderedReduction
 
 NUM_UNITS = 8
 """On three ranks their blocks are covered by 2, 2 and 1 nodes: what the ranks send is not equally long."""

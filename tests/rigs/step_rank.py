@@ -14,7 +14,7 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.state.tree import Item, write_item
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied, Update
 
 CPU = torch.device("cpu")

@@ -72,10 +72,14 @@ class ThreadExchange(Exchange):
     def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.copy_(self._swap(tensor, torch.Tensor.clone)[0])
 
-    def scatter(self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None) -> torch.Tensor:
+    def scatter(
+        self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None, *, skip_own: bool = False
+    ) -> torch.Tensor:
         assert frames.dtype == torch.uint8 and frames.numel() == sum(sent), "what is sent is what was announced"
         arrived = self._swap(torch.split(frames, sent), lambda theirs: theirs[self.rank].clone())
         assert [part.numel() for part in arrived] == received, "what arrives is what was expected"
+        if skip_own:
+            arrived[self.rank].fill_(0xFF)
         return torch.cat(arrived) if out is None else torch.cat(arrived, out=out)
 
     def gather(self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False) -> torch.Tensor:

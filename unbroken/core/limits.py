@@ -98,8 +98,8 @@ COLLECTIVE_TIMEOUT_S = 600.0
 MAX_ATTEMPTS = 3
 """In-place attempts at a step before the processes are restarted."""
 
-MAX_UNITS = 2048
-"""Units of a step: the step's journal record, some 45 bytes for each of them, must fit one message."""
+MAX_UNITS = 1 << 20
+"""Units of a step. Every rank receives 65 bytes for each."""
 
 MAX_THREADS = 1024
 """Intra-op threads of a rank; OpenMP ends the process where it cannot start as many as it is told."""

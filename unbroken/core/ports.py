@@ -10,7 +10,8 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timezone
 from typing import Protocol
 
@@ -122,6 +123,20 @@ def environment(name: str, default: str = "") -> str:
 def set_environment(name: str, value: str) -> None:
     """Change one environment variable of this process."""
     os.environ[name] = value
+
+
+@contextmanager
+def temporary_environment(name: str, value: str) -> Iterator[None]:
+    """Change one environment variable for the duration of a block."""
+    before = os.environ.get(name)
+    os.environ[name] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = before
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:

@@ -12,6 +12,8 @@ import math
 import warnings
 from typing import NamedTuple
 
+import numpy as np
+
 from unbroken.core.errors import AnomalyWarning, GaveUp, NoCheckpoint, StepLost
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -23,7 +25,7 @@ from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.anomalies import Action, Anomalies, Window, judge, window_of
 from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.reduce import Reduced, UnitFacts, from_bits
+from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Applied
 
 
@@ -119,10 +121,10 @@ class AnomalyGuard:
     def _is_told(self, reduced: Reduced) -> bool:
         """Schedule a rollback and return True if any rank reports that an earlier state was non-finite."""
         step = self._counters.step + 1
-        told = [f.poisoned or (step - 1 if f.bad_norm else 0) for f in (rank.flags for rank in reduced.facts)]
-        if self.rules.nan == "ignore" or not any(told):
+        flags = reduced.facts.flags
+        first = flags.poisoned or (step - 1 if flags.bad_norm else 0)
+        if self.rules.nan == "ignore" or not first:
             return False
-        first = min(poisoned for poisoned in told if poisoned)
         reason = self._startup.link.poison or f"the gradient or the state of step {first} was not finite"
         self._plan_back(Rollback(step, first - 1, reason))
         return True
@@ -231,13 +233,9 @@ class AnomalyGuard:
 
 def _whose(reduced: Reduced) -> str:
     """Which unit's loss is not finite, and which rank computed it."""
-    found = [(rank, unit) for rank, facts in enumerate(reduced.facts) for unit in facts.units if _is_bad(unit)]
-    if not found:
+    units = reduced.facts.units
+    found = units[(units["weight"] > 0) & ~np.isfinite(units["loss"])]
+    if not len(found):
         return ""
-    rank, unit = min(found, key=lambda pair: pair[1].unit)
-    more = f" and of {len(found) - 1} more" if len(found) > 1 else ""
-    return f" (that of unit {unit.unit} on rank {rank} is {from_bits(unit.loss)}{more})"
-
-
-def _is_bad(unit: UnitFacts) -> bool:
-    return bool(unit.weight and unit.loss) and not math.isfinite(from_bits(unit.loss))
+    first, more = found[0], f" and of {len(found) - 1} more" if len(found) > 1 else ""
+    return f" (that of unit {first['unit']} on rank {first['rank']} is {first['loss']}{more})"

@@ -35,7 +35,7 @@ from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
 from unbroken.training.timing import EvaluationTimer, IntervalTuner, start_facts
 

@@ -52,7 +52,7 @@ from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
 from unbroken.training.session import DriverHooks, Session
 from unbroken.training.startup import Startup, device_of
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.reduce import Flags, bits
+from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.roles import Roles
 from unbroken.training.step.update import Applied, loss_bits
 from unbroken.training.step_report import MAX_GATHERED_RANKS, StepReport, StepTotal, add_reports, gather_reports

@@ -6,6 +6,7 @@ import contextlib
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import Plan
+from unbroken.core.order.ledger import fold_digests
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.store.logs.journal import read_ends
@@ -25,9 +26,12 @@ class RecomputedSteps:
     def compare(self, step: int, applied: Applied) -> str:
         """Describe the first difference, or return "". Later ones follow from it and are not reported."""
         before = self._before.pop(step, None)
-        if before is None or (before.units, before.loss, before.status) == (applied.units, applied.loss_bits, applied.status):
+        if before is None:
+            return ""
+        is_same_batch = fold_digests(before.units) == fold_digests(applied.units)
+        if is_same_batch and (before.loss, before.status) == (applied.loss_bits, applied.status):
             return ""
         self._before.clear()
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
-        return f"inexact resume: step {step} was recomputed with a different {'batch' if before.units != applied.units else 'loss'}"
+        return f"inexact resume: step {step} was recomputed with a different {'loss' if is_same_batch else 'batch'}"

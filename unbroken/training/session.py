@@ -28,7 +28,7 @@ from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 

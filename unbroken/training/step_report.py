@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.reduce import Flags, from_bits
+from unbroken.training.step.facts import Flags, from_bits
 
 MAX_GATHERED_RANKS = 8
 

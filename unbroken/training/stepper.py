@@ -27,8 +27,9 @@ from unbroken.training.startup import Startup
 from unbroken.training.step.anomalies import Action
 from unbroken.training.step.clipping import Clipper
 from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.step.facts import Flags, RankFacts, UnitFacts, share_facts
 from unbroken.training.step.micro import Batch, Micro
-from unbroken.training.step.reduce import Flags, RankFacts, Reduced, UnitFacts
+from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.ring import RingUpdate
 from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.sharded import ShardedUpdate
@@ -165,13 +166,13 @@ class Stepper:
             units.append(UnitFacts(unit.unit, unit_digest(unit.ids), unit.weight, "", samples=unit.weight))
         told = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._checkpointer.flags(stop))
         try:
-            facts = self._exchange.share(told, RankFacts)
+            facts = share_facts(self._exchange, told, self._update.reduction.shares.most_units)
         except ExchangeFailed as error:
             self._outcome = False
             self._refuse(error)
             return True
         self._outcome, self.is_inside = True, False
-        self._commit(passed_over(facts, reason), Reduced(facts=facts, total_weight=0), now_s())
+        self._commit(passed_over(facts, reason), Reduced(facts), now_s())
         self._guard.passed_over()
         failpoint("step.applied")
         return True
@@ -299,7 +300,7 @@ class Stepper:
         return applied
 
     def _commit(self, applied: Applied, reduced: Reduced, now_s: float) -> None:
-        self.told = [rank.flags for rank in reduced.facts]
+        self.told = [reduced.facts.flags]
         self._was_skipped = bool(applied.reason)
         self._count(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)

@@ -28,7 +28,7 @@ from unbroken.training.config import resolve
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
 
 STEP = Applied(loss=1.0, loss_bits="0" * 16, status="applied", num_samples=8, units=("0" * 32,))

@@ -130,7 +130,7 @@ WRONG: list[tuple[Callable[[], dict[str, Any]], type[Exception], str]] = [
     (lambda: {"resume": "yes"}, ValueError, "resume='yes'"),
     (lambda: {"steps": 3}, TypeError, r"unknown options \['steps'\]"),
     (lambda: {"seed": -1}, ValueError, "seed must be"),
-    (lambda: {"units": 4000}, ValueError, "at most 2048 micro-batches"),
+    (lambda: {"units": 2**20 + 1}, ValueError, "at most 1048576 micro-batches"),
     (lambda: {"units": 16}, ValueError, "units=16 with global_batch=8: some units would always be empty"),
     (lambda: {"threads": 100_000}, ValueError, "at most 1024 per rank"),
     (lambda: {"optimizer": None}, TypeError, "optimizer= got nothing"),

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from unbroken.checkpoint.certificate.samples import ExpectedUnits
 from unbroken.core.errors import Damaged, NoCheckpoint
+from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, Generation, JournalLine, Loss, RootRecord, StepRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import first_chain, read_journal
@@ -250,10 +251,11 @@ class _Reader:
             self._problem(f"{self._path} line {number}: the ranks' clock {clock} is no cut of all ranks at step {record.step}")
         if record.step <= attempt.end and self._expected is not None:
             wanted = self._expected(record.step)
-            if tuple(wanted) != record.units:
+            if record.units not in (tuple(wanted), fold_digests(wanted)):
                 self._history.samples_as_ordered = False
                 units = [i for i in range(max(len(wanted), len(record.units))) if wanted[i : i + 1] != record.units[i : i + 1]]
-                self._problem(f"{self._path} line {number}: step {record.step} did not compute the samples of its units {units}")
+                which = "" if len(record.units) == len(fold_digests(wanted)) < len(wanted) else f" {units}"
+                self._problem(f"{self._path} line {number}: step {record.step} did not compute the samples of its units{which}")
 
     def _check_end(self, lines: int) -> None:
         attempt = self._attempt

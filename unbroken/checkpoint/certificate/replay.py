@@ -13,6 +13,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from unbroken.core.errors import Damaged
+from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, CommitEntry, Generation, JournalLine, RootRecord, StepRecord
 from unbroken.core.replay import Parted
 from unbroken.store import paths
@@ -151,7 +152,7 @@ def replayable(repository: Repository) -> list[Replayable]:
 def parted(ours: StepRecord, theirs: StepRecord) -> Parted | None:
     """Return the first difference between a replayed step and its record, `theirs`, or None."""
     told = (
-        ("samples", " ".join(ours.units), " ".join(theirs.units)),
+        ("samples", " ".join(fold_digests(ours.units)), " ".join(fold_digests(theirs.units))),
         ("number of samples", str(ours.num_samples), str(theirs.num_samples)),
         ("loss", _loss(ours), _loss(theirs)),
         ("status", ours.status, theirs.status),

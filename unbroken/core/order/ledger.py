@@ -5,7 +5,7 @@ The metadata comes from files that may be damaged or malicious, so it is validat
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
@@ -30,6 +30,9 @@ SKIPS = "/skips"
 MAX_NAMED = 16
 """Differing facts that one refusal names."""
 
+MAX_LISTED_UNITS = 64
+"""The journal lists the digests of up to this many units of a step. Part of the format."""
+
 _DIGEST_BYTES = 16
 _WHERE = "run.json"
 
@@ -37,6 +40,17 @@ _WHERE = "run.json"
 def unit_digest(ids: NDArray[np.int64]) -> str:
     """32 hex digits: BLAKE3-128 over the unit's sample ids as little-endian int64, in the order they came out of the loader."""
     return blake3(np.ascontiguousarray(ids, dtype="<i8").tobytes()).hexdigest(length=_DIGEST_BYTES)
+
+
+def fold_digests(digests: Sequence[str] | NDArray[np.bytes_]) -> tuple[str, ...]:
+    """Return a step's unit digests as the journal stores them: a few as they are, and more as one digest of their concatenation.
+
+    Idempotent. Older journals list every unit, so fold both sides before comparing.
+    """
+    if len(digests) <= MAX_LISTED_UNITS:
+        return tuple(digests.astype(str).tolist() if isinstance(digests, np.ndarray) else digests)
+    joined = digests.tobytes() if isinstance(digests, np.ndarray) else "".join(digests).encode()
+    return (blake3(joined).hexdigest(length=_DIGEST_BYTES),)
 
 
 def describe(kind: str, order: SampleOrder) -> dict[str, Any]:

@@ -13,13 +13,14 @@ from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import SaveWarning, StepLost
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_REASON_CHARS
 from unbroken.core.messages import Journal, Plan
+from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import EventRecord, Record, StepRecord
 from unbroken.training.recovery.agent_client import AgentClient, AgentLost
 from unbroken.training.recovery.snapshots import Taken
 from unbroken.training.step.update import Applied
 
 RECORDS_BYTES = MAX_MESSAGE_BYTES - 1024
-"""Limit on the records in one message. A step takes about 150 bytes, plus 35 per unit."""
+"""Limit on the records in one message. A step takes about 150 bytes, plus 35 per listed unit."""
 
 MAX_FACT_CHARS = 4000
 """Limit on user text in an event, such as an error, so that the message fits."""
@@ -70,7 +71,7 @@ class JournalClient:
         record = StepRecord(
             step=step,
             attempt=attempt,
-            units=applied.units,
+            units=fold_digests(applied.units),
             num_samples=applied.num_samples,
             loss=applied.loss_bits,
             clock=((self._plan.generation, step, self._world_size),),

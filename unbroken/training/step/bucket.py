@@ -1,203 +1,247 @@
-"""Gradient buckets: a rank's partial sums of a group of tensors, and their communication buffers.
+"""Gradient buckets: groups of tensors that are summed over the ranks in place.
 
-Buckets only determine what is sent when. Sums are elementwise along the tree over units, so bucketing affects no bits (I14).
+A bucket has one flat buffer. It receives the rank's own gradients, is sent from, and finally holds the result, of which `.grad` is a view.
+Incoming slices land in scratch space that all buckets share. Sums are elementwise, so the grouping affects no bits (I14).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
+import numpy as np
 import torch
 
-from unbroken.core.order.tree import Node, cover, merge
+from unbroken.core.order.tree import Node, cover, merge, span
 from unbroken.core.order.units import blocks
+from unbroken.state.tensors import empty_host
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.flat import ALIGN, FlatLayout, Sums
+from unbroken.training.step.flat import FlatLayout, Sums, sum_type
 from unbroken.training.step.partial import Partial, add
+from unbroken.training.step.row_sum import Indices, RowSum
 
 BUCKET_BYTES = 25 << 20
-"""A bucket is closed at this size: large enough that a collective's latency does not matter, small enough to leave during backward."""
-
-
-class Arrived(NamedTuple):
-    """What a bucket's exchange gave: every rank's head, in rank order, and the sum of each tensor over all units."""
-
-    heads: list[torch.Tensor]
-    whole: Partial
+"""The size of a bucket, as in DDP. A larger tensor gets its own bucket, which is exchanged in chunks of this size."""
 
 
 class Shares:
-    """Who computes what: the blocks of all ranks, and the tree nodes that cover each block."""
+    """The units of each rank, and the tree nodes that cover them.
+
+    A rank sends one partial sum per node. All ranks send their first node in one round, then their second, and so on.
+    """
 
     def __init__(self, num_units: int, world_size: int, interleave: int = 1) -> None:
         self.num_units = num_units
         self.world_size = world_size
         self.blocks = blocks(num_units, world_size, interleave)
         self.covers = [cover(block, num_units) if len(block) else [] for block in self.blocks]
+        self.most_units = max(map(len, self.blocks))
         self.most_nodes = max(map(len, self.covers))
+        self.num_nodes = sum(map(len, self.covers))
+        self.sends = np.arange(self.most_nodes)[:, None] < [len(nodes) for nodes in self.covers]
+        """By round and rank: whether the rank has a node to send."""
+
+    @cached_property
+    def row_sum(self) -> RowSum:
+        """The sum over all nodes, in the order in which they arrive."""
+        return RowSum([self.covers[rank][turn] for turn, rank in np.argwhere(self.sends)], self.num_units)
+
+    @cached_property
+    def most_held(self) -> int:
+        """The most partial sums that a rank holds while it computes a further unit."""
+        return max(i + (len(span(node, self.num_units)) - 1).bit_length() for nodes in self.covers for i, node in enumerate(nodes))
+
+
+class Scaling(NamedTuple):
+    """What the units' weights imply: the shift of each node in order of arrival, and the divisor of the summed gradients."""
+
+    shifts: Indices
+    divisor: float
+
+
+class Scratch:
+    """Named temporary buffers, reused by all chunks and steps. On CPU, fresh pages are several times slower to write."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._buffers: dict[str, torch.Tensor] = {}
+
+    def get(self, name: str, size: int, dtype: torch.dtype) -> torch.Tensor:
+        """Return a vector with arbitrary contents."""
+        size_bytes = size * dtype.itemsize
+        if name not in self._buffers or len(self._buffers[name]) < size_bytes:
+            self._buffers.pop(name, None)
+            self._buffers[name] = _empty(size_bytes, torch.uint8, self._device).zero_()
+        return self._buffers[name][:size_bytes].view(dtype)
 
 
 class Bucket:
-    """A group of tensors that are reduced together. `indices` are their positions; `head_bytes` reserves space for step metadata.
+    """Tensors of one dtype that are reduced together. Memory is allocated on first use.
 
-    A frame holds the header, the shifts of the rank's sums (int64, padded to the largest count of any rank), then a slice of each sum.
-    Partial sums are held until packed. Send, receive and result buffers are reused across steps, because fresh pages are several times
-    slower to write.
+    Args:
+        indices: The positions of the bucket's tensors in `forms`.
+        forms: Tensors with the shapes and dtypes of the results.
+        shares: The units of all ranks.
+        device: The device of the collectives.
+        chunk_bytes: The most that is exchanged at once.
     """
 
     def __init__(
-        self, indices: Sequence[int], tensors: Sequence[torch.Tensor], shares: Shares, exchange: Exchange, head_bytes: int
+        self, indices: Sequence[int], forms: Sequence[torch.Tensor], shares: Shares, device: torch.device, chunk_bytes: int
     ) -> None:
-        self.indices = list(indices)
-        self.layout = FlatLayout([tensors[i] for i in indices])
+        self.indices = tuple(indices)
         self.nodes: dict[Node, Partial] = {}
-        self._shares = shares
-        self._exchange = exchange
-        self._head_bytes = head_bytes
-        self._slices = [size // exchange.world_size for size in self.layout.padded(exchange.world_size)]
-        self._slice_bytes = sum(n * t.itemsize for n, t in zip(self._slices, self.layout.types, strict=True))
-        self._slices_begin = head_bytes + (8 * shares.most_nodes + ALIGN - 1) // ALIGN * ALIGN
-        self._frame_bytes = [self._slices_begin + len(nodes) * self._slice_bytes for nodes in shares.covers]
-        self._packed: set[tuple[int, int]] = set()
-        self.renew()
+        self._forms = [forms[index] for index in indices]
+        self._shares, self._device = shares, device
+        self._dtype = self._forms[0].dtype
+        self._sum_type = sum_type(self._dtype)
+        self._wire_type = self._dtype if shares.most_units == 1 else self._sum_type  # a single gradient is exact in its own dtype
+        self.holds_first_node = self._wire_type is self._dtype
+        self._layout = FlatLayout([form.numel() for form in self._forms], shares.world_size, max(1, chunk_bytes // self._dtype.itemsize))
+        self._filled: set[int] = set()
+
+    @cached_property
+    def flat(self) -> torch.Tensor:
+        """The buffer."""
+        flat = _empty(self._layout.size, self._dtype, self._device)
+        for gap in self._layout.gaps():
+            flat[gap].zero_()
+        return flat
+
+    @cached_property
+    def views(self) -> list[torch.Tensor]:
+        """Each tensor's part of the buffer."""
+        return [self.flat[start:stop].view(form.shape) for (start, stop), form in zip(self._layout.spans, self._forms, strict=True)]
 
     @property
-    def wire_bytes(self) -> int:
-        """Bytes of the wire buffers on the rank with the most."""
-        world_size = self._exchange.world_size
-        if world_size == 1:
-            return 0
-        return max(self._frame_bytes) * world_size + sum(self._frame_bytes) + self._slice_bytes * world_size
+    def size_bytes(self) -> int:
+        """The peak size of the buffer, the other partial sums and the gradients of the current unit."""
+        own, wide, held = self._dtype.itemsize, self._sum_type.itemsize, self._shares.most_held
+        if self._shares.world_size == 1:
+            return self._layout.size * ((held + 1) * wide + (own if own < wide else 0))
+        return self._layout.size * ((held + 1) * wide + (2 * own if own < wide else 0) if held else own)
 
-    def renew(self) -> None:
-        """Use other memory from here on: a collective that failed may still write to the old one."""
-        self._wire: dict[str, torch.Tensor] = {}
-        self._regions: dict[tuple[int, int], list[tuple[torch.Tensor, int, int]]] = {}
+    @property
+    def scratch_bytes(self) -> int:
+        """The scratch space that `exchange` needs."""
+        shares, (_, chunk) = self._shares, self._layout.chunks[0]
+        if shares.world_size == 1:
+            return 0
+        rows = shares.num_nodes * chunk // shares.world_size
+        staged = chunk if shares.most_nodes > self.holds_first_node else 0
+        return (rows + staged) * self._wire_type.itemsize + (self._wire_type is not self._sum_type) * rows * self._sum_type.itemsize
 
     def reset(self) -> None:
-        """Forget the units of an attempt."""
-        self.nodes.clear()
-        self._packed.clear()
+        """Discard the units of an attempt."""
+        self.nodes = {}
+        self._filled.clear()
 
-    def add(self, unit: int, values: Sums, shift: int) -> None:
-        """Take one unit's values over and add finished neighbours. They are ours from here on and are written."""
-        places = self.layout.places
-        sums: Sums = [None if v is None else v.to(self.layout.types[places[i][0]]) for i, v in enumerate(values)]
-        self.nodes[Node(0, unit)] = Partial(shift, sums)
-        self.nodes = merge(self.nodes, add, self._shares.num_units)
+    def put(self, position: int, value: torch.Tensor) -> None:
+        """Copy one gradient of the rank's first unit into the buffer, ahead of `add`. Requires `holds_first_node`."""
+        self.views[position].copy_(value)
+        self._filled.add(position)
 
-    def whole(self) -> Partial:
-        """At world size 1: the sums over all units."""
-        (whole,) = self.nodes.values()
-        return whole
+    def add(self, node: Node, values: Sums, shift: int) -> None:
+        """Take ownership of the rank's next unit or partial sum, and add completed tree neighbours."""
+        if self.holds_first_node and not self.nodes:
+            for position, value in enumerate(values):
+                if position not in self._filled:
+                    _fill(self.views[position], value)
+            values = list(self.views)
+        else:
+            values = [None if value is None else value.to(self._device, self._sum_type) for value in values]
+        self.nodes = merge(self.nodes | {node: Partial(shift, values)}, add, self._shares.num_units)
 
-    def put(self, position: int, node: int, value: torch.Tensor | None) -> None:
-        """Write one tensor's sum over the rank's cover node number `node` into the frames; None is +0.0. Cost: one copy of it."""
-        self._packed.add((position, node))
-        flat = None if value is None else value.reshape(-1)
-        for target, start, stop in self._targets(position, node):
-            if flat is None:
-                target.zero_()
-            else:
-                target.copy_(flat[start:stop])
+    def take_nodes(self) -> list[Sums]:
+        """Hand over the rank's partial sums for `exchange`."""
+        nodes = [[None if value is None else value.contiguous() for value in sums] for _, sums in self.nodes.values()]
+        self.reset()
+        return nodes
 
-    def pack(self) -> None:
-        """Write all that is not in the frames yet, and let the sums go."""
-        mine = [self.nodes[node] for node in self._shares.covers[self._exchange.rank]]
-        for number, (_, sums) in enumerate(mine):
-            for position, value in enumerate(sums):
-                if (position, number) not in self._packed:
-                    self.put(position, number, value)
-        shifts = torch.tensor([shift for shift, _ in mine], dtype=torch.int64, device=self._exchange.device)
-        for destination in range(self._exchange.world_size):
-            self._shifts(self._frame(destination), len(mine)).copy_(shifts)
-        self.nodes.clear()
+    def exchange(self, over: Exchange, nodes: Sequence[Sums], scaling: Scaling, scratch: Scratch) -> None:
+        """Replace the buffer's contents by the sum over all units. Does not wait for the device.
 
-    @torch.no_grad()
-    def exchange(self, over: Exchange, head: torch.Tensor | None = None) -> Arrived:
-        """Send the frames, walk the rest of the tree on this rank's slice, gather the finished slices. Raises ExchangeFailed.
+        For each chunk, a rank receives its slice of everybody's partial sums, completes the tree on it and gathers the other slices.
 
-        Cost: an all-to-all and an all-gather of the bucket, log2 W additions of a slice; between the two the device is waited for.
+        Raises:
+            ExchangeFailed: A collective failed.
         """
-        rank, sizes = over.rank, self._frame_bytes
-        if head is not None:
-            for destination in range(over.world_size):
-                self._frame(destination)[: self._head_bytes].copy_(head)
-        sent = [sizes[rank] * (destination != rank) for destination in range(over.world_size)]
-        received = [size * (source != rank) for source, size in enumerate(sizes)]
-        frames, arrived = self._buffer("frames", sum(sent)), self._buffer("arrived", sum(received))
-        parts = list(torch.split(over.scatter(frames, sent, received, arrived), received))
-        parts[rank] = self._frame(rank)
-        return Arrived([part[: self._head_bytes] for part in parts], self._gather(over, parts))
+        for start, stop in self._layout.chunks:
+            chunk = self.flat[start:stop]
+            mine = chunk.view(over.world_size, -1)[over.rank]
+            rows = self._scatter(over, nodes, start, stop, scratch)
+            total = mine if self._dtype is self._sum_type else rows[0]
+            self._shares.row_sum(rows, scaling.shifts, out=total)
+            if scaling.divisor != 1.0:
+                torch._foreach_div_([total], scaling.divisor)  # the kernel of world size 1; div_ rounds differently on CUDA
+            if total is not mine:
+                mine.copy_(total)
+            over.gather(mine, chunk)
 
-    def _shifts(self, frame: torch.Tensor, num: int) -> torch.Tensor:
-        return frame[self._head_bytes : self._head_bytes + 8 * num].view(torch.int64)
-
-    def _buffer(self, name: str, size_bytes: int) -> torch.Tensor:
-        if name not in self._wire:
-            self._wire[name] = torch.zeros(size_bytes, dtype=torch.uint8, device=self._exchange.device)
-        assert self._wire[name].numel() == size_bytes
-        return self._wire[name]
-
-    def _frame(self, destination: int) -> torch.Tensor:
-        """What goes to this rank; our own part stays where it is."""
-        rank, world_size = self._exchange.rank, self._exchange.world_size
-        size = self._frame_bytes[rank]
-        if destination == rank:
-            return self._buffer("own", size)
-        start = (destination - (destination > rank)) * size
-        return self._buffer("frames", size * (world_size - 1))[start : start + size]
-
-    def _targets(self, position: int, node: int) -> list[tuple[torch.Tensor, int, int]]:
-        """Where in the frames a tensor's elements [start, stop) lie."""
-        key = (position, node)
-        if key not in self._regions:
-            group = self.layout.places[position][0]
-            dtype = self.layout.types[group]
-            before = sum(n * t.itemsize for n, t in zip(self._slices[:group], self.layout.types, strict=False))
-            base = self._slices_begin + node * self._slice_bytes + before
-            found = []
-            for destination, offset, start, stop in self.layout.regions(position, self._slices):
-                first = base + offset * dtype.itemsize
-                target = self._frame(destination)[first : first + (stop - start) * dtype.itemsize].view(dtype)
-                found.append((target, start, stop))
-            self._regions[key] = found
-        return self._regions[key]
-
-    def _gather(self, over: Exchange, arrived: Sequence[torch.Tensor]) -> Partial:
-        """The rest of the tree on this rank's slice of everybody's partial sums, then all finished slices."""
-        nodes: dict[Node, Partial] = {}
-        came = list(zip(self._shares.covers, arrived, strict=True))
-        shifts = iter(torch.cat([self._shifts(part, len(cover_nodes)) for cover_nodes, part in came]).tolist())
-        for cover_nodes, part in came:
-            offset = self._slices_begin
-            for node in cover_nodes:
-                slices: Sums = []
-                for count, dtype in zip(self._slices, self.layout.types, strict=True):
-                    slices.append(part[offset : offset + count * dtype.itemsize].view(dtype))
-                    offset += count * dtype.itemsize
-                nodes[node] = Partial(next(shifts), slices)
-        done = merge(nodes, add, self._shares.num_units)
-        assert len(done) == 1, f"the tree did not close: {sorted(done)}"
-        ((shift, sums),) = done.values()
-        flats = []
-        for group, part_sum in enumerate(sums):
-            assert part_sum is not None
-            out = self._buffer(f"sums {group}", part_sum.nbytes * over.world_size).view(part_sum.dtype)
-            flats.append(over.gather(part_sum, out))
-        return Partial(shift, [self.layout.view(flats, index) for index in range(len(self.layout.tensors))])
+    def _scatter(self, over: Exchange, nodes: Sequence[Sums], start: int, stop: int, scratch: Scratch) -> torch.Tensor | list[torch.Tensor]:
+        """Return this rank's slice of a chunk for every node, in the dtype of the sum."""
+        shares, chunk, width = self._shares, self.flat[start:stop], (stop - start) // over.world_size
+        rows = scratch.get("received", shares.num_nodes * width, self._wire_type).view(-1, width)
+        stays = bool(nodes) and self._dtype is self._sum_type and shares.row_sum.is_pairwise  # then our own slice needs no copy
+        for turn, target in enumerate(rows.split(shares.sends.sum(axis=1).tolist())):  # type: ignore[no-untyped-call]
+            if turn >= len(nodes):
+                source = chunk[:0]
+            elif turn == 0 and self.holds_first_node:
+                source = chunk
+            else:
+                source = scratch.get("staged", stop - start, self._wire_type)
+                for position, in_tensor, in_chunk in self._layout.overlaps(start, stop):
+                    value = nodes[turn][position]
+                    _fill(source[in_chunk], None if value is None else value.view(-1)[in_tensor])
+            sent, received = [source.nbytes // over.world_size] * over.world_size, (shares.sends[turn] * rows[0].nbytes).tolist()
+            over.scatter(source.view(torch.uint8), sent, received, target.view(-1).view(torch.uint8), skip_own=stays and turn == 0)
+        if stays:
+            apart = list(rows.unbind())
+            apart[shares.sends[0, : over.rank].sum()] = chunk.view(-1, width)[over.rank]
+            return apart
+        return rows if rows.dtype is self._sum_type else scratch.get("widened", rows.numel(), self._sum_type).view_as(rows).copy_(rows)
 
 
-def split(tensors: Sequence[torch.Tensor], limit_bytes: int) -> list[list[int]]:
-    """Indices of the tensors of each bucket, from the last tensor to the first: the order in which backward finishes gradients."""
-    found: list[list[int]] = [[]]
-    filled = 0
-    for index in reversed(range(len(tensors))):
-        size = tensors[index].numel() * tensors[index].element_size()
-        if found[-1] and filled + size > limit_bytes:
-            found.append([])
-            filled = 0
-        found[-1].append(index)
-        filled += size
-    return found
+def split(indices: Iterable[int], forms: Sequence[torch.Tensor], limit_bytes: int) -> list[tuple[int, ...]]:
+    """Group tensors by dtype and size, in the order in which backward usually completes the groups: last tensors first."""
+    groups: list[list[int]] = []
+    filling: dict[torch.dtype, tuple[list[int], int]] = {}
+    for index in sorted(indices, reverse=True):
+        form = forms[index]
+        group, size = filling.get(form.dtype, ([], 0))
+        if not group or size + form.nbytes > limit_bytes:
+            group, size = [], 0
+            groups.append(group)
+        group.append(index)
+        filling[form.dtype] = (group, size + form.nbytes)
+    return sorted(map(tuple, groups), key=lambda group: -group[-1])
+
+
+def peak_bytes(buckets: Sequence[Bucket]) -> int:
+    """Return the memory that these buckets need together."""
+    return sum(bucket.size_bytes for bucket in buckets) + max((bucket.scratch_bytes for bucket in buckets), default=0)
+
+
+def gradient_buffer_bytes(parameters: Iterable[torch.Tensor], num_units: int, world_size: int) -> int:
+    """Return the peak bytes of unsharded gradients on one rank, including `.grad` itself. Allocates nothing.
+
+    Args:
+        parameters: The model's parameters, on any device including meta. Frozen ones cost nothing.
+        num_units: The micro-batches in a step.
+        world_size: The number of ranks.
+    """
+    trained, shares = [p for p in parameters if p.requires_grad], Shares(num_units, world_size)
+    groups = split(range(len(trained)), trained, BUCKET_BYTES)
+    return peak_bytes([Bucket(group, trained, shares, torch.device("meta"), BUCKET_BYTES) for group in groups])
+
+
+def _empty(size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    return empty_host((size,), dtype) if device.type == "cpu" else torch.empty(size, dtype=dtype, device=device)
+
+
+def _fill(target: torch.Tensor, value: torch.Tensor | None) -> None:
+    if value is None:
+        target.zero_()
+    else:
+        target.copy_(value)

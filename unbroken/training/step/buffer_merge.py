@@ -25,9 +25,6 @@ from unbroken.state.model_state import ModelState
 from unbroken.state.tensors import name_of
 from unbroken.training.step.live_buffers import LiveBuffers, Packed, Replacements, tensor_bytes
 
-INLINE_BYTES = 2048
-"""Room for a rank's report in the step's own collective. A larger report takes one more gather."""
-
 _OWN_LOOP = "For the result of plain PyTorch, keep your own loop with unbroken.follow(), or update the buffer after run.step()."
 
 
@@ -60,8 +57,8 @@ class BufferMerge:
             writes[_Write(tuple(unit), tensor_bytes(flat))] += 1
         return msgspec.msgpack.encode(_Report(list(writes.items()), replaced)) if writes or replaced else b""
 
-    def apply(self, reports: Sequence[bytes], num_units: int) -> None:
-        """Write the combined values. `num_units` counts the units with a weight.
+    def apply(self, reports: Sequence[tuple[bytes, int]], num_units: int) -> None:
+        """Write the combined values. Each report comes with the number of ranks that made it. `num_units` counts the units with a weight.
 
         Raises:
             ValueError: Units wrote values that cannot be combined. No buffer has been changed.
@@ -69,7 +66,7 @@ class BufferMerge:
         integers = self._buffers.integers
         values: defaultdict[int, Counter[bytes]] = defaultdict(Counter)
         replaced: Replacements = {}
-        for raw, num_ranks in Counter(filter(None, reports)).items():
+        for raw, num_ranks in reports:
             report = msgspec.msgpack.decode(raw, type=_Report)
             for write, count in report.writes:
                 start = 0

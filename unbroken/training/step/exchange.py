@@ -1,7 +1,7 @@
-"""All-to-all and all-gather on a private process group that can be rebuilt without restarting the process.
+"""Collectives on private process groups that can be rebuilt without restarting the process.
 
-A failed attempt drops the group. That closes its connections, so peers fail immediately instead of timing out. All ranks can then create a
-new group under a new name in the same store.
+A failed attempt drops the groups, so peers fail promptly instead of timing out. All ranks can then create new groups under a new name in
+the same store.
 """
 
 from __future__ import annotations
@@ -12,18 +12,24 @@ import datetime
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
 import torch.distributed as dist
+from numpy.typing import NDArray
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.rendezvous import rendezvous
 
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
-from unbroken.core.ports import environment, failpoint
+from unbroken.core.ports import environment, failpoint, temporary_environment
+from unbroken.training.step.connection import Connection, MonitoredConnection, new_group
 from unbroken.training.step.rounds import launch_round
+
+DIRECT_RANKS = 16
+"""Up to this many CPU ranks use point-to-point sends. Gloo's all-gather makes two extra copies and takes 5 times the CPU time."""
 
 _times_named: Counter[str] = Counter()
 """How often this process has connected under a name: a second Run of one script must not meet the addresses of the first."""
@@ -33,18 +39,15 @@ class ExchangeFailed(RuntimeError):
     """A collective did not complete on this rank. It proves nothing about what others saw."""
 
 
-class _Connection:
-    """A shared reference to a process group, so that dropping it affects all holders."""
-
-    def __init__(self, group: Any = None) -> None:
-        self.group = group
-
-
 class Exchange:
     """Collectives among all ranks of the run. At world size 1 they return their input.
 
-    With several ranks, `store` is a key-value store for messages outside collectives, renewed with each connection. A call costs one
-    collective, with no device synchronisation beyond the backend's wait.
+    On an accelerator, `scatter` and `gather` are only queued on the current stream: call `confirm` before their results change any state.
+    The other collectives wait for the device and check their results.
+
+    Attributes:
+        store: With several ranks, a key-value store for messages outside collectives. Renewed with each connection.
+        is_peer_lost: Polled on accelerators, whose collectives would wait forever for a dead peer.
     """
 
     def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
@@ -52,7 +55,8 @@ class Exchange:
         self.rank = dist.get_rank() if dist.is_initialized() else 0
         self.world_size = dist.get_world_size() if dist.is_initialized() else 1
         self.device = device
-        self._connection = _Connection()
+        self._connection = Connection([])
+        self.is_peer_lost: Callable[[], bool] = lambda: False
         self.store: Any = None
         self._name = ""
         self._parts: dict[str, Exchange] = {}
@@ -85,60 +89,99 @@ class Exchange:
             return
         store = c10d.PrefixStore(f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store())
         _times_named[name] += 1
+        # Collectives are matched by order, so those that may overtake others need a second group. Direct sends have tags for that.
+        stores = [store] if self._is_direct else [store, c10d.PrefixStore("aside", store)]
         try:
-            self._connection = _Connection(_group_of(self.device, store, self.rank, self.world_size, self.timeout_s))
-            self.store = c10d.PrefixStore("board", store)
+            groups = [new_group(self.device, own, self.rank, self.world_size, self.timeout_s) for own in stores]
         except RuntimeError as error:
             raise ExchangeFailed(f"could not connect {self.world_size} ranks: {error}") from error
+        self.store = c10d.PrefixStore("board", store)
+        if fails_by_itself(self.device):
+            self._connection = Connection(groups)
+        else:
+            self._connection = MonitoredConnection(groups, store, self.world_size, lambda: self.is_peer_lost())  # noqa: PLW0108
 
     def abandon(self) -> None:
-        """Drop the group. Peers that wait in a collective with us fail at once."""
-        if self._connection.group is not None and not fails_by_itself(self.device):
-            self._connection.group.abort()
-        self._connection.group = None
-        for part in self._parts.values():
-            part.abandon()
+        """Drop the groups. The collectives in which peers wait for this rank fail."""
+        connections = self._connections()
+        for connection in connections:
+            connection.drop()
+        for connection in connections:
+            connection.join()
 
     def require_connected(self) -> None:
         """Raise ExchangeFailed if the group was dropped, because an aborted accelerator collective returns undefined data.
 
         Call after synchronizing with the device and before using the result.
         """
-        if self.world_size > 1 and self._connection.group is None:
-            raise ExchangeFailed("the ranks are not connected any more")
+        self._connection.check()
+        if self.world_size > 1 and not self._connection.groups:
+            raise ExchangeFailed(self._connection.reason or "the ranks are not connected any more")
 
-    def scatter(self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None) -> torch.Tensor:
-        """All-to-all of uint8: `sent[d]` bytes go to rank d, `received[s]` come from rank s, in rank order, into `out` if given."""
+    def confirm(self) -> None:
+        """Raise ExchangeFailed unless the collectives on the current stream succeeded on all ranks. Call on all ranks. Free on CPU.
+
+        A rank whose collective was aborted may have passed garbage on. It finds out before it votes, so no peer counts all votes.
+        """
+        if self.world_size == 1 or fails_by_itself(self.device):
+            return
+        torch.accelerator.current_stream(self.device).synchronize()
+        self.require_connected()
+        votes = torch.ones(1, dtype=torch.int64, device=self.device)
+        self._wait("exchange.all_reduce", lambda group: [group.allreduce([votes], dist.AllreduceOptions())])
+        count = votes.item()
+        self.require_connected()
+        if count != self.world_size:
+            raise ExchangeFailed("a collective returned corrupt data")
+
+    def scatter(
+        self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None, *, skip_own: bool = False
+    ) -> torch.Tensor:
+        """All-to-all of uint8: `sent[d]` bytes go to rank d, `received[s]` come from rank s, in rank order, into `out` if given.
+
+        With `skip_own`, the part that this rank sends to itself may be left out of the result.
+        """
         if self.world_size == 1:
             return frames
         out = torch.empty(sum(received), dtype=torch.uint8, device=frames.device) if out is None else out
-        self._wait("exchange.scatter", lambda group: [group.alltoall_base(out, frames, received, sent)])
+        if self._is_direct:
+            sources, targets = torch.split(frames, sent), torch.split(out, received)
+            self._wait("exchange.scatter", lambda group: self._send_directly(group, sources, targets, 0, skip_own))
+        else:
+            self._wait("exchange.scatter", lambda group: [group.alltoall_base(out, frames, received, sent)])
         return out
 
     def gather(self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False) -> torch.Tensor:
-        """All-gather equally sized parts into one flat tensor in rank order, using `out` if given.
+        """All-gather equally sized parts into one flat tensor in rank order, using `out` if given. `part` may be its own slice of `out`.
 
-        `aside` uses separate message tags, so that this gather can overlap an ordinary one in another thread.
+        With `aside`, this gather may overlap ordinary collectives in another thread.
         """
         if self.world_size == 1:
             return part
         out = torch.empty(part.numel() * self.world_size, dtype=part.dtype, device=part.device) if out is None else out
-        self._wait("exchange.gather", lambda group: self._start_gather(group, part, out, aside))
+        if self._is_direct:
+            sources, targets = [part] * self.world_size, out.view(self.world_size, part.numel()).unbind()
+            is_in_place = part.data_ptr() == targets[self.rank].data_ptr()
+            self._wait("exchange.gather", lambda group: self._send_directly(group, sources, targets, 1 + aside, is_in_place))
+        else:
+            self._wait("exchange.gather", lambda group: [group._allgather_base(out, part)], aside=aside)
         return out
 
-    def _start_gather(self, group: Any, part: torch.Tensor, out: torch.Tensor, aside: bool) -> list[Any]:
-        """Start the gather. Use point-to-point sends on Gloo, whose all-gather makes two extra copies and takes 5 times the CPU time."""
-        if self.device.type != "cpu":
-            return [group._allgather_base(out, part)]
-        parts = list(torch.chunk(out, self.world_size)) if part.numel() else []
-        works = []
-        for distance in range(1, len(parts)):
-            to, source = (self.rank + distance) % self.world_size, (self.rank - distance) % self.world_size
-            tag = distance + aside * self.world_size
-            works += [group.recv([parts[source]], source, tag), group.send([part], to, tag)]
-        if parts:
-            parts[self.rank].copy_(part)
-        return works
+    def gather_rows(self, row: NDArray[Any], *, aside: bool = False) -> NDArray[Any]:
+        """Stack every rank's array, which must have one shape and dtype. Waits for the current stream.
+
+        The rows carry checksums, because a peer whose collective is aborted may forward garbage.
+        """
+        if self.world_size == 1:
+            return row[None]
+        words = np.frombuffer(bytearray(row.tobytes() + bytes(-row.nbytes % 8 + 8)), np.int64)
+        words[-1] = ~words.sum()
+        out = torch.zeros(self.world_size * len(words), dtype=torch.int64, device=self.device)
+        table = self.gather(torch.from_numpy(words).to(self.device), out, aside=aside).cpu().numpy().reshape(self.world_size, -1)
+        self.require_connected()
+        if (table.sum(axis=1) != -1).any():
+            raise ExchangeFailed("a collective returned corrupt data")
+        return np.frombuffer(table.view(np.uint8)[:, : row.nbytes].tobytes(), row.dtype).reshape(self.world_size, *row.shape)
 
     def all_reduce(self, tensor: torch.Tensor, op: Any) -> None:
         """Reduce an integer tensor in place with the `ReduceOp` `op`."""
@@ -146,6 +189,7 @@ class Exchange:
             options = dist.AllreduceOptions()
             options.reduceOp = op
             self._wait("exchange.all_reduce", lambda group: [group.allreduce([tensor], options)])
+            self.confirm()
 
     def share(self, value: Any, as_type: Any) -> list[Any]:
         """Every rank's JSON-able `value`, in rank order. For start and recovery, not for the step path.
@@ -155,48 +199,47 @@ class Exchange:
         data = msgspec.json.encode(value)
         if self.world_size == 1:
             return [msgspec.json.decode(data, type=as_type)]
-        sizes = self.gather(torch.tensor([len(data)], dtype=torch.int64, device=self.device), aside=True).tolist()
-        self.require_connected()
-        padded = torch.zeros(max(sizes), dtype=torch.uint8)
-        padded[: len(data)] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        parts = self.gather(padded.to(self.device), aside=True).cpu().view(self.world_size, -1)
-        self.require_connected()
-        return [msgspec.json.decode(bytes(parts[r, : sizes[r]].numpy()), type=as_type) for r in range(self.world_size)]
+        sizes = self.gather_rows(np.array(len(data)), aside=True)
+        parts = self.gather_rows(np.frombuffer(data.ljust(sizes.max()), np.uint8), aside=True)
+        return [msgspec.json.decode(part[:size].tobytes(), type=as_type) for part, size in zip(parts, sizes, strict=True)]
 
     def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         """Overwrite a contiguous tensor with rank 0's, and return it."""
         if self.world_size > 1:
             self._wait("exchange.broadcast", lambda group: [group.broadcast([tensor], dist.BroadcastOptions())])
+            self.confirm()
         return tensor
 
-    def _wait(self, name: str, start: Callable[[Any], list[Any]]) -> None:
-        if self._connection.group is None:
-            raise ExchangeFailed("the ranks are not connected")
+    @property
+    def _is_direct(self) -> bool:
+        return self.device.type == "cpu" and self.world_size <= DIRECT_RANKS
+
+    def _connections(self) -> list[Connection]:
+        return [self._connection, *(connection for part in self._parts.values() for connection in part._connections())]
+
+    def _send_directly(
+        self, group: Any, sources: Sequence[torch.Tensor], targets: Sequence[torch.Tensor], tag: int, skip_own: bool
+    ) -> list[Any]:
+        peers = [(self.rank + distance) % self.world_size for distance in range(1, self.world_size)]
+        works = [group.recv([targets[peer]], peer, tag) for peer in reversed(peers) if targets[peer].numel()]
+        works += [group.send([sources[peer]], peer, tag) for peer in peers if sources[peer].numel()]
+        if not skip_own:
+            targets[self.rank].copy_(sources[self.rank])
+        return works
+
+    def _wait(self, name: str, start: Callable[[Any], list[Any]], *, aside: bool = False) -> None:
         try:
-            failpoint(name)
-            for work in start(self._connection.group):
-                work.wait()
+            self._complete(name, start, aside)
         except RuntimeError as error:
-            raise ExchangeFailed(str(error)) from error
+            # The traceback refers to the group, and would keep its sockets open after `abandon`.
+            raise ExchangeFailed(self._connection.reason or str(error)) from error.with_traceback(None)
 
-
-def _group_of(device: torch.device, store: Any, rank: int, world_size: int, timeout_s: float) -> Any:
-    """A process group outside of torch.distributed's world, of the backend that is registered for this kind of device."""
-    timeout = datetime.timedelta(seconds=timeout_s)
-    name = dist.get_default_backend_for_device(device).upper()
-    if name == "GLOO":
-        return dist.ProcessGroupGloo(store, rank, world_size, timeout)
-    if name not in dist.Backend._plugins:  # torch's own: NCCL, XCCL
-        kind = getattr(c10d, f"ProcessGroup{name}")
-        options = kind.Options()
-        options._timeout = timeout
-        return kind(store, rank, world_size, options)
-    make, is_extended = dist.Backend._plugins[name]
-    if not is_extended:
-        return make(store, rank, world_size, timeout)
-    given = c10d._DistributedBackendOptions()  # type: ignore[attr-defined]
-    given.store, given.group_rank, given.group_size, given.timeout = store, rank, world_size, timeout
-    return make(given, None)
+    def _complete(self, name: str, start: Callable[[Any], list[Any]], aside: bool) -> None:
+        if not (groups := self._connection.groups):
+            raise RuntimeError("the ranks are not connected")
+        failpoint(name)
+        for work in start(groups[aside]):
+            work.wait()
 
 
 def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> bool:
@@ -210,7 +253,9 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
         backend = dist.get_default_backend_for_device(device)
         store, rank, world_size = next(rendezvous("env://", timeout=datetime.timedelta(seconds=timeout_s)))
         store = c10d.PrefixStore(f"unbroken/{launch_round(store)}", store)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=datetime.timedelta(seconds=timeout_s))
+        # After an error in any NCCL group, the default one would dump its trace and end the process 8 minutes later, even if we recover.
+        with temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")):
+            dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=datetime.timedelta(seconds=timeout_s))
     except (RuntimeError, ValueError) as error:
         raise ExchangeFailed(f"torch.distributed could not start from the launcher's environment: {error}") from error
     atexit.unregister(_destroy_world)
@@ -239,7 +284,7 @@ def is_world_untouched() -> bool:
 
 
 def fails_by_itself(device: torch.device) -> bool:
-    """Does a collective fail on its own when a peer has died? Gloo's does; on accelerators it waits for ever."""
+    """Return True if a collective fails when a peer dies, as Gloo's does. On accelerators it waits forever."""
     return device.type == "cpu"
 
 

@@ -2,98 +2,94 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 
+from unbroken.state.sharded import local
+from unbroken.training.step.reduce import OrderedReduction
+
 
 class EarlyStart:
     """Hooks the backward pass of a rank's last unit, and starts the buckets in order as they complete.
 
-    `take(index)`, if given, is called for each final gradient, and `start(bucket)` for each complete bucket. Costs 0.6 us per parameter in
-    a watched backward, and 0.2 us otherwise.
+    The first watched backward of each pass is a dry run that sends nothing. Overlap is disabled once a gradient is accumulated twice, as
+    with reentrant activation checkpointing, or gradients arrive on several streams. A parameter delays its bucket until the end of
+    backward if it gets no gradient, or has user hooks that may still change the gradient.
 
-    The first watched backward of each pass is a dry run that sends nothing. If it accumulates a gradient twice, as reentrant activation
-    checkpointing does, overlap is disabled. A parameter delays its bucket until the end of backward if it gets no gradient, or has user
-    hooks that may still change the gradient.
+    Attributes:
+        was_late: Overlap was disabled too late for this pass, which must be repeated.
     """
 
-    def __init__(
-        self,
-        parameters: Sequence[torch.nn.Parameter],
-        buckets: Sequence[Sequence[int]],
-        start: Callable[[int], None],
-        take: Callable[[int], None] | None = None,
-    ) -> None:
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], reduction: OrderedReduction) -> None:
         self._parameters = parameters
-        self._buckets = buckets
-        self._start = start
-        self._take = take
-        self._bucket_of = {index: number for number, bucket in enumerate(buckets) for index in bucket}
+        self._reduction = reduction
         self._hooks: dict[int, Any] = {}
-        self._foreign: set[int] = set()
-        self._missing: list[set[int]] | None = None
-        self._next = 0
         self._rehearsed: set[int] = set()
-        self._is_rehearsal = self._comes_twice = False
+        self._is_enabled = reduction.can_overlap
+        self._is_watching = False
         self.was_late = False
 
     @contextmanager
-    def watch(self, turn: int) -> Iterator[None]:
-        """Around backward of the rank's last unit, in this pass over the batch."""
-        if not self._buckets:
+    def watch(self, turn: int, unit: int, shift: int, weight: int) -> Iterator[None]:
+        """Wrap the backward of the rank's last unit. `turn` counts the passes over the batch."""
+        if not self._is_enabled:
             yield
             return
+        self._unit, self._shift, self._weight = unit, shift, weight
+        self._buckets = self._reduction.gradient_buckets if turn in self._rehearsed else []
+        self._places = {index: (number, at) for number, bucket in enumerate(self._buckets) for at, index in enumerate(bucket)}
         self._missing = [{index for index in bucket if self._parameters[index].requires_grad} for bucket in self._buckets]
-        self._next, self.was_late = 0, False
-        self._is_rehearsal = turn not in self._rehearsed
-        self._foreign.clear()
-        for index in self._bucket_of:
-            self._hook(index)
+        self._seen: set[int] = set()
+        self._taken: set[int] = set()
+        self._streams: set[torch.Stream] = set()
+        for index, parameter in enumerate(self._parameters):
+            if parameter.requires_grad and index not in self._hooks:
+                hook = partial(self._accumulated, index)
+                self._hooks[index] = parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+        self._is_watching = True
         try:
             yield
             self._rehearsed.add(turn)
         finally:
-            self._missing = None
-        if self._comes_twice:
-            self.stop()
-
-    def stop(self) -> None:
-        """Start nothing early any more."""
-        self._buckets = []
-        self.was_late = False
-        self.close()
+            self._is_watching = False
 
     def close(self) -> None:
-        """Leave the parameters as they were found."""
+        """Disable overlap and remove the hooks."""
+        self._is_enabled = False
         while self._hooks:
             self._hooks.popitem()[1].remove()
 
-    def _hook(self, index: int) -> None:
-        parameter = self._parameters[index]
-        if index not in self._hooks and parameter.requires_grad:
-            hook = partial(self._accumulated, index, self._bucket_of[index])
-            self._hooks[index] = parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
-        if len(parameter._post_accumulate_grad_hooks or ()) > (index in self._hooks):
-            self._foreign.add(index)
+    def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
+        if not self._is_watching or len(parameter._post_accumulate_grad_hooks) > 1:
+            return
+        if not parameter.is_cpu:
+            self._streams.add(torch.accelerator.current_stream(parameter.device))
+        self.was_late |= index in self._taken
+        self._is_enabled &= index not in self._seen and len(self._streams) < 2
+        self._seen.add(index)
+        if not self._is_enabled or index not in self._places:
+            return
+        number, position = self._places[index]
+        self._missing[number].discard(index)
+        gradient = dense(parameter.grad)
+        if gradient is not None and self._reduction.put(number, position, gradient):  # while it is still in the cache
+            self._release([index])
+        while (number := self._reduction.num_started) < len(self._buckets) and not self._missing[number]:
+            gradients = [dense(self._parameters[i].grad) for i in self._buckets[number]]
+            self._reduction.start(self._unit, gradients, self._shift, self._weight)
+            self._release(self._buckets[number])
 
-    def _accumulated(self, index: int, bucket: int, _: torch.Tensor) -> None:
-        missing = self._missing
-        if missing is None or index in self._foreign:
-            return
-        if index not in missing[bucket]:
-            # a second backward inside this one, as re-entrant activation checkpoints run it
-            self._comes_twice = self._comes_twice or self._is_rehearsal
-            self.was_late = self.was_late or (not self._is_rehearsal and (self._take is not None or bucket < self._next))
-            return
-        missing[bucket].remove(index)
-        if self._is_rehearsal:
-            return
-        if self._take is not None:
-            self._take(index)
-        while self._next < len(missing) and not missing[self._next]:
-            self._next += 1
-            self._start(self._next - 1)
+    def _release(self, indices: Sequence[int]) -> None:
+        self._taken.update(indices)
+        for index in indices:
+            self._parameters[index].grad = None
+
+
+def dense(gradient: torch.Tensor | None) -> torch.Tensor | None:
+    """Return a gradient as a plain, dense tensor."""
+    gradient = None if gradient is None else local(gradient)
+    return gradient.to_dense() if gradient is not None and gradient.is_sparse else gradient

@@ -34,14 +34,12 @@ def shift_of(weight: int, samples: int) -> int:
 
 
 def add(left: Partial, right: Partial) -> Partial:
-    """left + right, in the memory of either. Cost: one addition, and a pass over one of them where the shifts differ."""
-    if left.shift < right.shift:
-        left, right = right, left
-    if left.shift > right.shift:
-        lower = [value for value in right.sums if value is not None]
-        if lower:
-            torch._foreach_mul_(lower, math.ldexp(1.0, right.shift - left.shift))
-    return Partial(left.shift, _add(left.sums, right.sums))
+    """Add `right` to `left` in place. Costs one addition, and a pass over one side if the shifts differ."""
+    shift = max(left.shift, right.shift)
+    for side in (left, right):
+        if side.shift < shift and (values := [value for value in side.sums if value is not None]):
+            torch._foreach_mul_(values, math.ldexp(1.0, side.shift - shift))
+    return Partial(shift, _add(left.sums, right.sums))
 
 
 def _add(left: Sums, right: Sums) -> Sums:

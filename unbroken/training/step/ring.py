@@ -15,8 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.facts import Flags, RankFacts, UnitFacts, bits, share_facts
 from unbroken.training.step.live_buffers import REPLACED
-from unbroken.training.step.reduce import Flags, RankFacts, Reduced, UnitFacts, bits
+from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Update, scaled
 
 
@@ -78,12 +79,12 @@ class RingUpdate(Update):
         losses = ["" if u.loss is None else bits(u.loss.item()) for u in self.collected]  # a plain loop need not tell us its loss
         units = tuple(UnitFacts(u.unit, u.digest, u.weight, loss, u.samples) for u, loss in zip(self.collected, losses, strict=True))
         waiting()
-        facts = self._exchange.share(RankFacts(units=units, flags=self._with_norm(flags)), RankFacts)
+        facts = share_facts(self._exchange, RankFacts(units=units, flags=self._with_norm(flags)), len(units))
         self._buffers.settle()
         if self._exchange.world_size > 1:
             self._buffers.broadcast(self._exchange, {REPLACED, *range(len(self._buffers.all))})
         self._refresh_layout()
-        return Reduced(facts=facts, total_weight=sum(u.weight for rank in facts for u in rank.units))
+        return Reduced(facts)
 
     def _deliver(self, reduced: Reduced) -> None:
         pass  # the gradients are already in .grad

@@ -11,8 +11,8 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import numpy as np
 import torch
-from msgspec import structs
 from torch import nn
 
 from unbroken.core.errors import Refused
@@ -23,12 +23,13 @@ from unbroken.state.training_state import TrainingState
 from unbroken.training.step import fsdp
 from unbroken.training.step.clipping import scratch_bytes
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.facts import Flags, RankFacts, share_facts
 from unbroken.training.step.flat import sum_type
 from unbroken.training.step.partial import NO_SHIFT, shift_of
-from unbroken.training.step.reduce import Flags, RankFacts, Reduced
+from unbroken.training.step.reduce import Reduced, share_of
 from unbroken.training.step.reduce_scatter import ShardSums, stage_groups
 from unbroken.training.step.roles import Roles
-from unbroken.training.step.update import Update, share_of
+from unbroken.training.step.update import Update
 
 
 def require_known_sharding(stack: TrainingState) -> None:
@@ -179,8 +180,8 @@ class ShardedUpdate(Update):
 
     def _share_weights(self, shift: int, weight: int) -> None:
         """All-gather this round's shifts and weights, which depend on `micro.weight`."""
-        number, mine = self._round.number, torch.tensor([shift, weight], dtype=torch.int64, device=self._exchange.device)
-        for block, pair in zip(self._blocks, self._exchange.gather(mine, aside=True).view(-1, 2).tolist(), strict=True):
+        number, mine = self._round.number, np.array([shift, weight])
+        for block, pair in zip(self._blocks, self._exchange.gather_rows(mine, aside=True).tolist(), strict=True):
             if number < len(block):
                 self._shifts[block[number]], self._weights[block[number]] = pair
         if self._round.is_last:
@@ -202,9 +203,8 @@ class ShardedUpdate(Update):
         self._clear_gradients()  # of a padding micro-batch
         reduced = super().reduce(flags, waiting)
         if self._roles.degree > 1:
-            told = self._world.share(reduced.facts[self._roles.rank], RankFacts)
-            firsts = range(0, len(told), self._roles.degree)
-            reduced.facts = [one if rank in firsts else structs.replace(one, units=(), buffers=b"") for rank, one in enumerate(told)]
+            reduced.facts.flags = share_facts(self._world, RankFacts((), reduced.facts.flags), 0).flags
+            reduced.facts.units["rank"] *= self._roles.degree
         return reduced
 
     @torch.no_grad()

@@ -7,6 +7,7 @@ Nothing of the state changes before `reduce` has returned, so that a refused att
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -16,19 +17,19 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from unbroken.core.order.units import blocks
 from unbroken.core.ports import failpoint
 from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
-from unbroken.training.step.buffer_merge import INLINE_BYTES, BufferMerge
+from unbroken.training.step.buffer_merge import BufferMerge
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.flat import sum_type
+from unbroken.training.step.facts import Flags, RankFacts, StepFacts, UnitFacts, bits
+from unbroken.training.step.flat import ALIGN, sum_type
 from unbroken.training.step.lazy import LazyModules
 from unbroken.training.step.live_buffers import LiveBuffers
 from unbroken.training.step.optimizers import Applying, Optimizers
-from unbroken.training.step.overlap import EarlyStart
+from unbroken.training.step.overlap import EarlyStart, dense
 from unbroken.training.step.partial import shift_of
-from unbroken.training.step.reduce import Flags, OrderedReduction, RankFacts, Reduced, UnitFacts, bits
+from unbroken.training.step.reduce import OrderedReduction, Reduced
 
 
 @dataclass(frozen=True)
@@ -75,11 +76,16 @@ class _Unit:
 class Update:
     """Holds one step's gradients until they are applied.
 
-    Cost in the step path: an addition of gradients per unit but the first, the collectives of `OrderedReduction.reduce`, on CPU beside
-    backward of the last unit; nothing is copied into `.grad`. Float buffers travel with the gradients. On accelerators the losses and
-    facts are read once per step, and the clip norm with those of the next one: reading it at once would wait for the device. Integer
-    buffers that were written take one more wait per unit, and one to put them back.
-    `full_weight`: samples of a full step (default: one per unit).
+    Float buffers are reduced with the gradients. On accelerators the losses are read once per step, and the clip norm with those of the
+    next step, which saves a synchronization. Integer buffers that were written cost one synchronization per unit, and one more.
+
+    Args:
+        stack: The training state.
+        num_units: The units in a step.
+        exchange: The data-parallel ranks.
+        full_weight: The samples in a full step. Defaults to one per unit.
+        silence: Disable DDP's own reduction.
+        interleave: See `blocks`.
     """
 
     def __init__(
@@ -96,7 +102,7 @@ class Update:
         self._deferred: list[Callable[[], None]] = []
         self._layout: list[Any] | None = None
         self._is_layout_checked = False
-        self._last = (-1, 0)
+        self._reduced: list[nn.Parameter] = []
         self._turn = 0
         self.collected: list[_Unit] = []
         self.optimizers = Optimizers(stack, reads_norm=exchange.device.type == "cpu")
@@ -116,32 +122,34 @@ class Update:
         if not self._stack.is_sharded:  # FSDP2 swaps a module's parameters as it runs
             self._parameters = self.optimizers.parameters = list(self._stack.parameters().values())
         reduced, sparse = self._to_reduce(self._parameters), self.optimizers.sparse_parameters()
-        layout = [*((id(t), t.shape, t.dtype) for t in (*reduced, *self._buffers.floats, *sparse)), bool(self._buffers.integers)]
-        if layout == self._layout:
+        layout = [[(t.shape, t.dtype) for t in tensors] for tensors in (reduced, self._buffers.floats, sparse)]
+        is_same = layout == self._layout and all(map(operator.is_, reduced, self._reduced))
+        self._reduced, self._sparse = reduced, sparse
+        if is_same:
             return
         if self._layout is not None:
-            self._close_reduction()
-        self._layout, self._reduced, self._sparse = layout, reduced, sparse
-        exchange = self._exchange
-        tensors = [*map(local, reduced), *self._buffers.floats, *(p.new_empty(p.shape[:1], dtype=torch.float32) for p in sparse)]
-        inline_bytes = INLINE_BYTES if self._buffers.integers else 0
-        self.reduction = OrderedReduction(
-            tensors, self._num_units, exchange, inline_bytes, num_early=len(reduced), interleave=self._interleave
-        )
-        can_overlap = exchange.device.type == "cpu" and not sparse and not self._stack.is_sharded
-        early = [bucket.indices for bucket in self.reduction.buckets[:-1]] if can_overlap else []
-        is_alone = len(blocks(self._num_units, exchange.world_size, self._interleave)[exchange.rank]) == 1
-        self._early = EarlyStart(reduced, early, self._leave, self._take if is_alone else None)
-        self._place = {index: (number, place) for number, group in enumerate(early) for place, index in enumerate(group)}
+            self._early.close()
+        if layout != self._layout:  # only then, because all ranks must have the same buckets
+            if self._layout is not None:
+                self.reduction.close()
+            rows = [torch.empty(len(p), dtype=torch.float32, device="meta") for p in sparse]
+            self._layout = layout
+            self.reduction: OrderedReduction = OrderedReduction(
+                [*map(local, reduced), *self._buffers.floats, *rows],
+                self._num_units,
+                self._exchange,
+                num_gradients=len(reduced),
+                full_weight=self._full_weight,
+                interleave=self._interleave,
+            )
+        self._early: EarlyStart = EarlyStart(reduced, self.reduction)
+        if sparse or self._stack.is_sharded:
+            self._early.close()
 
     def _refresh_layout_once(self) -> None:
         if not self._is_layout_checked:
             self._is_layout_checked = True
             self._refresh_layout()
-
-    def _close_reduction(self) -> None:
-        self._early.close()
-        self.reduction.close()
 
     def close(self) -> None:
         """Leave the user's objects as they were found. Idempotent."""
@@ -149,7 +157,8 @@ class Update:
             self._undone.pop()()
         self.optimizers.close()
         self._lazy.close()
-        self._close_reduction()
+        self._early.close()
+        self.reduction.close()
 
     def _silence(self, model: DistributedDataParallel) -> None:
         """Disable DDP's gradient reduction and buffer broadcast, which the ordered reduction replaces."""
@@ -202,8 +211,7 @@ class Update:
         if last_unit is None or self._lazy.pending:
             loss.backward()  # type: ignore[no-untyped-call]
             return
-        self._last = (last_unit, _shift(weight, samples))
-        with self._early.watch(self._turn):
+        with self._early.watch(self._turn, last_unit, _shift(weight, samples), weight):
             loss.backward()  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
@@ -216,22 +224,6 @@ class Update:
 
     def _share(self, weight: int, samples: int | None) -> float:
         return math.ldexp(weight / self._full_weight, -_shift(weight, samples))
-
-    def _take(self, index: int) -> None:
-        """This gradient is final: it is packed while it is still in the cache, and its memory is free for the next one."""
-        parameter = self._reduced[index]
-        gradient = _dense(parameter.grad)
-        assert gradient is not None
-        self.reduction.put(*self._place[index], gradient)
-        parameter.grad = None
-
-    def _leave(self, bucket: int) -> None:
-        """All gradients of this bucket are there: they need not wait for the end of backward."""
-        parameters = [self._reduced[index] for index in self.reduction.buckets[bucket].indices]
-        unit, shift = self._last
-        self.reduction.start(unit, [_dense(parameter.grad) for parameter in parameters], shift)
-        for parameter in parameters:
-            parameter.grad = None
 
     @torch.no_grad()
     def finish_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None = None) -> None:
@@ -258,12 +250,12 @@ class Update:
 
     def _add_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None) -> None:
         shift, buffers = _shift(weight, samples), self._buffers
-        gradients = [_dense(p.grad) if weight else None for p in self._reduced]
+        gradients = [dense(p.grad) if weight else None for p in self._reduced]
         rows = [_touched_rows(p.grad) if weight else None for p in self._sparse]
         self._clear_gradients()
         scale = math.ldexp(weight, -shift)
         floats = [b.to(sum_type(b.dtype)) * scale if weight and not buffers.is_resized(b) else None for b in buffers.floats]
-        self.reduction.add(unit, [*gradients, *floats, *rows], shift)
+        self.reduction.add(unit, [*gradients, *floats, *rows], shift, weight)
         integers = [b.detach().clone() for b in self._buffers.integers] if weight else None
         self.keep(unit, digest, weight, loss, samples, changed=self._buffers.changed() if weight else (), integers=integers)
 
@@ -304,8 +296,6 @@ class Update:
             units.append(UnitFacts(u.unit, u.digest, u.weight, "" if loss is None else bits(loss), u.samples))
         report = self._merge.report(writes, replaced)
         late = self._early.was_late
-        if late:
-            self._early.stop()
         facts = RankFacts(units=tuple(units), flags=self._with_norm(flags), present=bytes(present), buffers=report, late=late)
         waiting()
         return self.reduction.reduce(facts)
@@ -337,7 +327,7 @@ class Update:
         for u in self.collected:
             loss = None if u.loss is None else next(read)
             facts.append((loss, [bool(next(read)) for _ in u.changed]))
-        self.optimizers.unread = None if unread is None else torch.tensor(next(read))
+        self.optimizers.unread = None if unread is None else torch.tensor(next(read), device="cpu")
         return facts
 
     def apply(
@@ -380,15 +370,7 @@ class Update:
         self._clear_gradients()
         self._lazy.finish_step()
         self._epochs = self._scheduler_epochs()
-        units, loss = reduced.units(), reduced.loss
-        return Applied(
-            loss=float("nan") if loss is None else loss,
-            loss_bits=loss_bits(loss),
-            status="applied" if applied else "skipped",
-            num_samples=sum(u.samples for u in units),
-            units=tuple(u.digest for u in units),
-            reason=reason,
-        )
+        return _applied(reduced.facts, "applied" if applied else "skipped", reason)
 
     def _scheduler_epochs(self) -> list[Any]:
         return [getattr(scheduler, "last_epoch", None) for scheduler in self._stack.parts.schedulers_per("step")]
@@ -403,15 +385,12 @@ class Update:
 
     @torch.no_grad()
     def _deliver(self, reduced: Reduced) -> None:
-        num_parameters, total = len(self._reduced), reduced.total_weight
-        gradients = [value for value in reduced.sums[:num_parameters] if value is not None]
-        share = share_of(total, reduced.shift, self._full_weight)
-        if share != 1.0 and gradients:
-            torch._foreach_div_(gradients, share)
+        num_parameters, total = len(self._reduced), reduced.facts.total_weight
+        self.reduction.regroup(reduced.facts)
         for parameter, value in zip(self._reduced, reduced.sums, strict=False):
             parameter.grad = None if value is None else _as_gradient(value, parameter)
-        num_weighted = sum(bool(unit.weight) for rank in reduced.facts for unit in rank.units)
-        self._merge.apply([rank.buffers for rank in reduced.facts], num_weighted)
+        num_weighted = int((reduced.facts.units["weight"] > 0).sum())
+        self._merge.apply(reduced.facts.buffers, num_weighted)
         sums = iter(reduced.sums[num_parameters:])
         written = [(buffer, value) for buffer in self._buffers.floats if (value := next(sums)) is not None]
         for buffer, value in written:
@@ -421,17 +400,14 @@ class Update:
         self.optimizers.touched_rows.update(zip(map(id, self._sparse), sums, strict=True))
 
 
-def passed_over(facts: list[RankFacts], reason: str) -> Applied:
+def passed_over(facts: StepFacts, reason: str) -> Applied:
     """Return the result of a step that is skipped without being computed. It has no loss."""
-    units = Reduced(facts=facts, total_weight=0).units()
-    return Applied(
-        loss=float("nan"),
-        loss_bits=NO_LOSS,
-        status="skipped",
-        num_samples=sum(u.samples for u in units),
-        units=tuple(u.digest for u in units),
-        reason=reason,
-    )
+    return _applied(facts, "skipped", reason)
+
+
+def _applied(facts: StepFacts, status: Literal["applied", "skipped"], reason: str) -> Applied:
+    loss = facts.loss
+    return Applied(math.nan if loss is None else loss, loss_bits(loss), status, facts.num_samples, facts.digests, reason)
 
 
 def check_clip(norm: float | None) -> None:
@@ -444,26 +420,16 @@ def check_clip(norm: float | None) -> None:
         raise ValueError(f"clip_grad_norm={norm!r}: give a norm above 0, or leave it out")
 
 
-def share_of(total_weight: int, shift: int, full_weight: int) -> float:
-    """What sums that lack a factor of 2^shift are divided by: 1 where the step's units weigh as much as those of a full step."""
-    return math.ldexp(total_weight / full_weight, -shift) if total_weight else 1.0
-
-
 def _shift(weight: int, samples: int | None) -> int:
     return shift_of(weight, weight if samples is None else samples)
 
 
 def _as_gradient(value: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
-    """In the parameter's type and strides: a fused optimizer walks memory, not elements."""
+    """Give a gradient its parameter's strides, which fused optimizers assume, and an aligned address (see `flat.ALIGN`)."""
     own = local(parameter)
-    if value.stride() == own.stride():
-        return alike(parameter, value.to(parameter.dtype))
+    if value.stride() == own.stride() and value.storage_offset() % ALIGN == 0:
+        return alike(parameter, value)
     return alike(parameter, torch.empty_like(own).copy_(value))
-
-
-def _dense(gradient: torch.Tensor | None) -> torch.Tensor | None:
-    gradient = None if gradient is None else local(gradient)
-    return gradient.to_dense() if gradient is not None and gradient.is_sparse else gradient
 
 
 def _touched_rows(gradient: torch.Tensor | None) -> torch.Tensor | None:

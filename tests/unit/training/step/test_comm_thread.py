@@ -2,6 +2,8 @@
 
 import time
 
+import torch
+
 from unbroken.training.step.comm_thread import CommThread
 
 
@@ -16,7 +18,7 @@ def test_finished_work_is_freed_before_abandon_returns():
             time.sleep(0.05)  # releases the GIL, as the destructors of tensors and process groups do
             freed.append(True)
 
-    thread = CommThread()
+    thread = CommThread(torch.device("cpu"))
     assert thread.submit(Work()).result(60) == 7
     thread.abandon()
     assert freed

@@ -16,7 +16,7 @@ from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.order.units import blocks
 from unbroken.training.step import reduce
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Update
 
 NUM_UNITS = 5
@@ -170,6 +170,8 @@ def test_I8_a_gradient_that_comes_after_its_bucket_has_left_makes_all_ranks_refu
 def test_a_hook_of_the_users_own_holds_its_bucket_back_and_is_obeyed() -> None:
     born = Tower()
 
+    buckets: list[tuple[int, ...]] = []
+
     def triple(parameter: torch.Tensor) -> None:
         assert parameter.grad is not None
         parameter.grad.mul_(3.0)
@@ -184,21 +186,15 @@ def test_a_hook_of_the_users_own_holds_its_bucket_back_and_is_obeyed() -> None:
         run_units(update, loss_of(model), blocks(NUM_UNITS, exchange.world_size)[exchange.rank])
         left = update.reduction.num_started
         update.apply(update.reduce(Flags()), None)
+        buckets[:] = update.reduction.gradient_buckets
         return tensors_of(model), left
 
     alone = all_ranks(1, rank)[0][0]
     found = all_ranks(3, rank)
     assert all(same_bits(state, alone) for state, _ in found)
-    buckets = [bucket.indices for bucket in Update(stack_of(Tower()), NUM_UNITS, _three_ranks()).reduction.buckets]
     names = [name for name, _ in Tower().named_parameters()]
     held = min(number for number, indices in enumerate(buckets) if any("layers.2" in names[i] for i in indices if i < len(names)))
     assert all(left <= held for _, left in found)
-
-
-def _three_ranks() -> Exchange:
-    exchange = Exchange(torch.device("cpu"))
-    exchange.world_size = 3
-    return exchange
 
 
 def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_all_and_comes_again() -> None:
@@ -229,3 +225,34 @@ def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_a
     for refused, state in all_ranks(3, rank):
         assert refused == ["gradients had been sent that are not this attempt's"] * 2
         assert same_bits(state, alone)
+
+
+@pytest.mark.parametrize("world_size", [3, 5, 7])
+def test_I14_parameters_have_buckets_only_while_they_are_trained(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only unit 1 unfreezes the layer, inside its forward pass, so most ranks never see `requires_grad` change."""
+    monkeypatch.setattr(reduce, "IDLE_PASSES", 2)
+    born = Tower()
+    names = [name for name, _ in born.named_parameters()]
+
+    def rank(exchange: Exchange) -> tuple[dict[str, torch.Tensor], list[set[str]]]:
+        model, without_bucket = copy.deepcopy(born), []
+        model.layers[1].requires_grad_(False)
+        update = Update(stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange)
+
+        def loss(unit: int) -> torch.Tensor:
+            model.layers[1].requires_grad_(unit == 1 and len(without_bucket) in (2, 3))
+            return loss_of(model)(unit)
+
+        for _ in range(7):
+            step(update, exchange, loss, NUM_UNITS, clip=1.0)
+            without_bucket.append(set(names) - {names[index] for bucket in update.reduction.gradient_buckets for index in bucket})
+        update.close()
+        return tensors_of(model), without_bucket
+
+    ((alone, _),) = all_ranks(1, rank)
+    assert not torch.equal(alone["layers.1.weight"], born.layers[1].weight)
+    trained = {"unused", "frozen"}
+    frozen = trained | {"layers.1.weight", "layers.1.bias"}
+    for state, without_bucket in all_ranks(world_size, rank):
+        assert same_bits(state, alone)
+        assert without_bucket == [frozen] * 2 + [trained] * 3 + [frozen] * 2

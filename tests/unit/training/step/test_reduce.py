@@ -1,9 +1,10 @@
-"""The tree over units: the same bits whoever computed them, nothing left over from the step before, and facts that always fit (I14)."""
+"""The tree over units: the same bits whoever computed them, in aligned buffers of bounded size (I14)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from unittest import mock
 
 import pytest
 import torch
@@ -11,10 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.rigs.thread_exchange import all_ranks, bits_of
+from unbroken.core.order.tree import merge
 from unbroken.core.order.units import blocks
+from unbroken.training.step.bucket import BUCKET_BYTES, Shares, gradient_buffer_bytes
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.flat import FlatLayout, sum_type
-from unbroken.training.step.reduce import Flags, OrderedReduction, RankFacts, Reduced, UnitFacts
+from unbroken.training.step.facts import Flags, RankFacts, UnitFacts
+from unbroken.training.step.flat import sum_type
+from unbroken.training.step.partial import Partial, add
+from unbroken.training.step.reduce import OrderedReduction, Reduced
+from unbroken.training.step.row_sum import RowSum
 
 CPU = torch.device("cpu")
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
@@ -77,18 +83,20 @@ def reduce_step(reduction: OrderedReduction, step: Step, block: range) -> Reduce
     """This rank's part of a step, then the collective phase."""
     reduction.reset()
     for unit in block:
-        reduction.add(unit, copies(step.values[unit]))
-    return reduction.reduce(RankFacts(units=facts_of(step, block), present=reduction.present))
+        reduction.add(unit, copies(step.values[unit]), weight=step.weights[unit])
+    reduced = reduction.reduce(RankFacts(units=facts_of(step, block), present=reduction.present))
+    reduction.regroup(reduced.facts)
+    return reduced
 
 
 def results(reduction: OrderedReduction, reduced: Reduced) -> list[torch.Tensor]:
     """Each tensor's own result, copied out of memory that is used again; zeros where there is none."""
-    like = reduction.tensors
-    return [torch.zeros(t.shape, dtype=sum_type(t.dtype)) if s is None else s.clone() for t, s in zip(like, reduced.sums, strict=True)]
+    like = reduction.forms
+    return [torch.zeros(t.shape, dtype=t.dtype) if s is None else s.clone() for t, s in zip(like, reduced.sums, strict=True)]
 
 
 def present_of(reduced: Reduced) -> list[int]:
-    return [max(flags) for flags in zip(*(rank.present for rank in reduced.facts), strict=True)]
+    return reduced.facts.present.tolist()
 
 
 @settings(max_examples=60, deadline=None)
@@ -105,18 +113,20 @@ def test_I14_any_partition_gives_the_bits_of_the_tree(
     like = [torch.empty(shape, dtype=dtype) for dtype, shape in forms]
     steps = [draw_step(like, num_units, seed + i) for i in range(2)]
 
-    def rank(exchange: Exchange) -> list[tuple[list[bytes], list[int], int, list[UnitFacts]]]:
+    def rank(exchange: Exchange) -> list[tuple[list[bytes], list[int], int, tuple[str, ...]]]:
         reduction = OrderedReduction(like, num_units, exchange)
         found = []
         for step in steps:
             reduced = reduce_step(reduction, step, blocks(num_units, world_size)[exchange.rank])
-            found.append((bits_of(results(reduction, reduced)), present_of(reduced), reduced.total_weight, reduced.units()))
+            found.append((bits_of(results(reduction, reduced)), present_of(reduced), reduced.facts.total_weight, reduced.facts.digests))
         return found
 
     expected = []
     for step in steps:
         present = [int(any(values[i] is not None for values in step.values)) for i in range(len(like))]
-        expected.append((bits_of(reference(like, step)), present, sum(step.weights), list(facts_of(step, range(num_units)))))
+        expected.append(
+            (bits_of(reference(like, step)), present, sum(step.weights), tuple(u.digest for u in facts_of(step, range(num_units))))
+        )
     for rank_index, found in enumerate(all_ranks(world_size, rank)):
         assert found == expected, f"rank {rank_index}"
 
@@ -169,6 +179,7 @@ def test_I14_sums_that_lack_a_power_of_two_are_added_exactly_in_buckets_of_any_s
             for unit in block:
                 reduction.add(unit, copies(step.values[unit]), by_unit[unit])
             reduced = reduction.reduce(RankFacts(units=facts_of(step, block), present=reduction.present))
+            reduction.regroup(reduced.facts)
             found.append((reduced.shift, bits_of(results(reduction, reduced))))
         return found
 
@@ -187,6 +198,8 @@ def test_I14_an_attempt_that_was_given_up_leaves_nothing_behind() -> None:
     def rank(exchange: Exchange) -> list[bytes]:
         reduction = OrderedReduction(like, 5, exchange)
         block = blocks(5, 2)[exchange.rank]
+        reduce_step(reduction, other, block)
+        reduction.reset()
         for unit in block[: 1 + exchange.rank]:
             reduction.add(unit, copies(other.values[unit]))
         reduced = reduce_step(reduction, wanted, block)
@@ -213,53 +226,68 @@ def test_I8_after_a_failed_collective_the_same_units_can_be_sent_again() -> None
     assert all_ranks(3, rank) == [bits_of(reference(like, step))] * 3
 
 
-def test_the_padding_behind_the_last_tensor_is_zero_whatever_lay_beside_it() -> None:
-    like = [torch.empty(5)]
+@pytest.mark.parametrize(("num_units", "world_size", "interleave"), [(3, 3, 1), (2, 3, 1), (7, 3, 1), (11, 4, 2), (10, 10, 1), (23, 5, 1)])
+def test_I14_gradients_are_divided_and_rounded_once_into_aligned_and_reused_memory(
+    num_units: int, world_size: int, interleave: int
+) -> None:
+    like = [torch.empty(size, dtype=dtype) for dtype in DTYPES for size in (5, 3, 1500)]
+    steps = [draw_step(like, num_units, seed) for seed in range(2)]
+    for step in steps:
+        step.values[0][:] = [torch.ones_like(tensor) for tensor in like]
 
     def rank(exchange: Exchange) -> None:
-        reduction = OrderedReduction(like, 4, exchange)
-        for fill in (float("inf"), float("nan"), 1.0):
-            step = Step([2] * 4, [[torch.full((5,), fill)] for _ in range(4)])
-            reduce_step(reduction, step, blocks(4, 2)[exchange.rank])
-            assert bits_of([reduction.buckets[0]._wire["sums 0"].view(torch.float32)[5:]]) == bits_of([torch.zeros(123)])
+        reduction = OrderedReduction(like, num_units, exchange, num_gradients=len(like), interleave=interleave, bucket_bytes=2000)
+        addresses = set()
+        for step in steps:
+            sums = reduce_step(reduction, step, reduction.shares.blocks[exchange.rank]).sums
+            wanted = [(s / (sum(step.weights) / num_units)).to(t.dtype) for s, t in zip(reference(like, step), like, strict=True)]
+            assert bits_of([s.nan_to_num(7) for s in sums]) == bits_of([w.nan_to_num(7) for w in wanted])
+            addresses |= {s.data_ptr() for s in sums}
+        assert len(addresses) == len(like) and {address % 64 for address in addresses} == {0}
+        reduction.close()
 
-    all_ranks(2, rank)
+    all_ranks(world_size, rank)
 
 
-@pytest.mark.parametrize("world_size", [1, 2, 3, 5])
-def test_facts_of_the_largest_step_fit_their_frame(world_size: int) -> None:
-    """Every field as long as it can be: the frame's size is computed, not measured."""
-    num_units, num_tensors, integer_bytes = 67, 700, 70_000
-    like = [torch.empty(0)] * num_tensors
+@pytest.mark.parametrize(("num_units", "world_size"), [(1024, 1024), (1024, 1016), (3000, 127)])
+def test_I14_the_slices_of_many_ranks_are_summed_in_a_few_kernels(num_units: int, world_size: int) -> None:
+    nodes = [node for cover in Shares(num_units, world_size).covers for node in cover]
+    generator = torch.Generator().manual_seed(0)
+    rows, shifts = torch.randn(len(nodes), 64, generator=generator), torch.randint(-9, 9, (len(nodes),), generator=generator)
+    partials = {node: Partial(int(shift), [row.clone()]) for node, shift, row in zip(nodes, shifts, rows, strict=True)}
+    (wanted,) = merge(partials, add, num_units).values()
+    with mock.patch("torch.add", wraps=torch.add) as additions:
+        RowSum(nodes, num_units)(rows, shifts.numpy(), out := torch.empty(64))
+    assert bits_of([out]) == bits_of(wanted.sums)
+    assert 0 < additions.call_count <= num_units.bit_length()
 
-    def facts(rank: int) -> RankFacts:
-        units = tuple(UnitFacts(u, "f" * 32, 2**40 + u, "7ff8000000000000") for u in blocks(num_units, world_size)[rank])
-        return RankFacts(units=units, flags=Flags(True, True, True), present=b"\1" * num_tensors, buffers=bytes([rank]) * integer_bytes)
 
-    def rank(exchange: Exchange) -> list[RankFacts]:
-        reduction = OrderedReduction(like, num_units, exchange, integer_bytes)
-        for unit in blocks(num_units, world_size)[exchange.rank]:
-            reduction.add(unit, [None] * num_tensors)
-        return reduction.reduce(facts(exchange.rank)).facts
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("world_size", [2, 8, 1024])
+def test_a_7b_model_needs_its_gradients_and_a_few_buckets_and_frozen_parameters_need_nothing(dtype: torch.dtype, world_size: int) -> None:
+    def parameters(count: int, *shape: int) -> list[torch.Tensor]:
+        return [torch.empty(shape, dtype=dtype, device="meta", requires_grad=True) for _ in range(count)]
 
-    expected = [facts(r) for r in range(world_size)]
-    assert all(found == expected for found in all_ranks(world_size, rank))
+    base, adapters = parameters(2, 32000, 4096) + parameters(150, 11008, 4096), parameters(128, 16, 4096)
+    assert 0 < gradient_buffer_bytes(base, world_size, world_size) - sum(p.nbytes for p in base) <= 3 * BUCKET_BYTES
+    lora = [p.detach() for p in base] + adapters
+    assert gradient_buffer_bytes(lora, world_size, world_size) == gradient_buffer_bytes(adapters, world_size, world_size) < 70e6
 
 
 def test_ranks_without_units_say_their_word_and_get_the_result() -> None:
     like = [torch.empty(3)]
     step = Step([1, 1], [[torch.ones(3)], [torch.ones(3) * 2]])
 
-    def rank(exchange: Exchange) -> tuple[list[bool], list[float]]:
+    def rank(exchange: Exchange) -> tuple[bool, list[float]]:
         reduction = OrderedReduction(like, 2, exchange)
         block = blocks(2, 4)[exchange.rank]
         for unit in block:
             reduction.add(unit, copies(step.values[unit]))
         facts = RankFacts(units=facts_of(step, block), flags=Flags(stop=exchange.rank == 3), present=reduction.present)
         reduced = reduction.reduce(facts)
-        return [told.flags.stop for told in reduced.facts], results(reduction, reduced)[0].tolist()
+        return reduced.facts.flags.stop, results(reduction, reduced)[0].tolist()
 
-    assert all_ranks(4, rank) == [([False, False, False, True], [3.0] * 3)] * 4
+    assert all_ranks(4, rank) == [(True, [3.0] * 3)] * 4
 
 
 @pytest.mark.parametrize("num_units", [1, 2, 7, 8, 64, 100])
@@ -273,26 +301,16 @@ def test_a_rank_holds_only_logarithmically_many_sums(num_units: int, world_size:
         reduction = OrderedReduction(like, num_units, exchange)
         for unit in block:
             reduction.add(unit, [torch.ones(100), torch.ones(10, dtype=torch.float64)])
-            nodes = reduction.buckets[0].nodes
+            nodes = reduction._loose_nodes
             held = sum(value.nbytes for node in nodes.values() for value in node.sums if value is not None)
             assert held <= reduction.buffers_bytes
             assert len(nodes) <= 2 * num_units.bit_length() + 1
 
 
-def test_tensors_keep_their_place_at_every_world_size() -> None:
-    forms = (((3,), torch.float32), ((2,), torch.bfloat16), ((4,), torch.float64), ((2, 2), torch.float16))
-    layout = FlatLayout([torch.empty(shape, dtype=dtype) for shape, dtype in forms])
-    assert layout.types == [torch.float32, torch.float64]
-    assert layout.places == [(0, 0), (0, 3), (1, 0), (0, 5)]
-    assert layout.padded(1) == [64, 64] and layout.padded(3) == [192, 192]
-    flats = [torch.arange(64.0), torch.arange(64.0, dtype=torch.float64)]
-    assert layout.view(flats, 3).tolist() == [[5.0, 6.0], [7.0, 8.0]]
-
-
 @pytest.mark.parametrize("dtype", [torch.int64, torch.complex64, torch.bool, torch.uint8])
 def test_what_has_no_ordered_sum_is_refused_by_its_type(dtype: torch.dtype) -> None:
     with pytest.raises(TypeError, match=str(dtype)):
-        FlatLayout([torch.empty(2, dtype=dtype)])
+        OrderedReduction([torch.empty(2, dtype=dtype)], 1, Exchange(CPU))
 
 
 class Device(Exchange):
@@ -302,9 +320,6 @@ class Device(Exchange):
         super().__init__(CPU)
         self.world_size = 2
 
-    def scatter(self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None) -> torch.Tensor:
-        return torch.full((sum(received),), 7, dtype=torch.uint8)
-
     def gather(self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False) -> torch.Tensor:
         return torch.ones(part.numel() * self.world_size, dtype=part.dtype)
 
@@ -313,7 +328,7 @@ def test_facts_of_a_lone_rank_do_not_go_to_its_device_and_back() -> None:
     """Either way would wait for it. Nothing comes back from the device `meta`."""
     like = [torch.zeros(3)]
     reduced = reduce_step(OrderedReduction(like, 2, Exchange(torch.device("meta"))), draw_step(like, 2, 0), range(2))
-    assert [unit.unit for unit in reduced.units()] == [0, 1]
+    assert reduced.facts.units["unit"].tolist() == [0, 1]
 
 
 def test_what_an_accelerator_returns_after_its_group_was_dropped_is_not_used() -> None:
@@ -322,4 +337,9 @@ def test_what_an_accelerator_returns_after_its_group_was_dropped_is_not_used() -
     with pytest.raises(ExchangeFailed, match="not connected any more"):
         reduce_step(reduction, draw_step(like, 2, 0), range(1))
     with pytest.raises(ExchangeFailed, match="not connected any more"):
+        Device().share(1, int)
+
+
+def test_garbage_from_a_peer_that_aborted_is_not_used() -> None:
+    with mock.patch.object(Device, "require_connected"), pytest.raises(ExchangeFailed, match="corrupt data"):
         Device().share(1, int)

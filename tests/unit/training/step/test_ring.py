@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from tests.rigs.step_rank import CPU, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.reduce import Flags
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.ring import RingUpdate, require_fixed_buckets
 from unbroken.training.step.update import Applied
 
@@ -73,7 +73,7 @@ def test_the_gradients_in_grad_are_applied_and_buffers_become_those_of_rank_0() 
         model.w.grad = torch.tensor([0.25, -0.5])
         update.finish_unit(exchange.rank, f"{exchange.rank:032x}", 2 + exchange.rank, torch.tensor(float(exchange.rank)))
         reduced = update.reduce(Flags(stop=exchange.rank == 1))
-        assert [told.flags.stop for told in reduced.facts] == [False, True, False]
+        assert reduced.facts.flags.stop
         return update.apply(reduced, None), tensors_of(model)
 
     for applied, state in all_ranks(3, rank):

@@ -18,8 +18,8 @@ from torch.utils.checkpoint import checkpoint
 from tests.rigs.step_rank import CPU, Loss, run_units, same_bits, stack_of, step, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.facts import Flags, bits, from_bits
 from unbroken.training.step.live_buffers import tensor_bytes
-from unbroken.training.step.reduce import Flags, bits, from_bits
 from unbroken.training.step.update import Applied, Update, refuse_scaled
 
 WORLDS = (1, 2, 3, 5)
@@ -464,7 +464,7 @@ def test_B38_where_reading_waits_the_norm_is_told_with_the_next_step() -> None:
     for _ in range(2):  # a step that is tried again says so again
         update.undo()
         run_units(update, square(model), range(2))
-        assert update.reduce(Flags()).facts[0].flags.bad_norm
+        assert update.reduce(Flags()).facts.flags.bad_norm
     update.close()
 
 

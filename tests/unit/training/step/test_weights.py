@@ -21,9 +21,9 @@ from unbroken.core.limits import MAX_WEIGHT
 from unbroken.core.order.units import blocks
 from unbroken.data.source import Unit
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.facts import Flags, from_bits
 from unbroken.training.step.micro import Micro
 from unbroken.training.step.partial import NO_SHIFT, shift_of
-from unbroken.training.step.reduce import Flags, from_bits
 from unbroken.training.step.ring import RingUpdate
 from unbroken.training.step.update import NO_LOSS, Applied, Update, loss_bits
 

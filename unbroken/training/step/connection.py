@@ -1,0 +1,146 @@
+"""Private process groups that fail on all ranks when one rank drops them.
+
+Gloo does this by itself, because dropping a group closes its sockets. NCCL and its relatives behave differently:
+
+| NCCL | consequence |
+|---|---|
+| Peers notice neither an abort nor, within a host, a death | A rank that drops its groups says so in the store, which peers poll |
+| An aborted collective returns garbage and raises nothing | The connection counts as dropped before the abort starts |
+| An abort may wait for peers, or for another group's abort | Each abort runs in its own thread |
+| Errors go to torch's watchdog, which ends the process | That is switched off for these groups, and `get_error` is polled |
+"""
+
+from __future__ import annotations
+
+import datetime
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from unbroken.core.ports import temporary_environment
+
+POLL_S = 0.05
+STORE_POLLS_PER_S = 1000
+"""The limit for all ranks together."""
+
+GRACE_S = 1.0
+"""The delay before following a peer's abort. If the peer simply finished first, the last collective completes meanwhile."""
+
+ABORT_WAIT_S = 5.0
+_DROPPED = "dropped"
+
+_failed_groups: list[Any] = []
+"""Kept alive, because their destructor would wait for torch's watchdog, which sleeps for a minute after an error."""
+
+
+class Connection:
+    """A shared reference to process groups, so that dropping them affects all holders.
+
+    Attributes:
+        groups: The groups, or nothing once they are dropped.
+        reason: Why they were dropped, unless this rank decided to.
+    """
+
+    def __init__(self, groups: list[Any]) -> None:
+        self.groups = groups
+        self.reason = ""
+
+    def check(self) -> None:
+        """Drop the groups if they have failed silently."""
+
+    def drop(self, reason: str = "") -> None:
+        """Drop the groups, without waiting. Idempotent."""
+        self.groups = []
+
+    def join(self) -> None:
+        """Wait for `drop` to finish."""
+
+
+class MonitoredConnection(Connection):
+    """A connection between accelerators. Background threads abort it after an error, a peer's abort, or when `is_peer_lost()`."""
+
+    def __init__(self, groups: list[Any], store: Any, world_size: int, is_peer_lost: Callable[[], bool]) -> None:
+        super().__init__(groups)
+        self._store, self._is_peer_lost = store, is_peer_lost
+        self._dropped = threading.Event()
+        self._lock = threading.Lock()
+        self._threads: list[threading.Thread] = []
+        self._start(self._watch_groups)
+        self._start(partial(self._watch_store, max(POLL_S, world_size / STORE_POLLS_PER_S)))  # apart, because the store may hang
+
+    def check(self) -> None:
+        for group in self.groups:
+            if error := _error_of(group):
+                _failed_groups.append(group)
+                self.drop(f"the backend reported {error}")
+
+    def drop(self, reason: str = "") -> None:
+        with self._lock:
+            if self._dropped.is_set():
+                return
+            self.reason, groups, self.groups = reason, self.groups, []
+            self._dropped.set()
+            self._start(partial(self._store.set, _DROPPED, "1"))
+            for group in groups:
+                self._start(group.abort)
+
+    def join(self) -> None:
+        for thread in self._threads:
+            thread.join(ABORT_WAIT_S)
+            if thread.is_alive():
+                return
+
+    def _start(self, work: Callable[[], None]) -> None:
+        def run() -> None:
+            with suppress(RuntimeError):  # the store's host is gone, or the abort timed out
+                work()
+
+        self._threads.append(thread := threading.Thread(target=run, name="unbroken-abort-monitor", daemon=True))
+        thread.start()
+
+    def _watch_groups(self) -> None:
+        while not self._dropped.wait(POLL_S):
+            self.check()
+            if self._is_peer_lost():
+                self.drop("another rank was lost")
+
+    def _watch_store(self, interval_s: float) -> None:
+        with suppress(RuntimeError):
+            while not self._dropped.wait(interval_s) and not self._store.check([_DROPPED]):
+                pass
+        if not self._dropped.wait(GRACE_S):
+            self.drop("another rank has left the process group")
+
+
+def new_group(device: torch.device, store: Any, rank: int, world_size: int, timeout_s: float) -> Any:
+    """Create a process group outside torch.distributed's world, with the backend that is registered for the device."""
+    timeout = datetime.timedelta(seconds=timeout_s)
+    name = dist.get_default_backend_for_device(device).upper()
+    if name == "GLOO":
+        return dist.ProcessGroupGloo(store, rank, world_size, timeout)
+    with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"):  # read by the constructor
+        if name not in dist.Backend._plugins:  # torch's own: NCCL, XCCL
+            kind = getattr(c10d, f"ProcessGroup{name}")
+            options = kind.Options()
+            options._timeout = timeout
+            return kind(store, rank, world_size, options)
+        make, is_extended = dist.Backend._plugins[name]
+        if not is_extended:
+            return make(store, rank, world_size, timeout)
+        given = c10d._DistributedBackendOptions()  # type: ignore[attr-defined]
+        given.store, given.group_rank, given.group_size, given.timeout = store, rank, world_size, timeout
+        return make(given, None)
+
+
+def _error_of(group: Any) -> str:
+    try:
+        name = str(group.get_error().name)
+    except (AttributeError, RuntimeError):  # the backend does not report errors this way
+        return ""
+    return "" if name == "SUCCESS" else name
