@@ -29,16 +29,18 @@ def fail_once(update_of: list[int]) -> None:
         return
     genuine, left = getattr(Exchange, place), [True]
 
-    def call(self: Exchange, *given: Any) -> torch.Tensor:
+    def call(self: Exchange, *given: Any, **options: Any) -> torch.Tensor:
         hit = update_of == [int(step), int(turn)] and left[0]
+        if late and place == "gather":  # the last one of a pass carries the metadata
+            hit = hit and options.get("aside", False)
         if hit:
             left[0] = False
             if late:
-                genuine(self, *given)
+                genuine(self, *given, **options)
             from unbroken.training.step.exchange import ExchangeFailed
 
             raise ExchangeFailed("made to fail")
-        return genuine(self, *given)
+        return genuine(self, *given, **options)
 
     setattr(Exchange, place, call)
 

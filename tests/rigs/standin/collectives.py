@@ -85,6 +85,9 @@ class Collectives(dist.ProcessGroup):
     def get_error(self) -> ErrorType:
         return self._error
 
+    def _set_default_timeout(self, timeout: datetime.timedelta) -> None:
+        self._timeout_s = timeout.total_seconds()
+
     def _get_sequence_number_for_group(self) -> int:
         return self._num_collectives
 

@@ -38,7 +38,7 @@ class Shares:
         self.covers = [cover(block, num_units) if len(block) else [] for block in self.blocks]
         self.most_units = max(map(len, self.blocks))
         self.most_nodes = max(map(len, self.covers))
-        self.num_nodes = sum(map(len, self.covers))
+        self.num_nodes: int = sum(map(len, self.covers))
         self.sends = np.arange(self.most_nodes)[:, None] < [len(nodes) for nodes in self.covers]
         """By round and rank: whether the rank has a node to send."""
 

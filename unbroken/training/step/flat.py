@@ -34,7 +34,7 @@ class FlatLayout:
         self.size = _round_up(max(end, 1), world_size * ALIGN)
         num_chunks = -(-self.size // _round_up(chunk_size, world_size * ALIGN))
         step = _round_up(-(-self.size // num_chunks), world_size * ALIGN)
-        self.chunks = list(pairwise([*range(0, self.size, step), self.size]))
+        self.chunks: list[tuple[int, int]] = list(pairwise([*range(0, self.size, step), self.size]))
 
     def gaps(self) -> list[slice]:
         """Return the padding."""

@@ -240,7 +240,7 @@ def test_I14_gradients_are_divided_and_rounded_once_into_aligned_and_reused_memo
         addresses = set()
         for step in steps:
             sums = reduce_step(reduction, step, reduction.shares.blocks[exchange.rank]).sums
-            wanted = [(s / (sum(step.weights) / num_units)).to(t.dtype) for s, t in zip(reference(like, step), like, strict=True)]
+            wanted = [(s / (sum(step.weights) / num_units or 1)).to(t.dtype) for s, t in zip(reference(like, step), like, strict=True)]
             assert bits_of([s.nan_to_num(7) for s in sums]) == bits_of([w.nan_to_num(7) for w in wanted])
             addresses |= {s.data_ptr() for s in sums}
         assert len(addresses) == len(like) and {address % 64 for address in addresses} == {0}
