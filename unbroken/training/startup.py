@@ -32,7 +32,6 @@ from unbroken.store.tiers.choose import require_apart
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
-from unbroken.training.recovery.abort_monitor import AbortMonitor
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, set_attempt, tell_launcher
 from unbroken.training.recovery.collective import in_turn, together
@@ -41,7 +40,7 @@ from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
-from unbroken.training.step.exchange import Exchange, fails_by_itself, is_world_untouched, join_world, leave_world
+from unbroken.training.step.exchange import Exchange, is_world_untouched, join_world, leave_world
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
 from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.rounds import launch_round
@@ -76,7 +75,6 @@ class Startup:
     _stored_interleave: int = 0
     _has_saved: bool = False
     _owns_world: bool = False
-    _abort_monitor: AbortMonitor = field(default_factory=AbortMonitor)
     _sheet: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -88,7 +86,6 @@ class Startup:
     def close(self) -> None:
         """Close any connections to the agent and the other ranks."""
         self.watchdog.stop()
-        self._abort_monitor.stop()
         if hasattr(self, "link"):
             self.link.close()
         self.exchange.abandon()
@@ -193,8 +190,7 @@ class Startup:
         pieces = together(self.exchange, lambda: [*self.pieces(self.start.counters), *self.facts()])
         self.start.open(self.link, plan, pieces)
         self.watchdog.start(self.link)
-        if self.can_stay() and not fails_by_itself(self.device):
-            self._abort_monitor.start(self.watchdog.heartbeat, self.exchange)
+        self.exchange.is_peer_lost = lambda: self.watchdog.heartbeat.is_lost
         self.moments["rollback"] = self.clock.monotonic()
         return plan
 
