@@ -185,8 +185,8 @@ class Store:
     def load(self, step: int | None = None, *, into: Any = None, strict: bool = True, cast: bool = False, allow_lossy: bool = False) -> Any:
         """Load a checkpoint, verifying every byte before use. Waits for pending saves first.
 
-        Memory use is the target plus its largest value; a module or other object counts as one value. An in-place load reads large values
-        twice, to verify everything before changing anything.
+        An in-place load verifies everything before it changes anything. It needs memory for a second copy of the modules, optimizers and
+        other objects in `into`. Plain tensors are read twice instead, and need memory only for the largest one.
 
         Args:
             step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if damaged ones were skipped.
@@ -215,7 +215,9 @@ class Store:
             def use(commit: CommitEntry) -> Any:
                 if into is None:
                     return rebuild(reader.read_commit(repository, commit), adopt=True)
-                return load_into(reader.on_demand(repository, commit, also=parameter_order.POINTER), into, strict=strict, cast=cast)
+                held = [pointer for pointer, _ in parameter_order.objects(into)]  # load_state_dict needs all of an object's state at once
+                pieces = reader.on_demand(repository, commit, also=parameter_order.POINTER, held=held)
+                return load_into(pieces, into, strict=strict, cast=cast, adopt=True)
 
             good = use if self._copies is None else self._copies.mending(use)
             found = reader.find(repository, step, good, lossy=allow_lossy)

@@ -30,7 +30,7 @@ def record(state: Any) -> list[Item]:
     known = {id(parameter): name for name, parameter in named_parameters(state).items()}
     order = {
         pointer: [{known.get(id(p), ""): p.requires_grad for p in group["params"]} for group in value.param_groups]
-        for pointer, value in (_objects(state, "", 0) if known else ())
+        for pointer, value in (objects(state) if known else ())
         if isinstance(value, torch.optim.Optimizer)
     }
     return flatten(msgspec.json.encode(order).decode(), POINTER, role="recorded", kind="naming") if order else []
@@ -48,18 +48,19 @@ def named_parameters(state: Any) -> dict[str, torch.nn.Parameter]:
     """Return the parameters of all modules in `state`. A tied parameter appears under each of its names."""
     return {
         f"{pointer}/{name}": parameter
-        for pointer, value in _objects(state, "", 0)
+        for pointer, value in objects(state)
         if isinstance(value, torch.nn.Module)
         for name, parameter in names.parameters(value).items()
     }
 
 
-def _objects(value: Any, pointer: str, depth: int) -> Iterator[tuple[str, Any]]:
+def objects(value: Any, pointer: str = "", depth: int = 0) -> Iterator[tuple[str, Any]]:
+    """Yield the outermost objects that have a `state_dict`, with their pointers."""
     if has_state(value):
         yield pointer, value
     elif depth < MAX_DEPTH and isinstance(value, list | tuple):
         for i, child in enumerate(value):
-            yield from _objects(child, f"{pointer}/{i}", depth + 1)
+            yield from objects(child, f"{pointer}/{i}", depth + 1)
     elif depth < MAX_DEPTH:
         for key, child in (value if isinstance(value, dict) else structured.describe(value) or {}).items():
-            yield from _objects(child, f"{pointer}/{pointers.token(key)}", depth + 1)
+            yield from objects(child, f"{pointer}/{pointers.token(key)}", depth + 1)
