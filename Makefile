@@ -47,13 +47,13 @@ $(ENGINES): $(STAMP) tests/engines.txt
 	$(INSTALL) --no-deps --target $@ -r tests/engines.txt
 	touch $@
 
-servers: $(SERVERS)/bin/weed ## Install the S3 server for tests from conda-forge (needs micromamba).
+servers: $(SERVERS)/bin/etcd ## Install the S3 and etcd servers for tests from conda-forge (needs micromamba).
 
-$(SERVERS)/bin/weed: | $(BASE)
+$(SERVERS)/bin/etcd: | $(BASE)
 ifeq ($(shell command -v micromamba),)
-	@echo "micromamba was not found, so SeaweedFS is not installed. The tests against a real S3 server need it."
+	@echo "micromamba was not found, so SeaweedFS and etcd are not installed. The tests against real servers need them."
 else
-	micromamba create --quiet --yes --prefix $(abspath $(SERVERS)) --override-channels --channel conda-forge seaweedfs=4.18
+	micromamba create --quiet --yes --prefix $(abspath $(SERVERS)) --override-channels --channel conda-forge seaweedfs=4.18 etcd=3.4.16
 endif
 
 demo: $(BASE) ## Train, kill, continue, prove: the main job, at most 3 minutes on 2 cores.
