@@ -65,10 +65,10 @@ def observed(folder, attempt):
     ],
 )
 def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits(run, tmp_path, loop, layout, ranks):
-    plain = run(tmp_path / "plain", loop, layout, ranks)
+    plain = run(tmp_path / "plain", loop, layout, ranks, batch=6)
     assert plain["share"] == 1 if layout == "ddp" else 0 < plain["share"] < 0.8, "the model must really be sharded"
-    run(tmp_path / "run", loop, layout, ranks, kill_in=3)
-    assert run(tmp_path / "run", loop, layout, ranks, attempt=1) == plain
+    run(tmp_path / "run", loop, layout, ranks, batch=6, kill_in=2)
+    assert run(tmp_path / "run", loop, layout, ranks, batch=6, attempt=1) == plain
     assert starts(tmp_path / "run") == ["fresh", "memory"]
     certificate = unbroken.open(tmp_path / "run").certify()
     assert certificate.grade == "sequence", certificate

@@ -1,0 +1,51 @@
+"""The pieces of all pipeline stages form one checkpoint."""
+
+import pytest
+import torch
+from torch import nn
+
+from unbroken.core.errors import LayoutMismatch
+from unbroken.state.portable import state_dicts
+from unbroken.state.rng import Streams
+from unbroken.state.stages import Stages
+from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.tree import flatten, view
+
+
+def model(seed):
+    torch.manual_seed(seed)
+    layers = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Linear(3, 4), nn.Linear(4, 1))
+    layers[0].register_buffer("table", torch.ones(2), persistent=False)
+    return layers
+
+
+def rank(layers, *indices):
+    models = {f"stage{index}": layers[index : index + 1] for index in indices}
+    optimizer = torch.optim.SGD(nn.ModuleDict(models).parameters(), lr=float(torch.rand(())))
+    extras = dict.fromkeys(("one", "tied"), torch.rand(2))
+    return TrainingState(Parts(models, {"": optimizer}, extras=extras, stages=Stages(indices, 4, 2)), Streams(0, torch.device("cpu")))
+
+
+def checkpoint(layers, restore=None):
+    pieces = {}
+    for state in (rank(layers, 0, 2), rank(layers, 1, 3)):
+        if restore:
+            state.restore({pointer: found for pointer, found in restore.items() if state.wants(found[0])}, own_streams=False)
+        for item in state.collect({}, {"step": 1}, {}) + state.as_stored(flatten(state.naming(), "/naming", role="recorded")):
+            found = item.piece, bytearray(view(item))
+            assert item.piece.scope == "rank" or pieces.setdefault(item.piece.pointer, found) == found
+    return pieces
+
+
+def test_each_rank_restores_its_own_stages():
+    saved = checkpoint(model(0))
+    assert checkpoint(model(1), restore=saved) == saved != checkpoint(model(1))
+
+
+def test_an_export_has_the_whole_models_state_dict():
+    torch.testing.assert_close(state_dicts(checkpoint(model(0)))[0]["model"], model(0).state_dict(), rtol=0, atol=0)
+
+
+def test_another_grouping_of_stages_is_refused():
+    with pytest.raises(LayoutMismatch, match=r"stages \[0, 1\] of 4"):
+        rank(model(0), 0, 1).restore(checkpoint(model(0)), own_streams=False)
