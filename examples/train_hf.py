@@ -1,7 +1,7 @@
 """Make a Hugging Face Trainer resumable with one callback.
 
     python examples/train_hf.py runs/hf
-    unbroken run --nproc-per-node 2 --preload torch,unbroken.training.run,transformers.trainer examples/train_hf.py runs/hf
+    unbroken run --nproc-per-node 2 examples/train_hf.py runs/hf
 
 Check the result with `unbroken certify runs/hf`.
 """

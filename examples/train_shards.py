@@ -1,6 +1,6 @@
 """Stream JSON-lines shards with `unbroken.Stripes`. A restart on any number of ranks neither loses nor repeats a row.
 
-    unbroken run --nproc-per-node 3 --preload torch,unbroken.training.run,datasets examples/train_shards.py runs/shards
+    unbroken run --nproc-per-node 3 examples/train_shards.py runs/shards
     python examples/train_shards.py runs/shards
 
 The script writes synthetic shards next to the run folder. Parquet and tar files work the same way.

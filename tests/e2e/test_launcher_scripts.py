@@ -21,3 +21,18 @@ def test_a_variable_set_before_a_preloaded_import_takes_effect(tmp_path, variabl
 def test_restarting_a_script_without_a_run_warns_once(tmp_path):
     _, err = launch(tmp_path, "raise RuntimeError", "--max-restarts", "2")
     assert err.count("may overwrite that checkpoint. Pass --max-restarts 0") == 1
+
+
+@pytest.mark.long
+def test_a_restart_skips_the_libraries_that_the_script_imported(tmp_path):
+    code = """
+import os, sys, time
+print("mailbox" in sys.modules)
+import mailbox, psutil
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    server = min(psutil.Process().parent().children(), key=psutil.Process.create_time)
+    server.wait(60)  # until its successor takes over
+    os.kill(os.getpid(), 9)
+"""
+    out, err = launch(tmp_path, code)
+    assert out.split() == ["False", "True"], err

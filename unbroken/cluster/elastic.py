@@ -195,8 +195,7 @@ class ElasticAgent(LocalElasticAgent):
     def _end_strays(self) -> None:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the next attempt."""
         server = self._around.server
-        spared = [server.pid, *server.standby] if server is not None and server.pid is not None else []
-        for pid in end_strays(self._around.mark, spared, self._around.clock):
+        for pid in end_strays(self._around.mark, server.pids if server is not None else [], self._around.clock):
             self._around.say(f"process {pid} of the attempt that failed cannot be killed: it sits in the kernel")
 
     def _succeeded(self, group: WorkerGroup) -> RunResult:
@@ -235,6 +234,7 @@ class ElasticAgent(LocalElasticAgent):
             living = [fd for local, fd in attempt.fds.items() if local not in attempt.codes]
             if not wait_any([*living, *self._wake_fds], self._patience_s()) and self._around.server is not None:
                 # now that this attempt has started and nothing is urgent
+                self._around.server.learn(self._pcontext, self._around.say)
                 held = environments_of(self._pcontext) if self._around.standby_holds_context else []
                 self._around.server.stand_by(len(attempt.pids), held)
 

@@ -109,8 +109,11 @@ def main(argv: list[str]) -> None:
     setproctitle(f"unbroken: warm fork server of process {os.getppid()}")
     launcher = os.getppid()
     connection = Connection(int(argv[0]))
+    given = dict(os.environ)
     with early_environment.recording(argv[1:]):
         connection.send_bytes(msgspec.json.encode(preload(argv[1:])))
+    os.environ.clear()  # workers do not get the variables that these imports set, so a successor must not see them either
+    os.environ.update(given)
     _serve(connection, launcher, on_interrupt)
 
 

@@ -58,6 +58,7 @@ class Command(Struct, frozen=True, kw_only=True):
     options: Options
     end_signals: str
     preload: tuple[str, ...]
+    learns_imports: bool
     devices: Devices
     grace_s: float
     survivors: str
@@ -101,7 +102,8 @@ def parser() -> ArgumentParser:
         "--preload",
         default=None,
         metavar="MODULES",
-        help="Modules that a warm server imports once and workers are forked from, separated by commas; empty: start each from nothing.",
+        help="Comma-separated modules that the fork server imports for all workers; empty turns the server off. "
+        "Default: torch, and the installed libraries that the script imports.",
     )
     made.add_argument(
         "--survivors",
@@ -192,6 +194,7 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
         ),
         end_signals=end_signals,
         preload=modules(settings["preload"].value),
+        learns_imports=settings["preload"].origin == "default",
         devices=devices,
         grace_s=settings["grace_s"].value,
         survivors=settings["survivors"].value,
@@ -247,7 +250,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     os.environ["UNBROKEN_SURVIVORS"] = command.survivors if config.max_nodes == 1 else "restart"
     monitor = ProgressMonitor(launch_file)
     inbox = SignalInbox(end_signals)
-    server = ForkServer(command.preload) if command.preload else None
+    server = ForkServer(command.preload, f"{launch_file}.imports" if command.learns_imports else "") if command.preload else None
     around = Surroundings(
         options=command.options,
         monitor=monitor,

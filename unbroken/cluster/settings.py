@@ -41,7 +41,7 @@ LAUNCH = Table(
             name="preload",
             default=PRELOAD,
             accepts="names of modules, separated by commas",
-            help="Modules that the warm fork server imports once. In the file an empty text starts each worker from nothing.",
+            help="Modules that the fork server imports; empty turns it off. If unset, it also adds the libraries that the script imports.",
             check=_modules,
         ),
         Setting(

@@ -23,7 +23,7 @@ class Job:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.said: list[str] = []
-        self.server = ForkServer((), str(folder / "imports"))
+        self.server = ForkServer(("preloaded",), str(folder / "imports"))
         self._argv = (str(folder / "script.py"),)
         self._env = dict(os.environ)
 
@@ -56,7 +56,8 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path / 'site-packages'}:{search_path()}")
     monkeypatch.setenv("RANK", "0")  # as Kubernetes operators do
     made = Job(tmp_path)
-    made.install(first="def f(): pass\nclass Base: pass", odd="", last="")
+    made.install(first="def f(): pass\nclass Base: pass", odd="")
+    made.install(preloaded="import os; os.environ['SET_IN_SERVER'] = '1'", last="import os; os.environ.copy()")
     made.server.open()
     yield made
     pids = made.server.pids
