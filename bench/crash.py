@@ -1,6 +1,7 @@
 """Inject faults into a checkpoint writer and check that no acknowledged save is lost.
 
     python -m bench.crash [--points 3000] [--seed 0] [--kinds power,error] > bench/results/crash.json
+    python -m bench.crash --kinds nodes --points 10000 > bench/results/crash_nodes.json
     python -m bench.crash --point power/pruning/0/812/557302     one point again
 
 tests/rigs/crash_points.py defines the faults, and tests/rigs/crash_oracle.py the checks. As a control, the campaign also runs power
@@ -27,8 +28,9 @@ sys.path.insert(0, str(ROOT))
 from tests.rigs import crash_object, crash_points, powerloss  # noqa: E402
 from tests.rigs.crash_faults import MUTANTS  # noqa: E402
 from tests.rigs.store_child import in_child  # noqa: E402
+from unbroken.core.errors import UnbrokenError  # noqa: E402
 
-SHARES = {"power": 10, "again": 3, "moment": 5, "failpoint": 4, "error": 5, "timer": 2, "s3": 2, "s3kill": 1, "agent": 1}
+SHARES = {"power": 10, "nodes": 5, "again": 3, "moment": 5, "failpoint": 4, "error": 5, "timer": 2, "s3": 2, "s3kill": 1, "agent": 1}
 """Relative number of fault points of each kind."""
 
 MUTANT_POINTS = 60
@@ -36,7 +38,7 @@ MUTANT_POINTS = 60
 
 def skipped(kind: str) -> str:
     """Return why this kind of fault cannot run here, or ""."""
-    if kind in ("power", "again"):
+    if kind in ("power", "nodes", "again"):
         return powerloss.missing()
     if kind.startswith("s3"):
         try:
@@ -69,6 +71,12 @@ def run(names: list[str]) -> Iterator[tuple[str, str]]:
 
 def _alone(name: str, mutant: str = "") -> str:
     kind, *words = name.split("/")
+    if kind == "nodes":  # replays a recording, so it needs no process of its own
+        try:
+            crash_points.RUN[kind](*words, mutant)
+        except (AssertionError, OSError, UnbrokenError) as error:
+            return f"{type(error).__name__}: {error}"
+        return ""
     if kind in ("power", "again"):
         crash_points.trace(words[0], int(words[1]), mutant)  # recorded once, for all of its points
 
@@ -98,14 +106,14 @@ def _in_bucket(names: list[str]) -> Iterator[tuple[str, str]]:
         yield names[found], f"the process that runs the points ended with {process.returncode}"
 
 
-def mutants(count: int, seed: int) -> dict[str, dict[str, int]]:
+def mutants(kind: str, history: str, count: int, seed: int) -> dict[str, dict[str, int]]:
     """Count the power losses that expose each deliberately broken store."""
     found: dict[str, dict[str, int]] = {}
     for mutant in MUTANTS:
         chance, losses = random.Random(f"{mutant} {seed}"), 0
         for _ in range(count):
-            recording = crash_points.trace("pruning", seed, mutant)
-            name = f"power/pruning/{seed}/{chance.randint(1, len(recording.events))}/{chance.randrange(1 << 30)}"
+            recording = crash_points.trace(history, seed, mutant)
+            name = f"{kind}/{history}/{seed}/{chance.randint(1, len(recording.events))}/{chance.randrange(1 << 30)}"
             losses += bool(_alone(name, mutant))
         found[mutant] = {"points": count, "found": losses}
         print(f"broken on purpose, {mutant}: {losses} of {count} points find it", file=sys.stderr, flush=True)
@@ -123,7 +131,7 @@ def campaign(options: argparse.Namespace) -> dict[str, Any]:
             by_kind[kind] = {"points": 0, "skipped": why}
             print(f"{kind}: skipped: {why}", file=sys.stderr, flush=True)
             continue
-        began_s, done = time.monotonic(), 0
+        began_s, began_cpu_s, done = time.monotonic(), sum(os.times()[:4]), 0
         for name, wrong in run(points_of(kind, options.points * SHARES[kind] // total, options.seed)):
             done += 1
             if wrong:
@@ -131,6 +139,8 @@ def campaign(options: argparse.Namespace) -> dict[str, Any]:
                 print(f"LOSS python -m bench.crash --point {name}\n     {wrong[:600]}", file=sys.stderr, flush=True)
         here = sum(one["point"].startswith(f"{kind}/") for one in losses)
         by_kind[kind] = {"points": done, "losses": here, "seconds": round(time.monotonic() - began_s)}
+        if kind == "nodes":
+            by_kind[kind] |= {"distinct_outcomes": len(crash_points.JUDGED), "cpu_seconds": round(sum(os.times()[:4]) - began_cpu_s)}
         print(f"{kind}: {by_kind[kind]}", file=sys.stderr, flush=True)
     found = {
         "seed": options.seed,
@@ -141,7 +151,9 @@ def campaign(options: argparse.Namespace) -> dict[str, Any]:
         "lost": losses,
     }
     if not options.kinds and not skipped("power"):
-        found["broken_on_purpose"] = mutants(MUTANT_POINTS, options.seed)
+        found["broken_on_purpose"] = mutants("power", "pruning", MUTANT_POINTS, options.seed)
+    elif kinds == ["nodes"] and not skipped("nodes"):
+        found["broken_on_purpose"] = mutants("nodes", "nodes+pruning", MUTANT_POINTS, options.seed)
     return found
 
 

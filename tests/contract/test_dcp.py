@@ -69,6 +69,12 @@ def test_every_mesh_reads_what_every_other_one_has_saved_bit_by_bit(jobs: Jobs, 
         assert (report.ok, report.bad, report.num_checkpoints) == (True, [], 1)
 
 
+def test_the_state_root_is_the_same_on_every_mesh(jobs: Jobs, tmp_path: Path) -> None:
+    assert jobs.run("same_state", tmp_path, 4) == [{}] * 4
+    roots = [one.root for one in unbroken.open(tmp_path).steps()]
+    assert roots == [roots[0]] * 7 and unbroken.open(tmp_path).verify().bad == []
+
+
 @pytest.mark.long
 def test_a_rank_of_any_mesh_reads_little_more_than_its_share(jobs: Jobs, tmp_path: Path) -> None:
     found = jobs.run("shares", tmp_path, 4)

@@ -17,7 +17,7 @@ from unbroken.core.faults import FAILPOINTS as OF_TRAINERS
 
 ROOT = Path(__file__).resolve().parents[2]
 SEED = 1
-COUNTS = {"failpoint": 15, "moment": 6, "timer": 3, "power": 16, "again": 2, "error": 18, "agent": 5}
+COUNTS = {"failpoint": 15, "moment": 6, "timer": 3, "power": 16, "nodes": 20, "again": 2, "error": 18, "agent": 5}
 IN_OTHER_TESTS = {
     "copying.before_commit": "tests/unit/store/test_copying.py",
     "copying.begotten": "tests/unit/store/test_copying.py",

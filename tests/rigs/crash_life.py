@@ -14,22 +14,28 @@ from functools import cache
 from pathlib import Path
 
 import numpy as np
+from msgspec.structs import replace
 
-from tests.rigs.store_run import CountedNonces, StillClock, Trainer, opened, part, rank_state, start
+from tests.rigs.store_run import CountedNonces, StillClock, opened, part, rank_state, start
+from tests.rigs.writing_nodes import Cluster
 from unbroken.checkpoint.branch import make_branch
+from unbroken.checkpoint.committer import LiveJournal
+from unbroken.checkpoint.node_state import NodeState
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.codec.halves import halve
 from unbroken.core.errors import NoCheckpoint, StoreError, UnbrokenError
 from unbroken.core.ports import Nonces, Tier
 from unbroken.core.records import CommitEntry, EventRecord, Piece
-from unbroken.store.packs.deltas import Encoding, is_full_due
+from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
 
 FLOATS = 20_000
 """80 kB: arrays with chunks of their own."""
 
-HISTORIES = ("whole", "incremental", "pruning", "incremental+pruning")
+HISTORIES = ("whole", "incremental", "pruning", "incremental+pruning", "nodes+pruning", "incremental+nodes+pruning")
+"""With "nodes", three nodes write each checkpoint."""
+
 FULL_EVERY = 4
 BRANCH = "hot"
 NUM_OPS = 10
@@ -61,17 +67,32 @@ def _noise() -> tuple[np.ndarray, np.ndarray]:
     return chance.integers(0, 1 << 31, FLOATS, np.uint32), chance.integers(0, 251, FLOATS, np.uint32)
 
 
-def expected(step: int) -> dict[tuple[int | None, str], bytes]:
+def node_states(step: int, world_size: int) -> list[NodeState]:
+    """Two ranks share one node. Three are three nodes, with uneven shards of the changing weight and replicas of the rest."""
+    parts = state_of(step)
+    if world_size == 2:
+        return [NodeState(parts, {rank: rank_state(step, rank) for rank in range(2)})]
+    weight, states = parts.pop(2), []
+    for node, (start, end) in enumerate(((0, 3000), (3000, 75_000), (75_000, 4 * FLOATS))):
+        piece = replace(weight.piece, shape=(end - start,), offsets=(start,), global_shape=weight.piece.shape)
+        states.append(NodeState([*parts, Part(piece, weight.data[start:end])], {node: rank_state(step, node)}))
+    return states
+
+
+def expected(step: int, world_size: int = 2) -> dict[tuple[int | None, str], bytes]:
     """Every byte of the checkpoint of `step`, by rank and pointer."""
     found: dict[tuple[int | None, str], bytes] = {(None, p.piece.pointer): bytes(p.data) for p in state_of(step)}
-    for rank in range(2):
+    for rank in range(world_size):
         found |= {(rank, p.piece.pointer): bytes(p.data) for p in rank_state(step, rank)}
     return found
 
 
 @dataclass(frozen=True)
 class Op:
-    """save, milestone, collect, restart, hurt (the newest checkpoint is damaged, then a restart), branch, or save and collect there."""
+    """save, milestone, collect, restart, hurt (the newest checkpoint is damaged, then a restart), branch, or save and collect there.
+
+    abandon: the nodes write their shares, but one receipt is lost.
+    """
 
     kind: str
     keep: int = 0
@@ -83,6 +104,7 @@ def ops_of(history: str, seed: int, on_disk: bool = True) -> list[Op]:
     prunes = history.endswith("pruning")
     found = [Op("save")]
     kinds = ["save"] * 6 + ["milestone", "restart", "restart"] + (["hurt", "branch", "branch save"] if on_disk else [])
+    kinds += ["abandon"] * ("nodes" in history)
     while len(found) < NUM_OPS:
         op = Op(chance.choice(kinds))
         found.append(op)
@@ -99,7 +121,8 @@ class Life:
         self.say = say
         self._encodes = history.startswith("incremental")
         self._nonces: Nonces = CountedNonces(f"life {history} {seed} {number}")
-        self._trainers: dict[str, Trainer] = {}
+        self._trainers: dict[str, Cluster] = {}
+        self._world_size = 3 if "nodes" in history else 2
 
     def run(self, ops: list[Op]) -> None:
         """All of them, or until an error."""
@@ -118,6 +141,9 @@ class Life:
             self.say(f"begin collect {lineage} {op.keep}")
             self.trainer(lineage).collect(op.keep)
             self.say(f"end collect {lineage} {op.keep}")
+        elif kind == "abandon":
+            cluster = self.trainer(lineage)
+            cluster.committer.abandon(cluster.write(next_step(cluster), node_states(99, self._world_size))[1][:-1])
         elif kind == "branch":
             self._branch()
         elif kind == "hurt":
@@ -126,10 +152,10 @@ class Life:
         else:
             self.restart()
 
-    def trainer(self, lineage: str) -> Trainer:
+    def trainer(self, lineage: str) -> Cluster:
         """The writer of a lineage, started when it is first needed."""
         if lineage not in self._trainers:
-            self._trainers[lineage] = begun(self.tier, self._nonces, lineage)
+            self._trainers[lineage] = begun(self.tier, self._nonces, lineage, self._world_size)
         return self._trainers[lineage]
 
     def restart(self) -> None:
@@ -139,16 +165,12 @@ class Life:
 
     def _save(self, lineage: str, milestone: bool) -> None:
         trainer = self.trainer(lineage)
-        seen = trainer.repository.visible()
-        step = (seen[-1].step if seen else trainer.generation.base_step) + 1
-        if self._encodes:
-            whole = milestone or is_full_due(seen, step, StillClock().utc(), FULL_EVERY, None)
-            trainer.encoding = Encoding(max_depth=0 if whole else 3)
+        step, full_every = next_step(trainer), FullEvery(FULL_EVERY if self._encodes else None)
         words = f"save {lineage} {step}{' milestone' if milestone else ''}"
         for number in range(step % 3):  # what a save adds to the journal may be more than a disk writes at once
-            trainer.journal.add(EventRecord(name="note", step=step, facts={"words": f"{number}" * 5000}))
+            trainer.journal.add([EventRecord(name="note", step=step, facts={"words": f"{number}" * 5000})])
         self.say(f"begin {words}")
-        trainer.save(step, milestone=milestone, logical=state_of(step))
+        trainer.save(step, node_states(step, self._world_size), milestone=milestone, full_every=full_every)
         self.say(f"end {words}")
 
     def _branch(self) -> None:
@@ -175,7 +197,7 @@ class Life:
             return
         self.say(f"begin hurt main {seen[-1].step}")
         with open(Path(self.tier.root, own[0]), "r+b", buffering=0) as file:
-            file.seek(4096 + 100)
+            file.seek(4096 + 10)
             byte = file.read(1)
             file.seek(-1, os.SEEK_CUR)
             file.write(bytes([byte[0] ^ 1]))
@@ -183,15 +205,21 @@ class Life:
         self.say(f"end hurt main {seen[-1].step}")
 
 
-def begun(tier: Tier, nonces: Nonces, lineage: str = "main") -> Trainer:
+def next_step(cluster: Cluster) -> int:
+    return max((commit.step for commit in cluster.repository.visible()), default=cluster.journal.generation.base_step) + 1
+
+
+def begun(tier: Tier, nonces: Nonces, lineage: str = "main", world_size: int = 2) -> Cluster:
     """The next start, as a new process makes it; also where the one before ended before its first checkpoint."""
     try:
-        return start(tier, nonces=nonces, lineage=lineage)
+        trainer = start(tier, nonces=nonces, lineage=lineage, world_size=world_size)
     except NoCheckpoint:
         repository = Repository.open(tier, lineage, nonces=nonces)
         if repository.visible() or lineage != "main":
             raise
-        return opened(repository, None, nonces)
+        trainer = opened(repository, None, nonces, world_size)
+    journal = LiveJournal(tier, lineage, trainer.generation)
+    return Cluster(trainer.repository, journal, nonces, lambda: DiskTier(tier.root) if isinstance(tier, DiskTier) else tier)
 
 
 def is_there(tier: Tier, lineage: str) -> bool:

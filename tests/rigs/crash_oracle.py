@@ -6,14 +6,16 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.rigs.crash_life import BRANCH, Book, Pages, begun, expected, is_there, state_of
-from tests.rigs.store_run import StillClock, Trainer, objects_of, start
+from tests.rigs.crash_life import BRANCH, Book, Pages, begun, expected, is_there, node_states
+from tests.rigs.store_run import StillClock, objects_of
+from tests.rigs.writing_nodes import Cluster
 from unbroken.checkpoint.branch import make_branch
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemNonces, Tier
 from unbroken.core.records import CommitEntry
 from unbroken.store import paths
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -53,24 +55,23 @@ def _reader(tier: Tier, lineage: str, pages: Pages) -> None:
 
 
 def _compare(repository: Repository, commit: CommitEntry) -> None:
-    found: dict[tuple[int | None, str], bytes] = {}
-    for manifest in repository.manifests(commit):
-        for stored, data in repository.read_pieces(manifest, manifest.pieces):
-            found[stored.rank, stored.piece.pointer] = bytes(data)
-    if found != expected(commit.step):
-        differing = [name for name, data in expected(commit.step).items() if found.get(name) != data]
+    state = StoredState(repository.tier, commit)
+    readings = [state.read(state.pieces), *map(state.read_rank, range(state.world_size))]
+    found = {(stored.rank, stored.piece.pointer): bytes(data) for reading in readings for stored, data in reading}
+    if found != (saved := expected(commit.step, state.world_size)):
+        differing = [name for name, data in saved.items() if found.get(name) != data]
         raise Loss(f"step {commit.step} was loaded with other bytes than were saved: {differing or 'more pieces'}")
 
 
 def _writer(tier: Tier) -> None:
-    """A good run goes on from the newest, in every lineage; then nothing is left that none of them needs."""
-    trainers = [begun(tier, SystemNonces())]
+    """Three nodes continue the run, and one node its branch. Afterwards no unreferenced file is left."""
+    trainers = [begun(tier, SystemNonces(), world_size=3)]
     _step(trainers[0])
     if isinstance(tier, DiskTier) and BRANCH in tier.folders(paths.RUNS):
         if not is_there(tier, BRANCH):  # cut off while it was made: it is made again
             newest = trainers[0].repository.visible()[-1].step
             make_branch(Repository.open(tier), tier, newest, BRANCH, {}, clock=StillClock(), nonces=SystemNonces())
-        trainers.append(start(tier, nonces=SystemNonces(), lineage=BRANCH))
+        trainers.append(begun(tier, SystemNonces(), BRANCH))
         _step(trainers[1])
     for trainer in trainers * 2:  # what one lineage withdraws may have been another's to delete
         trainer.collect(1)
@@ -94,9 +95,9 @@ def _temporaries(root: str) -> list[str]:
     return [name for name in names if (match := re.search(r"\.(\d+)-[0-9a-f]{8}-[0-9a-f]{8}\.tmp-", name)) and not is_alive(int(match[1]))]
 
 
-def _step(trainer: Trainer) -> None:
-    step = trainer.generation.base_step + 1
-    trainer.save(step, logical=state_of(step))
+def _step(trainer: Cluster) -> None:
+    step = trainer.journal.generation.base_step + 1
+    trainer.save(step, node_states(step, trainer.journal.generation.world_size))
     seen = trainer.repository.visible()
     if seen[-1].step != step:
         raise Loss(f"{trainer.repository.lineage}: step {step} was saved after recovery, and the newest is {seen[-1].step}")

@@ -4,18 +4,21 @@
     moment/HISTORY/SEED/K/K2               SIGKILL at the Kth call of a function, then of the next process at its K2th (0: it ends well)
     timer/HISTORY/SEED/US                  SIGKILL so many microseconds after the first word
     power/HISTORY/SEED/AT/LOSS             the power fails after AT events on the file system; LOSS draws what is left
+    nodes/HISTORY/SEED/AT/LOSS             likewise with three writing nodes; LOSS 0: they are killed instead, and the disk loses nothing
     again/HISTORY/SEED/AT/LOSS/MILLE/LOSS  likewise; then a life goes on from what is left, and after so much of it the power fails again
     error/HISTORY/SEED/CALL/ERROR/NTH/N    system calls fail, from the nth on, N of them; SHORT: they do half; HALF: half, then ENOSPC
     agent/NAME/NTH                        SIGKILL at a failpoint of the agent's drain
     s3..., s3kill...                       see crash_object
 
-A point runs in a process of its own, which raises Loss, or any other error, when something is wrong.
+A point raises Loss, or any other error, when something is wrong.
 """
 
 from __future__ import annotations
 
 import errno
+import itertools
 import random
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -150,6 +153,21 @@ def power(history: str, seed: str, at: str, loss: str, mutant: str = "") -> None
         _judge_disk(folder / "run", drive.said)
 
 
+JUDGED: set[int] = set()
+"""The distinct outcomes of `nodes` points that passed. Outcomes that differ only in temporaries and empty folders count as one."""
+
+
+def nodes(history: str, seed: str, at: str, loss: str, mutant: str = "") -> None:
+    drive = trace(history, int(seed), mutant).drive(int(at))
+    tree = drive.after_loss(random.Random(seed_of(history, seed, at, loss)), keeps_all=loss == "0")
+    outcome = hash((*drive.said, *((path, data) for path, data in tree.items() if data is not None and ".tmp-" not in path)))
+    if outcome not in JUDGED:
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+            powerloss.lay_out(tree, Path(folder))
+            _judge_disk(Path(folder, "run"), drive.said)
+        JUDGED.add(outcome)
+
+
 def again(history: str, seed: str, at: str, loss: str, mille: str, second_loss: str) -> None:
     drive = trace(history, int(seed)).drive(int(at))
     with scratch() as folder:
@@ -211,6 +229,7 @@ RUN: dict[str, Callable[..., None]] = {
     "moment": moment,
     "timer": timer,
     "power": power,
+    "nodes": nodes,
     "again": again,
     "error": error,
     "agent": crash_agent.point,
@@ -261,6 +280,17 @@ def _powers(count: int, chance: random.Random) -> Iterator[str]:
         yield f"power/{history}/{seed}/{at}/{chance.randrange(1 << 30)}"
 
 
+def _nodes(count: int, chance: random.Random) -> Iterator[str]:
+    """Yield a kill and a power loss after every file system event of as many lives as it takes. The last life is sampled."""
+    histories = itertools.cycle([history for history in reversed(HISTORIES) if "nodes" in history])
+    while count:
+        history, seed = next(histories), chance.randrange(1000)
+        every = [(at, loss) for at in range(1, len(trace(history, seed).events) + 1) for loss in (0, chance.randrange(1, 1 << 30))]
+        chosen = sorted(chance.sample(every, min(count, len(every))))
+        count -= len(chosen)
+        yield from (f"nodes/{history}/{seed}/{at}/{loss}" for at, loss in chosen)
+
+
 def _agains(count: int, chance: random.Random) -> Iterator[str]:
     for name in _powers(count, chance):
         yield f"again/{name.partition('/')[2]}/{chance.randint(0, 1000)}/{chance.randrange(1 << 30)}"
@@ -280,6 +310,7 @@ _POINTS: dict[str, Callable[[int, random.Random], Iterator[str]]] = {
     "moment": _moments,
     "timer": _timers,
     "power": _powers,
+    "nodes": _nodes,
     "again": _agains,
     "error": _errors,
     "agent": crash_agent.points,

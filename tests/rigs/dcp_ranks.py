@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -165,6 +166,18 @@ def reshard(folder: str) -> dict[str, Any]:
     return {"wrong": wrong}
 
 
+def same_state(folder: str) -> dict[str, Any]:
+    """Save one state asynchronously on every mesh. The committer may not read any rank's manifest."""
+    whole = torch.arange(700 * 1001, dtype=torch.float32).reshape(700, 1001)
+    with patch("unbroken.checkpoint.committer.load_written", None), patch("unbroken.integrations.dcp_peers._MIN_WAIT_S", 60):
+        for step, (name, (mesh, group)) in enumerate(groups().items()):
+            if mesh is not None:
+                state = {"w": distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None), "model": meshed(name, 1, mesh)["model"]}
+                dcp.async_save(state, storage_writer=StorageWriter(folder, step=step, keep=9), process_group=group).result()
+            dist.barrier()
+    return {}
+
+
 def save(folder: str) -> dict[str, Any]:
     """Three more steps, each 10 later than the one before, on all ranks; `UNBROKEN_TEST_DIE` = "rank:failpoint:step" kills a rank there."""
     dies = os.environ.get("UNBROKEN_TEST_DIE", "").split(":")
@@ -213,7 +226,14 @@ def fail(folder: str) -> dict[str, Any]:
     return {"error": error[-1000:], "was_committed": there}
 
 
-WHAT: dict[str, Callable[[str], dict[str, Any]]] = {"reshard": reshard, "shares": shares, "save": save, "load": load, "fail": fail}
+WHAT: dict[str, Callable[[str], dict[str, Any]]] = {
+    "same_state": same_state,
+    "reshard": reshard,
+    "shares": shares,
+    "save": save,
+    "load": load,
+    "fail": fail,
+}
 
 
 def _rank(order: dict[str, Any], rank: int, place: str) -> None:

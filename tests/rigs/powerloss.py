@@ -60,16 +60,16 @@ class Drive:
     def __init__(self) -> None:
         self.nodes = {ROOT_NODE: Node(is_folder=True)}
         self.said: list[str] = []
-        self._count = 0
+        self.count = 0
 
     def apply(self, event: Event) -> None:
         kind, a, b, c = event
-        self._count += 1
+        self.count += 1
         if kind == "new":
             self.nodes[a] = Node(is_folder=bool(b))
         elif kind == "name":
             folder = self.nodes[a]
-            folder.changes.append((self._count, b, c))
+            folder.changes.append((self.count, b, c))
             _put(folder.names, b, c)
         elif kind == "write":
             self.nodes[a].writes.append((b, c))
@@ -98,14 +98,14 @@ class Drive:
         """How many names a file has."""
         return sum(list(node.names.values()).count(number) for node in self.nodes.values() if node.is_folder)
 
-    def after_loss(self, chance: random.Random) -> dict[str, bytes | None]:
+    def after_loss(self, chance: random.Random, *, keeps_all: bool = False) -> dict[str, bytes | None]:
         """One state in which the disk may come up: path -> bytes, None for a folder.
 
         Drawn: names that are not sure are all there, none, those before some moment, or any of them; bytes likewise, cut into blocks.
         """
-        names = chance.choice(("none", "all", "before", "any", "any"))
-        content = chance.choice(("none", "all", "any", "any"))
-        moment = chance.randrange(self._count + 1)
+        names = "all" if keeps_all else chance.choice(("none", "all", "before", "any", "any"))
+        content = "all" if keeps_all else chance.choice(("none", "all", "any", "any"))
+        moment = chance.randrange(self.count + 1)
         found: dict[str, bytes | None] = {}
         bytes_of: dict[int, bytes] = {}
 
@@ -193,13 +193,15 @@ class Recording:
     """Filled when the mount has ended."""
 
     events: list[Event] = field(default_factory=list)
+    _drive: Drive = field(default_factory=Drive)
 
     def drive(self, at: int) -> Drive:
-        """The disk after so many events."""
-        drive = Drive()
-        for event in self.events[:at]:
-            drive.apply(event)
-        return drive
+        """Return the disk after so many events. It is valid until the next call, and ascending calls are cheap."""
+        if at < self._drive.count:
+            self._drive = Drive()
+        for event in self.events[self._drive.count : at]:
+            self._drive.apply(event)
+        return self._drive
 
 
 @contextmanager

@@ -501,3 +501,59 @@ def test_B12_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Serve
         assert isinstance(cause(caught), Fenced)
     assert load(url, 20) == latest(url) == 20
     assert [one.step for one in unbroken.open(url).steps()] == [10, 20] and unbroken.open(url).verify().ok
+
+
+def trained(step: int) -> dict[str, Any]:
+    base, drift = torch.rand(2, 400, 400, generator=torch.Generator().manual_seed(0))
+    return {
+        "model": {"w": base + 1e-5 * step * drift},
+        "optim": {"state": {"w": {"exp_avg": drift * step}}},
+        "table": base * step,
+        "k": step,
+    }
+
+
+def loaded(reader: StorageReader) -> dict[str, Any]:
+    found = trained(0)
+    dcp.load(found, storage_reader=reader)
+    return found
+
+
+def test_deltas_compaction_and_branches(tmp_path: Path) -> None:
+    for step in (1, 2, 3, 4, 5, 6):
+        dcp.save(trained(step), storage_writer=StorageWriter(tmp_path, step=step, keep=4, full_every="4 steps"))
+    StorageWriter(tmp_path).close()
+    archive = unbroken.open(tmp_path)
+    assert [one.kind for one in archive.steps()] == ["incremental", "sharded", "incremental", "incremental"]
+    assert archive.compact().steps == [3]
+    archive.branch(3, "b")
+    assert form(loaded(StorageReader(tmp_path, lineage="b"))) == form(trained(3))
+    dcp.save(trained(9), storage_writer=StorageWriter(tmp_path, step=4, lineage="b"))
+    assert (latest(tmp_path), latest(tmp_path, "b")) == (6, 4)
+    assert form(loaded(StorageReader(tmp_path, lineage="b"))) == form(trained(9))
+    assert form(loaded(StorageReader(tmp_path))) == form(archive.load()) == form(trained(6))
+    assert archive.verify("b").bad == []
+
+
+def test_quantisation_changes_only_weights_and_moments_and_needs_consent(tmp_path: Path) -> None:
+    for step in (1, 2, 3):
+        dcp.save(trained(step), storage_writer=StorageWriter(tmp_path, step=step))
+    StorageWriter(tmp_path).close()
+    loss = unbroken.open(tmp_path).quantise(keep_exact=1).quantised[1].loss
+    assert loss is not None and loss.weights.num == loss.moments.num == 400 * 400
+    with pytest.raises(CheckpointException, match="allow_lossy"):
+        loaded(StorageReader(tmp_path, 2))
+    with pytest.warns(CheckpointWarning, match="is quantised"):
+        found = loaded(StorageReader(tmp_path, 2, allow_lossy=True))
+    assert 0 < (found["model"]["w"] - trained(2)["model"]["w"]).abs().max() <= 1.001 * loss.weights.largest
+    assert torch.equal(found["table"], trained(2)["table"]) and unbroken.open(tmp_path).verify().bad == []
+
+
+def test_a_checkpoint_of_format_3_loads_and_the_run_continues(tmp_path: Path) -> None:
+    folder = shutil.copytree(Path(__file__).parents[2] / "golden/v3/run", tmp_path / "run")
+    found = {"model": {"w": torch.zeros(5, 300), "b": torch.zeros(7)}, "step": 0}
+    dcp.load(found, storage_reader=StorageReader(folder))
+    dcp.save(found, storage_writer=StorageWriter(folder, step=4, full_every="9 steps"))
+    archive = unbroken.open(folder)
+    assert found["step"] == 3 and form(archive.load(4)) == form(archive.load(3)) == form(found)
+    assert not any(one.counts for one in archive.diff(archive, 3, 4).differences) and archive.verify().bad == []
