@@ -10,7 +10,7 @@ import psutil
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import available_memory_bytes, memory_file
-from unbroken.core.slots import RESERVE_BYTES, Slot
+from unbroken.core.slots import HEADROOM, RESERVE_BYTES, Slot
 
 
 def create_slot(rank: int, size_bytes: int, *, promised_bytes: int, directory: str, on_disk: bool, frozen_id: int) -> Slot:
@@ -28,7 +28,7 @@ def create_slot(rank: int, size_bytes: int, *, promised_bytes: int, directory: s
         UnbrokenError: It fits neither in memory nor on disk.
     """
     available = max(0, available_memory_bytes() - promised_bytes - RESERVE_BYTES)
-    on_disk = (on_disk or size_bytes > available) and bool(directory) and size_bytes <= _disk_space(directory)
+    on_disk = (on_disk or size_bytes > available * (1 - HEADROOM)) and bool(directory) and size_bytes <= _disk_space(directory)
     if on_disk:
         with tempfile.TemporaryFile(dir=directory, prefix=".slot-") as file:
             file.truncate(size_bytes)

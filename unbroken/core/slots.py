@@ -37,6 +37,9 @@ MAGIC = b"unbroken/slot\0\0\0"
 RESERVE_BYTES = 64 << 20
 """Memory that must remain free after a slot is allocated."""
 
+HEADROOM = 0.2
+"""The fraction of the available memory that is left for what cannot be predicted, such as activations and loader workers."""
+
 _FILL_BYTES = 32 << 20
 _MADV_POPULATE_READ = 22
 _FREE, _WRITING, _READY = 0, 1, 2

@@ -27,6 +27,7 @@ WORK_BLOCKS = 5
 
 DeviceOutOfMemory = torch.OutOfMemoryError
 
+_stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
 _ROW_WORDS = 16 << 10
 _PORTABLE = 1  # cudaHostRegisterPortable
 
@@ -43,7 +44,7 @@ def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None
     runtime, address = module.cudart(), torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
     if int(runtime.cudaHostRegister(address, len(memory), _PORTABLE)) == 0:
         return functools.partial(runtime.cudaHostUnregister, address)
-    with contextlib.suppress(RuntimeError):  # the next kernel launch reports and clears the error, and torch exposes no other way
+    with contextlib.suppress(RuntimeError):  # the next kernel launch reports and clears the error
         torch.ones(1, device=device)
     return None
 
@@ -78,7 +79,7 @@ class DeviceCopy:
             ChangedDuringCopy: What was copied does not have the fingerprint that was taken at the boundary.
         """
         stream = _side_stream(self._device)
-        with stream:
+        with _stream_lock, stream:
             try:
                 sums = {piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later}
             finally:
@@ -98,19 +99,33 @@ class BackgroundCopy:
         self.step = step
         self.result: Future[None] = Future()
 
-        def wait(*_: object) -> None:
-            copied.wait(DRAIN_TIMEOUT_S)
+        device_index = torch.accelerator.current_device_index()
 
         def run() -> None:
             try:
+                torch.accelerator.set_device_index(device_index)  # or leaving a stream would create a context on device 0
                 finish()
             except Exception as error:  # noqa: BLE001  the training thread reports it
+                copied.set()
                 self.result.set_exception(error)
             else:
                 self.result.set_result(None)
 
-        self.hook = register_optimizer_step_pre_hook(wait)
+        _pending_copies().append(copied)
         threading.Thread(target=run, name="unbroken-snapshot", daemon=True).start()
+
+
+@functools.cache
+def _pending_copies() -> list[threading.Event]:
+    """Return the events that the next optimizer step waits for. The hook stays, so that a compiled step is not compiled again."""
+    pending: list[threading.Event] = []
+
+    def wait(*_: object) -> None:
+        while pending:
+            pending.pop().wait(DRAIN_TIMEOUT_S)
+
+    register_optimizer_step_pre_hook(torch.compiler.disable(wait))
+    return pending
 
 
 @functools.cache

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+import torch
 
 from unbroken.core.errors import Damaged, LayoutMismatch
 from unbroken.core.limits import MAX_DEPTH
@@ -36,6 +37,8 @@ class Builder:
     def __init__(self, pieces: Pieces, *, adopt: bool = False) -> None:
         self._pieces = pieces
         self._adopt = adopt
+        self.device: torch.device | None = None
+        """Where `build` creates tensors, by default the CPU. Scalars stay on the CPU."""
         self._tensors: dict[str, Any] = {}
 
     def node(self, pointer: str) -> tuple[Piece, memoryview]:
@@ -184,7 +187,8 @@ class Builder:
         try:
             if piece.dtype in tensors.DTYPES:
                 if where not in self._tensors:
-                    self._tensors[where] = tensors.read(piece.dtype, piece.shape, data, adopt=self._adopt)
+                    device = self.device if piece.shape else None
+                    self._tensors[where] = tensors.read(piece.dtype, piece.shape, data, adopt=self._adopt, device=device)
                 return self._tensors[where]
             if piece.dtype in tensors.NAMED:
                 return tensors.decode(piece.dtype, data)

@@ -95,12 +95,14 @@ def empty_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     return out
 
 
-def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = False) -> torch.Tensor:
-    """Return a contiguous CPU tensor that owns its memory. Raises ValueError, before allocating, if the bytes do not fit.
+def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = False, device: torch.device | None = None) -> torch.Tensor:
+    """Return a contiguous tensor on `device`, by default the CPU. Raises ValueError, before allocating, if the bytes do not fit.
 
     With `adopt`, the tensor takes over `data` if that is an exclusive memory mapping. Its storage is then not resizable.
     """
     check(dtype, shape, data)
+    if device is not None and device.type != "cpu":
+        return _borrowed(dtype, shape, data).to(device)
     if adopt and isinstance(data.obj, mmap.mmap) and not data.readonly and len(data):
         return torch.frombuffer(data, dtype=DTYPES[dtype]).view(shape)
     out = empty_host(shape, DTYPES[dtype])
@@ -112,7 +114,7 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
 def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
     """Put stored values into a tensor of this shape, in place, converting them where its dtype is another. Checked by the caller.
 
-    Without a temporary where the target is contiguous, on the CPU and of the stored dtype.
+    The bytes are copied once, without a temporary in host memory.
     """
     is_plain = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
     with torch.no_grad():
@@ -120,7 +122,15 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
             target.detach().view(-1).view(torch.uint8).numpy().data[:] = data
             torch.autograd.graph.increment_version(target)
         else:
-            target.copy_(read(dtype, shape, data))
+            target.copy_(_borrowed(dtype, shape, data))
+
+
+def _borrowed(dtype: str, shape: tuple[int, ...], data: memoryview) -> torch.Tensor:
+    """Return a view of `data` to copy from at once. It goes through the address because torch warns about read-only buffers."""
+    address = np.frombuffer(data, np.uint8).ctypes.data
+    if not len(data) or address % DTYPES[dtype].itemsize:
+        return read(dtype, shape, data)
+    return torch.frombuffer((ctypes.c_char * len(data)).from_address(address), dtype=DTYPES[dtype]).view(shape)
 
 
 def unwritable(tensor: torch.Tensor) -> str | None:

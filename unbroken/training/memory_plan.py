@@ -10,7 +10,7 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.records import Piece
-from unbroken.core.slots import slot_bytes
+from unbroken.core.slots import HEADROOM, slot_bytes
 from unbroken.state import sharded, tensors
 from unbroken.state.device_copy import BLOCK_BYTES, WORK_BLOCKS
 from unbroken.state.flatten import Item
@@ -18,9 +18,6 @@ from unbroken.state.freeze import Replicas, is_frozen, left_to_others, plan_slot
 
 AGENT_BYTES = 256 << 20
 """Kept free for the agent's write buffers."""
-
-HEADROOM = 0.2
-"""The fraction of the available memory that is left for what cannot be predicted, such as activations and loader workers."""
 
 _INDEX_BYTES_PER_MOMENT = 768
 

@@ -71,8 +71,9 @@ class Snapshots:
         most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
         if self._slots and size_bytes <= self.slot_bytes <= (most_bytes or self.slot_bytes):
             return
+        is_growing = 0 < self.slot_bytes < size_bytes
         self._close_slots()
-        spare, on_disk = spare_bytes(size_bytes), self.memory.slots_on_disk
+        spare, on_disk = spare_bytes(size_bytes) * (4 if is_growing else 1), self.memory.slots_on_disk
         self._slots = self._request(
             NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
         )
@@ -136,7 +137,6 @@ class Snapshots:
         if background is None or not (wait or background.result.done()):
             return True
         error = background.result.exception(DRAIN_TIMEOUT_S)
-        background.hook.remove()
         self._background = None
         if error is not None:
             self._may_overlap = False

@@ -146,7 +146,7 @@ def test_slots_are_reused_after_a_restart_unless_they_are_much_too_large(node: N
 def test_slots_that_do_not_fit_go_to_disk(
     node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fitting: int
 ) -> None:
-    monkeypatch.setattr(allocator, "available_memory_bytes", lambda: RESERVE_BYTES + fitting * 5 * TENSOR_BYTES)
+    monkeypatch.setattr(allocator, "available_memory_bytes", lambda: RESERVE_BYTES + fitting * 6 * TENSOR_BYTES)
     monkeypatch.setattr(allocator.psutil, "disk_partitions", lambda **_: [])  # the test's folder may be a tmpfs
     for _ in range(2):
         node.round_trip([tensors(4)])
