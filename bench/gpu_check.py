@@ -1,4 +1,8 @@
-"""Measure unbroken on an accelerator. Use bench/gpu_check.sh, or `--device cpu --share-gb 0.05` for a dry run.
+"""Test and measure unbroken on accelerators. Use bench/gpu_check.sh, or `--device cpu --share-gb 0.05` for a dry run.
+
+tests: run tests/contract/test_device*.py, which cover snapshots, reduction, sharding, aborts and restarts.
+
+reduction: compare the step time with DDP's.
 
 syncs: count and locate the device synchronisations in `run.step()`.
 
@@ -30,10 +34,10 @@ from torch import nn
 
 import unbroken
 
-LIMIT_S = 280
-"""Time limit for all parts together."""
+LIMIT_S = 1200
+"""Time limit for each part."""
 
-PARTS = ("syncs", "capture", "restart-plain", "restart-parked", "restart-compiled")
+PARTS = ("tests", "reduction", "syncs", "capture", "restart-plain", "restart-parked", "restart-compiled")
 EVERY, TURNS = 5, 3
 ROWS = 128
 """Repetitions of each sample on an accelerator, so that a step with 20 GB of state takes tenths of a second."""
@@ -44,7 +48,7 @@ PARKING_S = 6
 
 def device_of(name: str) -> torch.device:
     """Return the requested device, by default the accelerator."""
-    return torch.device(name) if name != "auto" else torch.accelerator.current_accelerator() or torch.device("cpu")
+    return torch.device(name) if name != "auto" else torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 
 
 def model_of(num_bytes: float, device: torch.device) -> nn.Module:
@@ -180,14 +184,14 @@ def worker(folder: str, device: torch.device, share: float, kind: str) -> None:
             Path(folder, "back.json").write_text(json.dumps(at))
 
 
-def restart(kind: str, options: argparse.Namespace, limit_s: float) -> dict[str, Any]:
+def restart(kind: str, options: argparse.Namespace) -> dict[str, Any]:
     """Return the duration of each stage after the kill."""
     flags = ["--standby", "context"] if kind == "parked" else []
     env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.getcwd()}
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         script = [str(Path(__file__)), "--part", f"worker-{kind}", "--folder", folder, *_told(options)]
         command = [sys.executable, "-W", "ignore", "-m", "unbroken", "run", *flags, "--nproc-per-node", "1", *script]
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=limit_s, check=False)
+        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=LIMIT_S, check=False)
         if done.returncode:
             return {"failed": done.stderr[-2000:]}
         before, at = float(Path(folder, "killed").read_text()), json.loads(Path(folder, "back.json").read_text())
@@ -197,19 +201,41 @@ def restart(kind: str, options: argparse.Namespace, limit_s: float) -> dict[str,
     return found
 
 
+def tests(device: torch.device) -> dict[str, Any]:
+    """Run the device tests. Those that need several devices are left out if there is only one."""
+    files = sorted(map(str, Path("tests/contract").glob("test_device*.py")))
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "not slow", "-k", device.type, *files]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    if done.returncode:
+        return {"failed": (done.stdout + done.stderr)[-8000:]}
+    return {"summary": done.stdout.splitlines()[-1], "devices": torch.accelerator.device_count()}
+
+
+def reduction(device: torch.device, share: float) -> dict[str, Any]:
+    """Run bench.ordered on all devices."""
+    ranks = 2 if device.type == "cpu" else torch.accelerator.device_count()
+    if ranks < 2:
+        return {"skipped": "needs two devices"}
+    flags = ["--device", device.type, "--ranks", str(ranks), "--rounds", "5", "--state-mb", str(max(70, min(3000, int(share / 1e6))))]
+    done = subprocess.run([sys.executable, "-m", "bench.ordered", *flags], capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    return {"failed": done.stderr[-2000:]} if done.returncode else json.loads(done.stdout)["results"][0]
+
+
 def _told(options: argparse.Namespace) -> list[str]:
     return ["--device", options.device, "--share-gb", str(options.share_gb)]
 
 
-def measured(part: str, options: argparse.Namespace, limit_s: float) -> dict[str, Any]:
+def measured(part: str, options: argparse.Namespace) -> dict[str, Any]:
     """Run one part and return its result or its error."""
     try:
+        if part == "tests":
+            return tests(device_of(options.device))
         if part.startswith("restart"):
-            return restart(part.partition("-")[2], options, limit_s)
+            return restart(part.partition("-")[2], options)
         command = [sys.executable, "-W", "ignore", "-m", "bench.gpu_check", "--part", part, *_told(options)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     except subprocess.TimeoutExpired:
-        return {"failed": f"not done within the {limit_s:.0f} s that were left"}
+        return {"failed": f"not done within {LIMIT_S} s"}
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1]) if done.returncode == 0 else {"failed": done.stderr[-2000:]}
     return found
 
@@ -224,7 +250,6 @@ def fitting(share_gb: float, device: torch.device) -> float:
 
 def main() -> int:
     """Run all parts or one, and return 0 on success."""
-    ends_s = time.monotonic() + LIMIT_S
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out")
     parser.add_argument("--device", default="auto")
@@ -237,7 +262,7 @@ def main() -> int:
         worker(options.folder, device, share, options.part.partition("-")[2])
         return 0
     if options.part != "all":
-        print(json.dumps({"syncs": syncs, "capture": capture}[options.part](device, share)))
+        print(json.dumps({"reduction": reduction, "syncs": syncs, "capture": capture}[options.part](device, share)))
         return 0
     if device.type == "cpu" and options.device == "auto":
         print("no accelerator here: nothing to check")
@@ -248,7 +273,7 @@ def main() -> int:
     found: dict[str, Any] = {"command": "bench/gpu_check.sh", "machine": machine}
     for part in PARTS:
         began = time.monotonic()
-        found[part] = measured(part, options, max(1.0, ends_s - began))
+        found[part] = measured(part, options)
         print(f"{part}, {time.monotonic() - began:.0f} s: {json.dumps(found[part], indent=1)}", flush=True)
         if options.out:
             Path(options.out).write_text(json.dumps(found, indent=1) + "\n")

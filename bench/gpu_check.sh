@@ -1,5 +1,5 @@
 #!/bin/sh
-# Measure synchronisations, snapshot cost and restart time on an accelerator, in about 5 minutes.
+# Test and measure the whole accelerator path. Exits with 1 if any part fails.
 # Writes gpu_check.json to the given folder, $OUT or bench/results. Run `make setup` first, or set PYTHON to one whose torch sees the device.
 set -eu
 cd "$(dirname "$0")/.."

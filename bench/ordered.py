@@ -2,9 +2,10 @@
 
     python -m bench.ordered [--state-mb 70 706 3000] [--ranks 2] [--rounds 9] > bench/results/ordered.json
 
-Single-threaded ranks use Gloo over loopback. The model is an MLP whose state would have the given size under Adam, so its gradients are a
-third of that. SGD and 8 samples per rank keep the computation small. DDP uses gradient_as_bucket_view=True, its fastest and smallest
-setting. The arms take turns, and ratios compare adjacent turns on rank 0.
+Single-threaded ranks use Gloo over loopback, or one accelerator each with `--device cuda`.
+The model is an MLP whose state would have the given size under Adam, so its gradients are a third of that.
+SGD and 8 samples per rank keep the computation small. DDP uses gradient_as_bucket_view=True, its fastest and smallest setting.
+The arms take turns, and ratios compare adjacent turns on rank 0.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ LAYER_BYTES = 4 * WIDTH * (WIDTH + 1)
 WARM_UP_STEPS = 3
 
 
-def parts(depth: int) -> tuple[nn.Module, torch.optim.Optimizer]:
+def parts(depth: int, device: torch.device) -> tuple[nn.Module, torch.optim.Optimizer]:
     """The model and its optimizer."""
     torch.manual_seed(0)
     layers = [module for _ in range(depth) for module in (nn.Linear(WIDTH, WIDTH), nn.ReLU())]
     for layer in layers[::2]:
         nn.init.kaiming_uniform_(layer.weight)  # the default would let deep gradients underflow, and denormal arithmetic is slow
-    model = nn.Sequential(*layers)
+    model = nn.Sequential(*layers).to(device)
     return model, torch.optim.SGD(model.parameters(), lr=1e-6)
 
 
@@ -52,21 +53,21 @@ def data(world_size: int) -> torch.utils.data.TensorDataset:
     return torch.utils.data.TensorDataset(x, x)
 
 
-def ddp(depth: int, rank: int, world_size: int) -> Iterator[int]:
+def ddp(depth: int, device: torch.device, rank: int, world_size: int) -> Iterator[int]:
     """Step a plain DDP loop. Yields the size of its buckets."""
-    model, optimizer = parts(depth)
+    model, optimizer = parts(depth, device)
     model = DistributedDataParallel(model, gradient_as_bucket_view=True)
     x, y = (t[rank * SAMPLES : (rank + 1) * SAMPLES] for t in data(world_size).tensors)
     while True:
-        nn.functional.mse_loss(model(x), y).backward()
+        nn.functional.mse_loss(model(x.to(device)), y.to(device)).backward()
         optimizer.step()
         optimizer.zero_grad()
         yield depth * LAYER_BYTES
 
 
-def ordered(depth: int, folder: str, world_size: int) -> Iterator[int]:
+def ordered(depth: int, device: torch.device, folder: str, world_size: int) -> Iterator[int]:
     """Step a Run. Yields the size of its buckets and scratch space."""
-    model, optimizer = parts(depth)
+    model, optimizer = parts(depth, device)
     batches = unbroken.Batches(data(world_size), global_batch=SAMPLES * world_size, seed=0)
     run = unbroken.Run(
         folder, model=model, optimizer=optimizer, data=batches, units=world_size, lose_at_most="100000 steps", total_steps=10**5
@@ -75,18 +76,20 @@ def ordered(depth: int, folder: str, world_size: int) -> Iterator[int]:
     size_bytes = gradient_buffer_bytes(model.parameters(), world_size, world_size)
     for batch in run:
         for micro in batch:
-            micro.backward(nn.functional.mse_loss(run.model(micro.x), micro.y))
+            micro.backward(nn.functional.mse_loss(run.model(micro.x.to(device)), micro.y.to(device)))
         run.step()
         yield size_bytes
 
 
-def rank_main(folder: str, state_mb: int, rounds: int) -> None:
+def rank_main(folder: str, state_mb: int, rounds: int, device: torch.device) -> None:
     """Alternate the arms on one rank, and print the result."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=120))
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(int(os.environ["RANK"]))
+    dist.init_process_group(dist.get_default_backend_for_device(device), timeout=datetime.timedelta(seconds=120))
     rank, world_size = dist.get_rank(), dist.get_world_size()
     depth, steps = max(1, round(state_mb * 1e6 / 3 / LAYER_BYTES)), max(1, 1500 // state_mb)
-    arms = {"ddp": ddp(depth, rank, world_size), "ordered": ordered(depth, f"{folder}/run", world_size)}
+    arms = {"ddp": ddp(depth, device, rank, world_size), "ordered": ordered(depth, device, f"{folder}/run", world_size)}
     sizes = {name: next(arm) for name, arm in arms.items() for _ in range(WARM_UP_STEPS)}
     times: dict[str, list[float]] = {name: [] for name in arms}
     cpu: dict[str, list[float]] = {name: [] for name in arms}
@@ -96,6 +99,7 @@ def rank_main(folder: str, state_mb: int, rounds: int) -> None:
             began, used = time.perf_counter(), time.process_time()
             for _ in range(steps):
                 next(arm)
+            torch.get_device_module(device).synchronize()
             times[name].append((time.perf_counter() - began) / steps)
             cpu[name].append((time.process_time() - used) / steps)
     found = {
@@ -124,9 +128,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--state-mb", type=int, nargs="+", default=[70, 706, 3000])
     parser.add_argument("--ranks", type=int, nargs="+", default=[2])
+    parser.add_argument("--device", default="cpu")
     options = parser.parse_args()
     if "RANK" in os.environ:
-        rank_main(os.environ["BENCH_FOLDER"], options.state_mb[0], options.rounds)
+        rank_main(os.environ["BENCH_FOLDER"], options.state_mb[0], options.rounds, torch.device(options.device))
     results = []
     for world_size, state_mb in itertools.product(options.ranks, options.state_mb):
         with socket.socket() as s:
@@ -135,7 +140,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             env = os.environ | {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
             env |= {"OMP_NUM_THREADS": "1", "BENCH_FOLDER": folder}
-            command = [sys.executable, "-W", "ignore", "-m", "bench.ordered", "--rounds", str(options.rounds), "--state-mb", str(state_mb)]
+            command = [sys.executable, "-W", "ignore", "-m", "bench.ordered", *sys.argv[1:], "--state-mb", str(state_mb)]
             ranks = [subprocess.Popen(command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True) for r in range(world_size)]
             results.append(json.loads(ranks[0].communicate()[0].splitlines()[-1]))
             for process in ranks[1:]:

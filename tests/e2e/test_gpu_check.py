@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 pytestmark = pytest.mark.long
 
@@ -27,8 +28,9 @@ def test_the_capture_part_measures_snapshots_beside_plain_training() -> None:
     assert found["state_bytes"] > 4e6 and found["capture_s"] > 0  # type: ignore[operator]
 
 
+@pytest.mark.skipif(torch.accelerator.is_available(), reason="the whole check would run")
 def test_the_script_finds_its_way_and_says_so_where_there_is_nothing_to_check(tmp_path: Path) -> None:
     env = {"PATH": "/usr/bin:/bin", "PYTHON": sys.executable}
     done = subprocess.run(["sh", str(ROOT / "bench/gpu_check.sh"), str(tmp_path)], capture_output=True, text=True, timeout=100, env=env)
-    assert done.returncode in (0, 1), done.stderr
-    assert "no accelerator here" in done.stdout or (tmp_path / "gpu_check.json").exists()
+    assert done.returncode == 0, done.stderr
+    assert "no accelerator here" in done.stdout

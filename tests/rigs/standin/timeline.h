@@ -25,14 +25,15 @@ class Timeline {
     peak_bytes = std::max<int64_t>(peak_bytes, allocated_bytes += size);
   }
 
-  // CUDA's caching allocator hands a freed block to the next allocation on its own stream, whatever other streams still do with it.
+  // CUDA's caching allocator hands a freed block to the next allocation on its own stream, and waits only for the recorded streams.
   void freed(const void* data) {
     const std::lock_guard held(lock_);
     const auto found = blocks_.extract(data);
     if (found.empty()) return;
     const auto& block = found.mapped();
     for (const auto& access : block.accesses) {
-      if (!block.recorded.contains(access.stream) && !precedes(access, block.stream)) {
+      const auto has_waited = [&](StreamKey stream) { return precedes(access, stream); };
+      if (!has_waited(block.stream) && std::none_of(block.recorded.begin(), block.recorded.end(), has_waited)) {
         fault_ = "memory was freed while " + access.what + " may still use it on another stream; call record_stream";
       }
     }
