@@ -30,12 +30,16 @@ sys.path.insert(0, str(ROOT))
 
 from tests.rigs.lossy_proxy import LossyProxy, lossy_proxy  # noqa: E402
 from tests.rigs.s3_server import S3Server, s3_server, weed  # noqa: E402
+from unbroken.checkpoint.committer import Committer, LiveJournal  # noqa: E402
+from unbroken.checkpoint.node_state import NodeState  # noqa: E402
+from unbroken.checkpoint.node_writer import NodeWriter  # noqa: E402
+from unbroken.checkpoint.protocol import Receipt, Ticket  # noqa: E402
 from unbroken.core.ports import SystemClock, SystemNonces, Tier  # noqa: E402
-from unbroken.core.records import Generation, Manifest, ManifestRef, Piece, RunFacts, Writer  # noqa: E402
+from unbroken.core.records import Generation, Piece, RunFacts, Writer  # noqa: E402
 from unbroken.store import paths  # noqa: E402
 from unbroken.store.logs.fence import Share  # noqa: E402
 from unbroken.store.logs.holds import Hold  # noqa: E402
-from unbroken.store.logs.journal import JournalWriter, first_chain  # noqa: E402
+from unbroken.store.logs.journal import first_chain  # noqa: E402
 from unbroken.store.packs.packs import Origin  # noqa: E402
 from unbroken.store.repository import Part, Repository  # noqa: E402
 from unbroken.store.tiers.disk import DiskTier  # noqa: E402
@@ -81,32 +85,24 @@ class Cluster:
             base_step=0, base_root="", source="fresh", nonce=SystemNonces().nonce(), world_size=num_nodes * RANKS_PER_NODE,
             writer=WRITER, clock=CLOCK,
         )  # fmt: skip
-        self.journal = JournalWriter(tiers[0], "main", self.generation.number, self.generation.nonce)
-        others = self.pool.map(lambda node: Repository.open(tiers[node % len(tiers)]), range(1, num_nodes))
-        self.nodes = [first, *others]
+        self.journal = LiveJournal(tiers[0], "main", self.generation)
+        self.committer = Committer(first, WRITER, CLOCK)
+        self.nodes = [NodeWriter.of(first), *(NodeWriter(tiers[node % len(tiers)]) for node in range(1, num_nodes))]
 
-    def snapshot(self, step: int, *, piece_bytes: int = 4096, frozen: int = 0) -> list[tuple[Manifest, ManifestRef]]:
+    def snapshot(self, step: int, *, piece_bytes: int = 4096, frozen: int = 0) -> tuple[Ticket, list[Receipt]]:
         """Have each node read the last commit and write its share."""
+        ticket = self.committer.plan(self.generation, step, [NodeState(logical(step), {}).holdings()] * self.num_nodes)
 
-        def write(node: int) -> tuple[Manifest, ManifestRef]:
-            if step > 1 and node:
-                self.nodes[node].refresh()
+        def write(node: int) -> Receipt:
             ranks = range(node * RANKS_PER_NODE, (node + 1) * RANKS_PER_NODE)
-            return self.nodes[node].write(
-                step=step, generation=self.generation.number, nonce=self.generation.nonce, node=node,
-                world_size=self.num_nodes * RANKS_PER_NODE, logical=logical(step),
-                per_rank={rank: shard(rank, step, 8, piece_bytes, frozen=frozen) for rank in ranks},
-            )  # fmt: skip
+            state = NodeState(logical(step), {rank: shard(rank, step, 8, piece_bytes, frozen=frozen) for rank in ranks})
+            return self.nodes[node].write(ticket, node, state)
 
-        return list(self.pool.map(write, range(self.num_nodes)))
+        return ticket, list(self.pool.map(write, range(self.num_nodes)))
 
-    def commit(self, written: list[tuple[Manifest, ManifestRef]]) -> None:
-        """Commit the manifests of all nodes."""
-        self.journal.sync()
-        self.nodes[0].commit(
-            manifests=written, milestone=False, journal_head=self.journal.head, journal_lines=self.journal.num_lines,
-            writer=WRITER, clock=CLOCK,
-        )  # fmt: skip
+    def commit(self, written: tuple[Ticket, list[Receipt]]) -> None:
+        """Commit the receipts of all nodes."""
+        self.committer.commit(*written, self.journal)
 
 
 def timed(act: Callable[[], Any]) -> tuple[Any, float]:
@@ -166,7 +162,7 @@ def seconds(server: S3Server, num_nodes: int) -> dict[str, Any]:
     repository, open_s = timed(lambda: Repository.open(ObjectTier(place, timeout_s=120)))
     newest = repository.visible()[-1]
     manifests, manifests_s = timed(lambda: repository.manifests(newest))
-    assert len(manifests) == num_nodes
+    assert len(manifests) == num_nodes + 1
     entry = repository.tier.size(paths.log_entry("main", repository.log.head))
     return {
         "all_nodes_write_s": round(min(row[0] for row in rows), 2),

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from tests.rigs.crash_life import BRANCH, Life, Op, expected
 from tests.rigs.fuzzing import DEEP, MAX_BYTES, bounded, broken, changed, dumped, fuzz, outcome, values
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, start
+from tests.rigs.writing_nodes import spread
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.codec.halves import RULES
 from unbroken.core.errors import Damaged, UnbrokenError
@@ -56,7 +57,7 @@ def folder() -> Snapshot:
     repository = life.trainer("main").repository
     last = repository.visible()[-1]
     trainer = life.trainer("main")
-    trainer.save(last.step + 1, logical=[])
+    trainer.save(last.step + 1, spread([], last.step + 1, (), 1, 2))
     repository.condemn(last.step + 1, last.generation, [last.manifests[0].path + "x"], "for the test", writer=WRITER, clock=StillClock())
     return tier.snapshot()
 

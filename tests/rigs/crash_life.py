@@ -33,7 +33,7 @@ from unbroken.store.tiers.disk import DiskTier
 FLOATS = 20_000
 """80 kB: arrays with chunks of their own."""
 
-HISTORIES = ("whole", "incremental", "pruning", "incremental+pruning", "nodes+pruning", "incremental+nodes+pruning")
+HISTORIES = ("whole", "incremental", "pruning", "incremental+pruning", "incremental+nodes+pruning")
 """With "nodes", three nodes write each checkpoint."""
 
 FULL_EVERY = 4
@@ -73,9 +73,9 @@ def node_states(step: int, world_size: int) -> list[NodeState]:
     if world_size == 2:
         return [NodeState(parts, {rank: rank_state(step, rank) for rank in range(2)})]
     weight, states = parts.pop(2), []
-    for node, (start, end) in enumerate(((0, 3000), (3000, 75_000), (75_000, 4 * FLOATS))):
-        piece = replace(weight.piece, shape=(end - start,), offsets=(start,), global_shape=weight.piece.shape)
-        states.append(NodeState([*parts, Part(piece, weight.data[start:end])], {node: rank_state(step, node)}))
+    for node, (first, end) in enumerate(((0, 3000), (3000, 75_000), (75_000, 4 * FLOATS))):
+        piece = replace(weight.piece, shape=(end - first,), offsets=(first,), global_shape=weight.piece.shape)
+        states.append(NodeState([*parts, Part(piece, weight.data[first:end])], {node: rank_state(step, node)}))
     return states
 
 

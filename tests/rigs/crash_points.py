@@ -282,7 +282,7 @@ def _powers(count: int, chance: random.Random) -> Iterator[str]:
 
 def _nodes(count: int, chance: random.Random) -> Iterator[str]:
     """Yield a kill and a power loss after every file system event of as many lives as it takes. The last life is sampled."""
-    histories = itertools.cycle([history for history in reversed(HISTORIES) if "nodes" in history])
+    histories = itertools.cycle(["incremental+nodes+pruning", "nodes+pruning"])
     while count:
         history, seed = next(histories), chance.randrange(1000)
         every = [(at, loss) for at in range(1, len(trace(history, seed).events) + 1) for loss in (0, chance.randrange(1, 1 << 30))]

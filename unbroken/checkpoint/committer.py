@@ -174,7 +174,6 @@ class Committer:
             CheckFailed: The shards of a tensor do not tile it.
         """
         return Ticket(
-            run_id=self.repository.facts.run_id,
             log_head=self.repository.log.head,
             generation=generation,
             step=step,

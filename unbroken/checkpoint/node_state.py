@@ -12,11 +12,11 @@ from unbroken.checkpoint.protocol import Holdings
 from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
+from unbroken.core.ownership import whole_piece
 from unbroken.core.records import Piece
 from unbroken.store.packs.leaves import Region
 from unbroken.store.packs.parts import AnyPart, Part, bytes_of
 from unbroken.store.packs.ranges import crop, join
-from unbroken.store.packs.shards import unsharded
 
 
 class LazyShard(NamedTuple):
@@ -52,7 +52,7 @@ class NodeState:
                 assert not isinstance(part, LazyShard), f"{piece.pointer} has no offsets"
                 self.unsharded.setdefault(piece.pointer, part)
                 continue
-            first = self.tensors.setdefault(piece.pointer, unsharded(piece))
+            first = self.tensors.setdefault(piece.pointer, whole_piece(piece))
             if (piece.dtype, piece.global_shape) != (first.dtype, first.shape):
                 raise CheckFailed(f"the ranks hold shards of different tensors as {piece.pointer}")
             self._shards.setdefault(piece.pointer, {}).setdefault(Box(piece.offsets, piece.shape), part)

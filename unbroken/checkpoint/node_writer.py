@@ -17,6 +17,7 @@ from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed, NoCheckpoint, Refused, SaveFailed
 from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.ownership import shard_piece
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemClock, Tier
 from unbroken.core.records import MAIN_LINEAGE, Manifest, ManifestRef, Piece
 from unbroken.store.packs.deltas import Remembered
@@ -132,16 +133,21 @@ class NodeWriter:
 
     def _follow(self, ticket: Ticket, node: int) -> Repository:
         """Read the log up to the ticket's entry. A shared file system may show it late."""
+        known = self._followed
+        if known is not None and ticket.generation not in known.log.state.generations and not known.is_there():
+            self._followed = None  # the folder was replaced or rolled back, which always starts a new generation
         end = self._clock.monotonic() + REPLY_TIMEOUT_S
         while True:
             with suppress(NoCheckpoint):
-                if self._followed is None or self._followed.facts.run_id != ticket.run_id or not self._followed.is_there():
+                if self._followed is None:
                     self._followed = Repository.open(self._tier, self._lineage, self._nonces)
-                self._followed.refresh()
-                if self._followed.facts.run_id == ticket.run_id and self._followed.log.head >= ticket.log_head:
+                else:
+                    self._followed.refresh()
+                if ticket.generation in self._followed.log.state.generations and self._followed.log.head >= ticket.log_head:
                     return self._followed
             if self._clock.monotonic() > end:
                 raise Refused(f"node {node} does not see the coordinator's files in {name_of(self._tier)}: all ranks need the same folder")
+            self._followed = None
             self._clock.sleep(_POLL_S)
 
 
@@ -171,7 +177,7 @@ def _share(state: NodeState, placement: Placement, node: int, tiled: bool) -> It
 def _shard(piece: Piece, box: Box) -> Piece:
     if box.shape == piece.shape:
         return piece
-    return replace(piece, pointer=shard_pointer(piece.pointer, box.offsets), shape=box.shape, offsets=box.offsets, global_shape=piece.shape)
+    return replace(shard_piece(piece, box), pointer=shard_pointer(piece.pointer, box.offsets))
 
 
 def _tiles(box: Box, item_bytes: int) -> list[Box]:

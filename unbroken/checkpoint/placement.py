@@ -19,10 +19,11 @@ from unbroken.core.boxes import Box, coalesce, misfit, whole
 from unbroken.core.codec.halves import RULE_FOR
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
+from unbroken.core.ownership import whole_piece
 from unbroken.core.records import Piece, ShardRef
 from unbroken.store.packs.index import Layout
 from unbroken.store.packs.layout import is_large
-from unbroken.store.packs.shards import box_of, unsharded
+from unbroken.store.packs.shards import box_of
 from unbroken.store.sealed import squeeze
 
 _Sources = tuple[tuple[int, int], ...]
@@ -48,7 +49,7 @@ def holdings_of(pieces: Iterable[Piece]) -> Holdings:
     held: dict[str, tuple[Piece, set[Box]]] = {}
     for piece in pieces:
         if piece.pointer not in held:
-            held[piece.pointer] = unsharded(piece), set()
+            held[piece.pointer] = whole_piece(piece), set()
         held[piece.pointer][1].add(box_of(piece) or whole(piece.shape))
     groups: dict[tuple[tuple[int, ...], tuple[Box, ...]], int] = {}
     catalog = [(piece, groups.setdefault((piece.shape, tuple(sorted(boxes))), len(groups))) for piece, boxes in held.values()]

@@ -34,7 +34,6 @@ class Ticket(Struct, frozen=True, kw_only=True):
         tiled: Split shards by columns and into small chunks, so that a rank of any mesh reads little more than its share.
     """
 
-    run_id: str
     log_head: int
     generation: Generation
     step: int

@@ -45,12 +45,14 @@ from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, commit_entry, load_manifest, load_manifests
 from unbroken.store.packs.packs import Origin
 from unbroken.store.packs.parts import AnyPart, Part
-from unbroken.store.sealed import read_sealed, seal
+from unbroken.store.sealed import INDEXED_FORMAT, PLAIN_FORMAT, read_sealed, seal
 from unbroken.store.tiers.traits import sizes_in, traits_of
 
 __all__ = ["Part", "Repository", "VerifyReport"]
 
 _RESTORE_FACTS = "restore this one file from a copy of the run; it never changes after the run is created"
+
+_MOST_BEFORE_FORMAT_7 = {"clip": 2, "interleave": 0, "units": 64}
 
 _MANY = 8
 """With at least this many manifests from other processes, a commit checks their objects through a listing."""
@@ -122,7 +124,7 @@ class Repository:
         """Make a new run in an empty place. Raises ForeignFolder; Fenced when a run is there already."""
         try:
             if not cls.exists(tier):
-                tier.create(paths.RUN, [seal("run", facts)])
+                tier.create(paths.RUN, [seal("run", facts, _format_of(facts))])
                 return cls(tier, facts, Log.open(tier, lineage), nonces)
         except FileExistsError:
             pass
@@ -181,19 +183,20 @@ class Repository:
         partial: bool = False,
         fine: bool = False,
     ) -> tuple[Manifest, ManifestRef]:
-        """Store one node's share of a checkpoint: new chunks in packs, then the manifest, all durable on return; not yet visible.
+        """Durably write one node's new chunks and its manifest, without making them visible. A failed write removes its files.
 
-        Chunks of visible commits are referenced, not written. Cost: one hash pass (6-8 GB/s) and the new bytes' sequential write; memory
-        two chunks. With `encoding` chunks are made smaller, as such or against the newest visible checkpoint of an earlier step, which need
-        not be read where it is the `remembered` one.
-        `partial` means that `logical` is only this node's part of the state. `fine` selects small chunks and derives no pieces.
-        After an error everything written here is removed again. Raises StoreError with the OS error as its cause, and Unsound where
-        `look` finds faults in logical pieces.
+        Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored as deltas from the previous checkpoint,
+        whose bytes come from `remembered` where possible. `partial` means that `logical` is only this node's part of the state. `fine`
+        selects small chunks and derives no pieces.
+
+        Raises:
+            StoreError: Writing failed. The OS error is its cause.
+            Unsound: `look` found a fault in a logical piece.
         """
         whose = Share(step, generation, nonce, node, world_size)
         with self._lock:
             is_first, self._last = whose != self._last, whose
-            later = is_first and self._opened is None and traits_of(self.tier).listed_sizes  # then who commits looks at all packs
+            later = is_first and self._opened is None and traits_of(self.tier).listed_sizes  # the committer checks the packs
             index = self._catalog.index(self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later)
             hold = Hold(step, generation, borrowed=set(index.commits))
             base = next((c for c in reversed(self.visible()) if c.step < step), None) if encoding is not None else None
@@ -409,6 +412,12 @@ class Repository:
         if ref.path in self.holds.doomed:
             raise Transient(f"{ref.path}: given up when a later step was committed: write it again")
         return self._catalog.borrowed(whose, {ref.path: ref.size_bytes, **packs}, self.log.state, elsewhere, there)
+
+
+def _format_of(facts: RunFacts) -> int:
+    """Keep older versions out of a run that they would continue with other bits, or whose step records they would misread."""
+    is_new = any(isinstance(value := facts.options.get(key), int) and value > most for key, most in _MOST_BEFORE_FORMAT_7.items())
+    return INDEXED_FORMAT if is_new else PLAIN_FORMAT
 
 
 def _first_unused_generation(tier: Tier, lineage: str) -> int:

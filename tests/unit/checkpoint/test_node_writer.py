@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 import unbroken
-from tests.rigs.store_run import objects_of, rank_state
+from tests.rigs.store_run import WRITER, StillClock, objects_of, rank_state
 from tests.rigs.writing_nodes import Cluster, bytes_of, contents, golden_state, shard, spread, tensor
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.core.boxes import Box
@@ -20,6 +20,8 @@ from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, SaveFailed, Transient
 from unbroken.core.records import CheckpointIndex, LogEntry, Piece, ShardRef
 from unbroken.store import paths
+from unbroken.store.copies.copying import Carrier
+from unbroken.store.copies.repair import repair
 from unbroken.store.logs.log import RECENT_GENERATIONS, Log
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.packs.manifests import check_cut, check_manifest
@@ -241,3 +243,17 @@ def test_log_entries_do_not_grow_with_the_number_of_restarts() -> None:
     log.audit(lines.append)
     assert max(len(line.lineage) for line in lines) == RECENT_GENERATIONS
     assert [generation.number for generation in log.state.generations] == list(range(40))
+
+
+def test_a_copy_repairs_the_index_a_manifest_and_a_pack(tmp_path: Path) -> None:
+    repository, copy = history(tmp_path, full_every=FullEvery(100)).repository, MemoryTier()
+    tier, commit = repository.tier, repository.visible()[-1]
+    carrier = Carrier(source=Log.open(tier), there=Log.open(copy), writer=WRITER, clock=StillClock())
+    carrier.put_facts()
+    carrier.carry(commit)
+    assert contents(copy, Repository.open(copy).visible()[0]) == bytes_of(training(3))
+    lost = {commit.manifests[-1].path, commit.manifests[1].path, repository.manifests(commit)[2].chunks[-1].pack}
+    for path in lost:
+        tier.delete(path)
+    report = repair(tier, copy, "main", writer=WRITER, clock=StillClock())
+    assert report.ok and {fault.path for fault in report.faults} == lost

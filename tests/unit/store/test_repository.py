@@ -509,3 +509,12 @@ def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(
             del data
     with at_most(12 << 20):
         assert repository.verify().ok
+
+
+@pytest.mark.parametrize(
+    ("options", "number"), [({"units": 64, "clip": 2}, 1), ({"units": 65}, 7), ({"clip": 3}, 7), ({"interleave": 2}, 7)]
+)
+def test_older_versions_refuse_a_run_whose_options_they_would_ignore(options: dict[str, int], number: int) -> None:
+    tier = MemoryTier()
+    Repository.create(tier, msgspec.structs.replace(FACTS, options=options))
+    assert msgspec.json.decode(tier.read("run.json"))["min_reader"] == number

@@ -67,7 +67,7 @@ def check_manifest(manifest: Manifest, path: str) -> None:
 
 
 def load_written(tier: Tier, ref: ManifestRef, whoever: str) -> Manifest:
-    """The manifest that `ref` names, checked in itself only. Raises Damaged, NewerFormat, Transient."""
+    """Load a manifest without comparing it with a commit. Raises Damaged, NewerFormat, Transient."""
     if paths.manifest_name(ref.path) is None:
         raise Damaged(ref.path, "is not the name of a manifest")
     try:
@@ -98,7 +98,7 @@ def load_manifest(tier: Tier, ref: ManifestRef, commit: CommitEntry) -> Manifest
 
 
 def load_manifests(tier: Tier, commit: CommitEntry) -> list[Manifest]:
-    """All manifests of a commit, one consistent cut. Of many nodes they are read side by side: each costs a round trip."""
+    """Load all manifests of a commit, in parallel if there are many, and check that they form a consistent cut."""
     if len(commit.manifests) <= _FEW:
         manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
     else:
@@ -110,10 +110,7 @@ def load_manifests(tier: Tier, commit: CommitEntry) -> list[Manifest]:
 
 
 def check_cut(manifests: Sequence[Manifest]) -> str:
-    """The state root of one consistent cut. Raises Damaged unless they are one: same step, generation and root, every rank once (I5).
-
-    Of a sharded state each manifest has a part: then the root is that of all of them together.
-    """
+    """Return the state root of a checkpoint's manifests. Raises Damaged unless they form a consistent cut with every rank once (I5)."""
     if not manifests:
         raise Damaged("commit", "names no manifest, and needs at least one")
     first = manifests[0]
@@ -146,7 +143,7 @@ def commit_entry(
     journal_lines: int,
     time: str,
 ) -> CommitEntry:
-    """The commit of a consistent cut: nothing but the manifests, the journal up to it and the time decide what it says."""
+    """Build the log entry for a consistent cut."""
     first = manifests[0][0]
     return CommitEntry(
         step=first.step,

@@ -1,4 +1,4 @@
-"""Validate that the manifests of all nodes together form one complete sharded state."""
+"""Name stored shards, and check that the manifests of all nodes together form one complete state."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.digest import state_root, text_digest
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
+from unbroken.core.ownership import whole_piece
 from unbroken.core.records import Manifest, Piece, StoredPiece
 
 DCP_INDEX = "/index"
@@ -36,14 +37,9 @@ def tensor_pointer(piece: Piece) -> str:
     return piece.pointer if piece.offsets is UNSET else piece.pointer.rpartition("/")[0]
 
 
-def unsharded(piece: Piece) -> Piece:
-    """Describe the global tensor of a shard in memory, which already has its tensor's pointer. Other pieces are returned unchanged."""
-    return piece if piece.offsets is UNSET else replace(piece, shape=global_shape(piece), global_shape=UNSET, offsets=UNSET)
-
-
 def tensor_of(piece: Piece) -> Piece:
     """Describe the global tensor of a stored shard. Other pieces are returned unchanged."""
-    return piece if piece.offsets is UNSET else replace(unsharded(piece), pointer=tensor_pointer(piece))
+    return piece if piece.offsets is UNSET else replace(whole_piece(piece), pointer=tensor_pointer(piece))
 
 
 def is_dcp_index(piece: Piece) -> bool:
