@@ -67,7 +67,9 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
         alone = cluster.start(1, nodes=1)
         assert alone.wait() == 0
     assert "rank 3 ended with SIGKILL" in said and "rank 2 ended with the loss of its node" in said
-    assert starts(tmp_path) == [("fresh", 4), ("memory", 4), ("disk", 4), ("disk", 4), ("disk", 2)]
+    found = starts(tmp_path)
+    assert found.pop(2) in (("memory", 4), ("disk", 4)), "it depends on whether the peer's copy was complete"
+    assert found == [("fresh", 4), ("memory", 4), ("disk", 4), ("disk", 2)]
     assert_exact(tmp_path, whole)
     return alone.stderr
 

@@ -9,16 +9,10 @@ from pathlib import Path
 from tests.rigs.crash_ends import ended, scratch, strike_at
 from tests.rigs.crash_life import Say
 from tests.rigs.crash_oracle import Loss
-from tests.rigs.fake_trainer import pieces_of
+from tests.rigs.persist_jobs import job_of, save
 from unbroken.agent.folder import RunFolder
-from unbroken.agent.persist import PersistJob, drain
-from unbroken.agent.restore_plan import MemoryCut
-from unbroken.checkpoint.committer import LiveJournal
-from unbroken.core.messages import Begin, Opened, Rules, SlotSource
-from unbroken.core.os import memory_file
+from unbroken.core.messages import Begin, Opened, Rules
 from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.core.records import SlotIndex
-from unbroken.core.slots import Slot, slot_bytes
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -65,26 +59,11 @@ def _drain(run: Path, num_steps: int, say: Say) -> None:
     plan = folder.begin(Begin(world_size=2, resume="auto", options={"keep": KEEP}, rules=rules), [], witnessed=False, last_applied=None)
     live = folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
     for step in range(plan.step + 1, plan.step + 1 + num_steps):
-        job = _job(folder, live, step, plan.generation)
+        job = job_of(folder, live, step, state_of(step), state_of(step))
         say(f"begin {step}")
-        drain(job, folder)
+        save(job, folder)
         say(f"end {step}")
     folder.close()
-
-
-def _job(folder: RunFolder, live: LiveJournal, step: int, generation: int) -> PersistJob:
-    slots = []
-    for rank in range(2):
-        placed, data = pieces_of(state_of(step), {"/rng": b"%d %d" % (rank, step)})
-        index = SlotIndex(generation=generation, step=step, rank=rank, world_size=2, milestone=False, pieces=placed)
-        slot = Slot(memory_file("crash", slot_bytes(index)), slot_bytes(index))
-        view = slot.begin(index)
-        view[:] = data
-        view.release()
-        slot.finish()
-        slots.append(slot)
-    sources = tuple(SlotSource(rank=rank, slot=0) for rank in range(2))
-    return PersistJob(MemoryCut(generation=generation, step=step, world_size=2, slots=sources), folder.repository, tuple(slots), live)
 
 
 def _check(run: Path, sure: list[int], may: set[int]) -> None:

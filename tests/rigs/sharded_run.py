@@ -76,7 +76,8 @@ def sharded(model: Model, kind: str) -> nn.Module:
         return model
     world_size, mesh = dist.get_world_size(), None
     if kind == "hsdp":
-        mesh = init_device_mesh("cpu", (2, world_size // 2), mesh_dim_names=("replicas", "shards"))
+        replicas = world_size if world_size % 2 else 2
+        mesh = init_device_mesh("cpu", (replicas, world_size // replicas), mesh_dim_names=("replicas", "shards"))
     if "tp" in kind:
         both = init_device_mesh("cpu", (world_size // 2, 2), mesh_dim_names=("dp", "tp"))
         parallelize_module(model.body, both["tp"], {"0": ColwiseParallel(), "3": RowwiseParallel()})

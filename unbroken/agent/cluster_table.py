@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
-from unbroken.agent.peer_messages import Inventory, LocalSnapshot
+from unbroken.agent.node_memory import NodeMemory
+from unbroken.agent.peer_copy import complete_set, pair_up
+from unbroken.agent.peer_messages import CopyPart, Inventory, LocalSnapshot
 from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.slot_table import SlotTable, SnapshotId
+from unbroken.core.messages import SnapshotPart
+from unbroken.core.vector_clock import ClockEntry, vector_clock
+
+LOCAL = ""
+"""Stands for the coordinator among the agent ids."""
 
 
 class ClusterTable(SlotTable):
     """This node's slots and the followers' inventories. Without followers it behaves as a `SlotTable`.
 
-    A snapshot is a cut when every rank on every node has it. Holding a cut takes a round trip, and `hold` returns False until all followers
-    have confirmed. The registry keeps the previous cut until then, so there is always one step that all nodes can restore (I15).
+    A snapshot is a cut when the part of every node, or a peer's copy of it, is in memory. Holding a cut takes a round trip, and `hold`
+    returns False until all followers have confirmed. The registry keeps the previous cut until the new one is also copied or committed, so
+    there is always one step that all nodes can restore (I15).
 
     Attributes:
         inventories: The last inventory of each follower, by agent id.
         to_hold: The snapshots that followers must protect.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, memory: NodeMemory) -> None:
         super().__init__()
+        self.memory = memory
+        self._copied: SnapshotId | None = None
         self.inventories: dict[str, Inventory] = {}
         self.to_hold: frozenset[SnapshotId] = frozenset()
         self._requested: set[MemoryCut] = set()
@@ -37,21 +47,40 @@ class ClusterTable(SlotTable):
         wanted = SnapshotId.of(cut)
         return {agent: one for agent, inventory in self.inventories.items() for one in inventory.snapshots if one.id == wanted}
 
-    def fits(self, cut: MemoryCut, world_size: int, followers: Mapping[str, tuple[int, ...]]) -> bool:
-        """Return True if each rank of a starting job finds its state on its own node."""
-        stored = {agent: one.ranks for agent, one in self.remote(cut).items()}
-        return stored == followers and (not followers or cut.world_size == world_size)
+    def parts(self, cut: MemoryCut) -> dict[SnapshotPart, str]:
+        """Return parts that make up the snapshot, in rank order, each with its agent. Returns {} if it is incomplete."""
+        found = dict.fromkeys(self.memory.parts(SnapshotId.of(cut)), LOCAL)
+        found |= {part: agent for agent, one in self.remote(cut).items() for part in one.parts}
+        return {part: found[part] for part in complete_set(found, cut.world_size)}
 
     def cuts(self) -> list[MemoryCut]:
-        return [
-            cut
-            for cut in self.partial_cuts()
-            if len(cut.slots) + sum(len(one.ranks) for one in self.remote(cut).values()) == cut.world_size
-        ]
+        self.memory.update(self)
+        return [cut for cut in self.partial_cuts() if self.parts(cut)]
+
+    def copy_orders(self, cut: MemoryCut, bytes_per_s: float) -> list[tuple[str, CopyPart]]:
+        """Return the orders, each with its agent, that give every part of a held cut a copy. They are returned once per cut."""
+        snapshot = SnapshotId.of(cut)
+        if snapshot == self._copied or not self.needs_copies(cut):
+            return []
+        self._copied, agents = snapshot, self.parts(cut)
+        parts = tuple(agents)
+        return [(agents[parts[node]], CopyPart(snapshot, parts, source, bytes_per_s)) for node, source in pair_up(parts).items()]
+
+    def needs_copies(self, cut: MemoryCut) -> bool:
+        """Return True if a cut spans several nodes, none of which is lost, and some have not finished their copy."""
+        done = [self.memory.is_copy_done(SnapshotId.of(cut)), *(one.is_copy_done for one in self.remote(cut).values())]
+        return len(done) > 1 and not all(done) and not any(part.is_copy for part in self.parts(cut))
+
+    def clock(self, *, of_copies: bool = False) -> list[ClockEntry]:
+        """Return the generation and step of each rank's newest snapshot, or of its newest copy on a peer."""
+        held = [(snapshot, self.memory.parts(snapshot)) for snapshot in self.memory.update(self)]
+        held += [(one.id, one.parts) for inventory in self.inventories.values() for one in inventory.snapshots]
+        found = sorted((one.generation, one.step, part.ranks) for one, parts in held for part in parts if part.is_copy == of_copies)
+        return vector_clock({rank: (generation, step) for generation, step, ranks in found for rank in ranks})
 
     def missing(self, generation: int, step: int, world_size: int) -> list[int]:
         snapshots = (one for inventory in self.inventories.values() for one in inventory.snapshots)
-        remote = {rank for one in snapshots if (one.id.generation, one.id.step) == (generation, step) for rank in one.ranks}
+        remote = {rank for one in snapshots if (one.id.generation, one.id.step) == (generation, step) for rank in one.parts[0].ranks}
         return [rank for rank in super().missing(generation, step, world_size) if rank not in remote]
 
     def hold(self, cut: MemoryCut) -> bool:
@@ -68,3 +97,4 @@ class ClusterTable(SlotTable):
         self._unconfirmed = kept - set(needed)
         self.to_hold = frozenset(map(SnapshotId.of, kept))
         super().sweep(kept, world_size)
+        self.memory.update(self)

@@ -1,7 +1,7 @@
 """The agent on the node of rank 0. It chooses the restore step, writes the journal and commits checkpoints.
 
-It is the only writer of the run folder. The event loop does short disk work only, such as a start's log entry; a second thread persists
-snapshots. On a single node it is the only agent.
+Each node writes its own share of a checkpoint, but only this agent writes the log. The event loop does short disk work only. A second
+thread persists snapshots. On a single node it is the only agent.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, UnbrokenError
+from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
 from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.vector_clock import ClockEntry
 
 MAX_NOTES = 256
 """Events kept for the next generation's journal; the oldest go first."""
@@ -39,6 +41,8 @@ MAX_FAILURES = 16
 MAX_FAILURE_CHARS = 1000
 
 MAX_HOSTS_SHOWN = 256
+MAX_CLOCK_ENTRIES = 128
+"""Limits on the status, which must fit into the lease file."""
 
 
 class Coordinator(NodeAgent):
@@ -48,8 +52,8 @@ class Coordinator(NodeAgent):
         super().__init__(folder, lock, listener, first_rank=0)
         server, clock = self._server, self._clock
         self._registry = SnapshotRegistry(folder, self._drained, self._tell, server.wake)
-        self._table = self._registry.table
         self._slots_changed = self._registry.settle
+        self._table, self._memory = self._registry.table, self._registry.table.memory
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
         self._arbiter = RetryArbiter(server, self._followers, self._registry, clock)
@@ -61,6 +65,8 @@ class Coordinator(NodeAgent):
         self._failures: deque[str] = deque(maxlen=MAX_FAILURES)
         self._outcomes: deque[Outcome] = deque()
         self._absent: tuple[int, str] | None = None  # a remote rank that has left: later snapshots cannot become complete
+        self._clocks: dict[str, list[ClockEntry]] = {}
+        self._clocks_due_s = 0.0
         self._answers |= {
             m.Begin: self._begin,
             m.Bad: self._bad,
@@ -81,7 +87,9 @@ class Coordinator(NodeAgent):
         while self._outcomes:
             self._registry.drained(self._outcomes.popleft())
             self._copier.go_on()
-        self._registry.write_events(self._copier.take_events())
+        self._registry.write_events([*self._copier.take_events(), *self._memory.take_events()])
+        if self._memory.take_news():
+            self._registry.settle()
         for found in self._scrub.take():
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
             self._tell(m.DamageFound(text=str(found)[:MAX_FAILURE_CHARS]))
@@ -89,7 +97,11 @@ class Coordinator(NodeAgent):
         self._watchdog.elsewhere = self._followers.activity
         self._followers.publish(self._watchdog.activity)
         workers, hosts = len(self._server.ranks) + len(self._followers.ranks), [hostname(), *self._followers.hosts]
-        self._folder.publish(self._registry.facts() | {"workers": workers, "nodes": len(hosts), "hosts": hosts[:MAX_HOSTS_SHOWN]})
+        if (now_s := self._clock.monotonic()) >= self._clocks_due_s:  # this visits every rank, so not at every step
+            clock, self._clocks_due_s = self._registry.table.clock, now_s + HEARTBEAT_S
+            self._clocks = {"memory": clock()[:MAX_CLOCK_ENTRIES], "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES]}
+        nodes = {"workers": workers, "nodes": len(hosts), "hosts": hosts[:MAX_HOSTS_SHOWN], "clocks": self._clocks}
+        self._folder.publish(self._registry.facts() | nodes)
 
     def _hear_followers(self) -> None:
         for message in self._followers.receive():

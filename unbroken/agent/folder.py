@@ -340,7 +340,7 @@ class RunFolder:
         repository, state = self._repository, self._log_state()
         generations = {g.number: g for g in state.generations} if state is not None else {}
         notes = (*self._notes, *self._damage(), *choice.notes[:MAX_NOTES], reason, *told_of_loss(choice, state, request.at_most))
-        manifests = choice.commit.manifests if choice.commit is not None else ()
+        chosen = choice.cut or choice.commit
         stored_world_size = choice.cut.world_size if choice.cut is not None else 0
         if choice.commit is not None and choice.generation in generations:
             stored_world_size = generations[choice.generation].world_size
@@ -351,7 +351,7 @@ class RunFolder:
             stored_generation=choice.generation,
             state_root=self._root(choice),
             slots=choice.cut.slots if choice.cut is not None else (),
-            manifests=manifests,
+            milestone=chosen is not None and chosen.milestone,
             stored_world_size=stored_world_size,
             last_step=last_step,
             options=repository.facts.options if repository is not None else request.options,

@@ -1,32 +1,29 @@
-"""The agent of a node other than rank 0's. It holds that node's snapshots and relays between its workers and the coordinator."""
+"""The agent of a node other than rank 0's. It holds and writes that node's share, and relays its workers' messages."""
 
 from __future__ import annotations
 
 import os
 import socket
+from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from msgspec import structs
-
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
-from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, FollowerSocket
-from unbroken.agent.peer_messages import Collect, Directive, Inventory, Left, LocalSnapshot, Receipt, ToCoordinator
-from unbroken.agent.receipts import make_receipt
+from unbroken.agent.network import FollowerSocket
+from unbroken.agent.node_memory import NodeMemory
+from unbroken.agent.peer_messages import CopyPart, Directive, Done, Inventory, Left, LocalSnapshot, Task, ToCoordinator
+from unbroken.agent.receipts import report_of
 from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.server import Client
 from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.slot_table import SlotTable, SnapshotId
 from unbroken.agent.watchdog import Watchdog
+from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core import messages as m
-from unbroken.core.errors import describe
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
-from unbroken.core.slots import Slot
-
-MAX_OWN_BYTES = MAX_PEER_MESSAGE_BYTES // 2
-"""Limit on the unreplicated state, summed over the ranks of one node."""
+from unbroken.store.tiers.disk import DiskTier
 
 
 class Follower(NodeAgent):
@@ -44,11 +41,12 @@ class Follower(NodeAgent):
         self._held: set[MemoryCut] = set()
         self._world_size = 0
         self._is_training = False
-        self._hasher = ThreadPoolExecutor(1, "receipt", initializer=yield_to_others)
-        self._receipt: Future[Receipt] | None = None
+        self._memory = NodeMemory(self._clock, self._server.wake)
+        self._persister = ThreadPoolExecutor(1, "persist", initializer=yield_to_others)
+        self._writer = NodeWriter(DiskTier(self._directory), folder.lineage)
+        self._tasks: deque[Future[Done]] = deque()
         self._answers |= {
             m.Join: self._join,
-            m.FindSlots: self._find_slots,
             m.Resumed: self._resumed,
             m.Ready: self._relay,
             m.Refuse: self._relay,
@@ -67,21 +65,26 @@ class Follower(NodeAgent):
             if isinstance(message, Directive):
                 self._directive, self._watchdog.elsewhere = message, message.activity
                 self._hold(message.hold)
-            elif isinstance(message, Collect):
-                slots = [slot for cut in self._held if SnapshotId.of(cut) == message.id for slot in self._table.find(cut.slots)]
-                self._receipt = self._hasher.submit(_receipt_or_error, message, slots)
-                self._receipt.add_done_callback(lambda _: self._server.wake())
+            elif isinstance(message, Task):
+                self._tasks.append(self._persister.submit(self._run, message))
+                self._tasks[-1].add_done_callback(lambda _: self._server.wake())
+            elif isinstance(message, CopyPart):
+                self._memory.start_copy(message)
             else:
                 self._server.tell(message.message, message.rank)
-        if self._receipt is not None and self._receipt.done():
-            self._send(self._receipt.result())
-            self._receipt = None
+        while self._tasks and self._tasks[0].done():
+            self._send(self._tasks.popleft().result())
+        if events := self._memory.take_events():
+            self.write_events(events)
         self._report()
         if not self._socket.is_connected:
             say("lost the coordinator")
             self._disconnect()
             for client in [client for client in self._server if client.rank >= 0 and self._is_training]:
                 self._server.drop(client)
+
+    def _run(self, task: Task) -> Done:
+        return Done(task.round, task.node, report_of(task, self._memory, self._writer))
 
     def _hold(self, wanted: frozenset[SnapshotId]) -> None:
         cuts = {cut for cut in self._table.partial_cuts() if SnapshotId.of(cut) in wanted}
@@ -92,9 +95,9 @@ class Follower(NodeAgent):
 
     def _report(self) -> None:
         """Send the inventory if it has changed. Call before any message that the coordinator must judge against it."""
+        memory, held = self._memory, set(map(SnapshotId.of, self._held))
         snapshots = tuple(
-            LocalSnapshot(SnapshotId.of(cut), tuple(source.rank for source in cut.slots), cut in self._held)
-            for cut in self._table.partial_cuts()
+            LocalSnapshot(one, memory.parts(one), one in held, memory.is_copy_done(one)) for one in memory.update(self._table)
         )
         inventory = Inventory(host=hostname(), ranks=self._server.ranks, snapshots=snapshots, activity=self._watchdog.activity)
         if inventory != self._reported and self._send(inventory):
@@ -108,6 +111,7 @@ class Follower(NodeAgent):
             self._server.ignore(self._socket.fd)
             self._socket.close()
         self._socket, self._directive = None, Directive()
+        self._tasks.clear()  # the next coordinator numbers its rounds from the start
 
     def _worker_left(self, rank: int, why: str) -> None:
         self._is_training = self._is_training and bool(self._server.ranks)
@@ -122,6 +126,7 @@ class Follower(NodeAgent):
 
     def _close(self) -> int:
         self._disconnect()
+        self._memory.close()
         self._server.close()
         say("ended")
         return 0
@@ -136,14 +141,11 @@ class Follower(NodeAgent):
             self._disconnect()
             self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
             self._server.wake_on(self._socket.fd)
+            self._memory.serve(message, self._socket.secret)
+        self._writer = NodeWriter(DiskTier(self._directory), self._folder.lineage)  # the folder may have been replaced
         self._reported = None
         self._report()
         client.send(message)
-
-    def _find_slots(self, client: Client, message: m.FindSlots) -> None:
-        only_workers(client)
-        found = (cut.slots for cut in self._table.partial_cuts() if (cut.generation, cut.step) == (message.generation, message.step))
-        client.send(structs.replace(message, slots=max(found, key=len, default=())))
 
     def _resumed(self, client: Client, message: m.Resumed) -> None:
         only_workers(client)
@@ -162,15 +164,3 @@ class Follower(NodeAgent):
         own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts, "slots_bytes": self._table.total_bytes}
         own["rank_times"] = self._watchdog.rank_times()
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))
-
-
-def _receipt_or_error(request: Collect, slots: list[Slot]) -> Receipt:
-    try:
-        receipt = make_receipt(request, slots)
-    except Exception as error:  # noqa: BLE001  a failed save is reported and must not end the agent (I9)
-        return Receipt(request=request, error=f"{hostname()}: {describe(error)}")
-    size_bytes = sum(len(data) for own in receipt.own.values() for _, data in own)
-    if size_bytes > MAX_OWN_BYTES:
-        text = f"{hostname()}: the ranks' own state, such as loader state, has {size_bytes} bytes; the limit per node is {MAX_OWN_BYTES}"
-        return Receipt(request=request, error=text)
-    return receipt

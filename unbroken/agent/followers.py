@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
+from unbroken.agent.cluster_table import LOCAL
 from unbroken.agent.hang import Activity, overall
-from unbroken.agent.peer_messages import Deliver, Directive, Inventory, Left, Receipt, ToFollower
+from unbroken.agent.peer_messages import Deliver, Directive, Done, Inventory, Left, ToFollower
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Server
 from unbroken.core import messages as m
@@ -57,6 +58,7 @@ class Followers:
             self.close()
             self._socket = CoordinatorSocket(directory, lineage, host)
             self._server.wake_on(self._socket.fd)
+            self._registry.table.memory.serve(self._socket.invitation, self._socket.secret)
         return self._socket.invitation
 
     def retain(self, agents: Collection[str]) -> None:
@@ -73,7 +75,7 @@ class Followers:
             if isinstance(message, Inventory):
                 self._inventories[agent] = message
                 self._unreachable.discard(agent)
-            elif isinstance(message, Receipt):
+            elif isinstance(message, Done):
                 self._registry.receipts.put(agent, message)
             elif agent in self._inventories:
                 yield message
@@ -89,10 +91,15 @@ class Followers:
                 self._send(agent, Deliver(message, rank))
 
     def publish(self, own: Activity) -> None:
-        """Send the requests for receipts, and the directive if it has changed or is due. A failed send reveals a lost node."""
+        """Send new tasks and copy orders, and the directive if it has changed or is due. A failed send reveals a lost node."""
         registry, now_s = self._registry, self._clock.monotonic()
         for agent, request in registry.receipts.take_requests():
             self._send(agent, request)
+        for agent, order in registry.copy_orders():
+            if agent == LOCAL:
+                registry.table.memory.start_copy(order)
+            else:
+                self._send(agent, order)
         state = (registry.table.to_hold, registry.phase, registry.generation, set(self._inventories))
         if not self._inventories or (state == self._published and now_s - self._published_s < HEARTBEAT_S):
             return

@@ -32,16 +32,41 @@ SECRET_WAIT_S = 10.0
 """How long a network file system may take to show a new file on another host."""
 
 
+def new_socket(context: zmq.Context[Any], kind: int) -> Any:
+    """Create a socket that limits the size of messages and drops silent peers."""
+    socket = cast(Any, context).socket(kind)  # pyzmq does not declare its option attributes
+    socket.linger = 0
+    socket.maxmsgsize = MAX_PEER_MESSAGE_BYTES
+    socket.heartbeat_ivl = 1000
+    socket.heartbeat_timeout = int(NODE_TIMEOUT_S * 1000)
+    return socket
+
+
+def listen(socket: Any, host: str, secret: bytes) -> tuple[str, int]:
+    """Bind a free port: on loopback if `host` is a loopback address, else on all interfaces. Returns the address to connect to."""
+    socket.curve_server = True
+    socket.curve_secretkey = z85.encode(secret)
+    socket.backlog = 1024
+    socket.ipv6 = not is_loopback(host)
+    host, interface = ("127.0.0.1", "127.0.0.1") if is_loopback(host) else (host, "*")
+    return host, socket.bind_to_random_port(f"tcp://{interface}")
+
+
+def connect(socket: Any, host: str, port: int, secret: bytes) -> None:
+    """Start to connect. The socket never reconnects, because messages could have been lost in between."""
+    socket.curve_serverkey = zmq.curve_public(z85.encode(secret))
+    socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
+    socket.reconnect_ivl = -1
+    socket.connect_timeout = int(CONNECT_TIMEOUT_S * 1000)
+    socket.ipv6 = not is_loopback(host)
+    socket.connect(f"tcp://{host}:{port}")
+
+
 class _Endpoint:
     """A non-blocking socket for the agent's event loop."""
 
     def __init__(self, kind: int) -> None:
-        self._socket = cast(Any, zmq.Context.instance()).socket(kind)  # pyzmq does not declare its option attributes
-        self._socket.linger = 0
-        self._socket.ipv6 = True
-        self._socket.maxmsgsize = MAX_PEER_MESSAGE_BYTES
-        self._socket.heartbeat_ivl = 1000
-        self._socket.heartbeat_timeout = int(NODE_TIMEOUT_S * 1000)
+        self._socket = new_socket(zmq.Context.instance(), kind)
 
     @property
     def fd(self) -> int:
@@ -73,23 +98,20 @@ class _Endpoint:
 
 
 class CoordinatorSocket(_Endpoint):
-    """Listens on a free port: on loopback if `host` is a loopback address, else on all interfaces. Requires the writer's lease."""
+    """Creates the secret and listens on a free port. Requires the writer's lease."""
 
     def __init__(self, directory: str, lineage: str, host: str) -> None:
         for stale in Path(directory).glob(f".secret-{lineage}@*"):
             stale.unlink(missing_ok=True)
-        secret = secrets.token_bytes(SECRET_BYTES)
+        self.secret = secret = secrets.token_bytes(SECRET_BYTES)
         self.secret_path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")  # a new name is in no host's cache
         with open(os.open(self.secret_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(secret)
         super().__init__(zmq.ROUTER)
-        self._socket.router_mandatory = self._socket.router_handover = self._socket.curve_server = True
-        self._socket.curve_secretkey = z85.encode(secret)
-        self._socket.backlog = 1024
-        self._socket.ipv6 = not is_loopback(host)
+        self._socket.router_mandatory = self._socket.router_handover = True
         self.host = host
-        host, interface = ("127.0.0.1", "127.0.0.1") if is_loopback(host) else (host, "*")
-        self.invitation = Join(host=host, port=self._socket.bind_to_random_port(f"tcp://{interface}"), secret_file=self.secret_path.name)
+        host, port = listen(self._socket, host, secret)
+        self.invitation = Join(host=host, port=port, secret_file=self.secret_path.name)
 
     def send(self, agent_id: str, message: ToFollower) -> bool:
         """Queue a message. Returns False if the follower has disconnected or has stopped reading."""
@@ -106,7 +128,7 @@ class CoordinatorSocket(_Endpoint):
 
 
 class FollowerSocket(_Endpoint):
-    """One connection to the coordinator. It never reconnects, because messages could have been lost in between.
+    """One connection to the coordinator.
 
     Raises:
         Refused: This node does not see the coordinator's secret, so the run folder is not shared.
@@ -114,16 +136,12 @@ class FollowerSocket(_Endpoint):
     """
 
     def __init__(self, directory: str, invitation: Join, agent_id: str, clock: Clock) -> None:
-        secret = _read_secret(Path(directory, os.path.basename(invitation.secret_file)), clock)
+        self.secret = read_secret(directory, invitation.secret_file, clock)
         super().__init__(zmq.DEALER)
         self.invitation = invitation
         self._socket.routing_id = agent_id.encode()
-        self._socket.curve_serverkey = zmq.curve_public(z85.encode(secret))
-        self._socket.curve_publickey, self._socket.curve_secretkey = zmq.curve_keypair()
         self._socket.immediate = True
-        self._socket.reconnect_ivl = -1
-        self._socket.ipv6 = not is_loopback(invitation.host)
-        self._socket.connect(f"tcp://{invitation.host}:{invitation.port}")
+        connect(self._socket, invitation.host, invitation.port, self.secret)
         if not self._socket.poll(int(CONNECT_TIMEOUT_S * 1000), zmq.POLLOUT):
             self.close()
             raise TimeoutError(
@@ -144,7 +162,9 @@ class FollowerSocket(_Endpoint):
         return (message for _, message in self._receive(ToFollower))
 
 
-def _read_secret(path: Path, clock: Clock) -> bytes:
+def read_secret(directory: str, name: str, clock: Clock) -> bytes:
+    """Read the coordinator's secret from the run folder. Raises Refused if it does not appear."""
+    path = Path(directory, os.path.basename(name))
     deadline_s, cause = clock.monotonic() + SECRET_WAIT_S, "it is incomplete"
     while clock.monotonic() < deadline_s:
         try:

@@ -1,7 +1,7 @@
 """Messages between the coordinator and the followers, the agents of the other nodes.
 
 `Inventory` and `Directive` each carry the sender's whole state, so the newest one is enough. No message is sent per step, and none
-carries replicated tensors.
+carries tensors: agents read those from each other with `agent.transfer`.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from msgspec import Struct
 
 from unbroken.agent.hang import Activity
 from unbroken.agent.slot_table import SnapshotId
-from unbroken.core.messages import Committed, DamageFound, Failed, Journal, Ready, Refuse, Verdict
-from unbroken.core.records import Piece
+from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
+from unbroken.core.messages import Committed, DamageFound, Failed, Journal, Ready, Refuse, SnapshotPart, Verdict
 
 
 class LocalSnapshot(Struct, frozen=True):
-    """The ranks of one node that have a snapshot in memory, and whether their slots are protected from overwriting."""
+    """The parts of a snapshot on one node, its own first. `held` slots are protected from overwriting."""
 
     id: SnapshotId
-    ranks: tuple[int, ...]
+    parts: tuple[SnapshotPart, ...]
     held: bool
+    is_copy_done: bool = False
 
 
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
@@ -46,20 +47,62 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
-class Collect(Struct, frozen=True, tag="collect"):
-    """Ask a follower for its `Receipt`. `in_detail` asks for one digest per piece, to name the pieces of a diverged replica."""
+class Prepare(Struct, frozen=True, tag="prepare"):
+    """Report what a part of the snapshot holds."""
+
+
+class Write(Struct, frozen=True, tag="write"):
+    """Write a part's share of the checkpoint."""
+
+    ticket: Ticket
+    allow_nonfinite: bool
+
+
+class Task(Struct, frozen=True, tag="task"):
+    """A request about `parts[node]` of a snapshot. A node that holds the copy of a lost node gets the tasks of both."""
+
+    request: Prepare | Write
+    id: SnapshotId
+    parts: tuple[SnapshotPart, ...]
+    node: int
+    round: int = 0
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """The result of a task.
+
+    Attributes:
+        holdings: For `Prepare`: the part's pieces and boxes.
+        fingerprints: For `Prepare`: a digest for each set of nodes with which it shares replicas.
+        receipt: For `Write`.
+        altered: A warning that the previous snapshot changed in memory after its commit.
+        error: Why the task failed.
+        is_poisoned: `error` names pieces with non-finite values.
+    """
+
+    holdings: Holdings | None = None
+    fingerprints: dict[str, str] = msgspec.field(default_factory=dict)
+    receipt: Receipt | None = None
+    altered: str = ""
+    error: str = ""
+    is_poisoned: bool = False
+
+
+class Done(Struct, frozen=True, tag="done"):
+    """A follower's answer to a `Task`."""
+
+    round: int
+    node: int
+    report: Report
+
+
+class CopyPart(Struct, frozen=True, tag="copy"):
+    """Keep a copy of `parts[source]` of a snapshot. The inventory reports the result."""
 
     id: SnapshotId
-    in_detail: bool = False
-
-
-class Receipt(Struct, frozen=True, kw_only=True, tag="receipt"):
-    """A node's part of a checkpoint, by rank: the digests of its replica, and the pieces that only this rank has, such as RNG state."""
-
-    request: Collect
-    digests: dict[int, dict[str, str]] = msgspec.field(default_factory=dict)
-    own: dict[int, list[tuple[Piece, bytes]]] = msgspec.field(default_factory=dict)
-    error: str = ""
+    parts: tuple[SnapshotPart, ...]
+    source: int
+    bytes_per_s: float
 
 
 class Left(Struct, frozen=True, tag="left"):
@@ -77,5 +120,5 @@ class Deliver(Struct, frozen=True, tag="deliver"):
     rank: int | None = None
 
 
-ToCoordinator = Inventory | Receipt | Left | Ready | Refuse | Journal
-ToFollower = Directive | Collect | Deliver
+ToCoordinator = Inventory | Done | Left | Ready | Refuse | Journal
+ToFollower = Directive | Task | CopyPart | Deliver

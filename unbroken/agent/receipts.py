@@ -1,101 +1,130 @@
-"""Receipts: what each follower contributes to a checkpoint.
+"""Write one node's share of a checkpoint, and pass the receipts of all nodes to the coordinator.
 
-The coordinator writes replicated state from its own memory. A follower hashes its replicas, so that divergence is found, and sends the
-few pieces that belong to one rank alone. A receipt's size does not depend on the size of the model.
+The coordinator sends two requests to each node. `Prepare` is answered with the shapes that the node holds and digests of its replicas.
+`Write` is answered, once the share is durable, with a receipt that names its manifest. Neither answer contains tensors.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
-from collections.abc import Callable, Collection, Iterable
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
-import msgspec
-from msgspec import UNSET
+from msgspec.structs import replace
 
-from unbroken.agent.peer_messages import Collect, Receipt
-from unbroken.core.codec.digest import digest
-from unbroken.core.errors import SaveFailed
+from unbroken.agent.memory_source import Key, MemorySource, first_few, shard_map
+from unbroken.agent.node_memory import NodeMemory
+from unbroken.agent.peer_messages import Done, Prepare, Report, Task
+from unbroken.checkpoint.node_state import NodeState
+from unbroken.checkpoint.node_writer import NodeWriter
+from unbroken.core.codec.finite import poison
+from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
-from unbroken.core.records import Piece
-from unbroken.core.slots import Slot
-from unbroken.core.snapshot import NodeSnapshot, Staged
+from unbroken.core.os import hostname
+from unbroken.core.ownership import ShardMap
 from unbroken.store.packs.parts import Part
 
 
-def parts_of(found: Iterable[Staged]) -> list[Part]:
-    """Return the unsharded pieces as parts that are verified when they are written."""
-    return [Part(staged.piece, staged.data, staged.verify) for staged in found if staged.piece.offsets is UNSET]
+def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
+    """Answer a request for one part of a snapshot. Raises Unsound for non-finite values, else UnbrokenError or OSError."""
+    source, request = memory.source(task.id, task.parts[task.node].ranks[0]), task.request
+    with memory.peers(task.id, task.parts) as peers:
+        if isinstance(request, Prepare):
+            fingerprints = fingerprints_of(source, shard_map(peers, source.layout()))
+            return Report(holdings=node_state(source).holdings(), fingerprints=fingerprints)
+        receipt = writer.write(
+            request.ticket,
+            task.node,
+            node_state(source),
+            fetch=lambda node, regions: peers[node].read_many([Key(*region) for region in regions]),
+            look=None if request.allow_nonfinite else poison,
+            is_intact=source.is_intact,
+        )
+    require_intact(source)
+    if writer.altered is None:
+        return Report(receipt=receipt)
+    step, pointers = writer.altered
+    return Report(receipt=receipt, altered=f"the snapshot of step {step} is not what was committed any more: {first_few(pointers)}")
 
 
-def fingerprints(pieces: Iterable[tuple[Piece, str]], *, in_detail: bool) -> dict[str, str]:
-    """Return a digest of each piece's description and bytes by pointer, or without `in_detail` one digest of them all."""
-    each = {piece.pointer: digest(msgspec.json.encode((piece, value))) for piece, value in pieces}
-    return each if in_detail else {"": digest(msgspec.json.encode(each, order="sorted"))}
+def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
+    """Like `run_task`, but return an error as a report. A failed save must not end the agent (I9)."""
+    try:
+        return run_task(task, memory, writer)
+    except Unsound as error:
+        return Report(error=first_few(error.faults), is_poisoned=True)
+    except Exception as error:  # noqa: BLE001
+        if not isinstance(error, (OSError, UnbrokenError)):
+            traceback.print_exc()
+        return Report(error=f"node {task.node} ({hostname()}): {describe(error)}")
 
 
-def replica_fingerprints(snapshot: NodeSnapshot, *, in_detail: bool) -> dict[str, str]:
-    """Return the fingerprints of a node's replicated state."""
-    return fingerprints(((staged.piece, staged.fingerprint.hex()) for staged in snapshot.shared()), in_detail=in_detail)
+def node_state(source: MemorySource) -> NodeState:
+    """Return a part of a snapshot as the writer's input. A piece is verified when it is first read."""
+    parts: dict[int | None, list[Part]] = {rank: [] for rank in (None, *source.ranks)}
+    verified: set[Key] = set()
+    for key, staged in source.staged.items():
+        parts[key.rank].append(Part(staged.piece, staged.data, partial(source.verify, key, verified)))
+    return NodeState(parts[None], {rank: parts[rank] for rank in source.ranks})
 
 
-def make_receipt(request: Collect, slots: Iterable[Slot]) -> Receipt:
-    """Build a node's receipt from its held slots. Raises SaveFailed or Damaged if a slot was given up meanwhile."""
-    receipt, snapshot = Receipt(request=request), NodeSnapshot(list(slots))
-    if differing := list(snapshot.diverged()):
-        raise SaveFailed(f"replicas have diverged at step {snapshot.step}: {differing[:3]}")
-    for rank in snapshot.ranks:
-        receipt.digests[rank] = replica_fingerprints(snapshot, in_detail=request.in_detail)
-        receipt.own[rank] = [(staged.piece, bytes(staged.data)) for staged in snapshot.own(rank)]
-    if not snapshot.is_intact or (snapshot.generation, snapshot.step) != (request.id.generation, request.id.step):
-        raise SaveFailed(f"the snapshot of ranks {snapshot.ranks} was overwritten")
-    return receipt
+def fingerprints_of(source: MemorySource, shards: ShardMap) -> dict[str, str]:
+    """Return one digest for each set of nodes with which this part shares replicas."""
+    return shards.fingerprints({key[:2]: one.fingerprint.hex() for key, one in source.staged.items() if key.rank is None})
+
+
+def require_intact(source: MemorySource) -> None:
+    """Raise SaveFailed if the slots were reused."""
+    if not source.is_intact():
+        raise SaveFailed("the snapshot was given up while it was being written, because the job resumed from another step")
 
 
 class ReceiptBox:
-    """Passes one request at a time from the persist thread to the event loop, and the receipts back."""
+    """Passes one round of tasks at a time from the persist thread to the event loop, and the reports back."""
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
         self._wake = wake
         self._changed = threading.Condition()
-        self._request: Collect | None = None
-        self._unsent: list[tuple[str, Collect]] = []
-        self._awaited: set[str] = set()
-        self._receipts: list[Receipt] = []
-        self._error = ""
+        self._rounds = itertools.count()
+        self._round = -1
+        self._unsent: list[tuple[str, Task]] = []
+        self._awaited: dict[int, str] = {}
+        self._reports: dict[int, Report] = {}
 
-    def collect(self, request: Collect, agents: Collection[str]) -> list[Receipt]:
-        """Wait for the receipts of these followers. Call in the persist thread. Raises SaveFailed if one cannot deliver."""
-        if not agents:
-            return []
+    def send(self, tasks: Sequence[tuple[str, Task]]) -> None:
+        """Start a round. Each task comes with the id of its follower."""
         with self._changed:
-            self._request, self._awaited, self._receipts, self._error = request, set(agents), [], ""
-            self._unsent = [(agent, request) for agent in agents]
+            self._round, self._reports = next(self._rounds), {}
+            self._awaited = {task.node: agent for agent, task in tasks}
+            self._unsent = [(agent, replace(task, round=self._round)) for agent, task in tasks]
+        if tasks:
             self._wake()
-            self._changed.wait_for(lambda: self._error or not self._awaited, DRAIN_TIMEOUT_S)
-            if self._awaited:
-                raise SaveFailed(self._error or f"{len(self._awaited)} nodes sent no receipt within {DRAIN_TIMEOUT_S:g} s")
-            return self._receipts
 
-    def take_requests(self) -> list[tuple[str, Collect]]:
-        """Return the requests to send, each with its follower."""
+    def wait(self) -> Mapping[int, Report]:
+        """Return the round's reports by node. A lost or silent follower gets a report with an error."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._awaited, DRAIN_TIMEOUT_S)
+            late = {node: Report(error=f"node {node} sent no receipt within {DRAIN_TIMEOUT_S:g} s") for node in self._awaited}
+            return self._reports | late
+
+    def take_requests(self) -> list[tuple[str, Task]]:
+        """Return the tasks to send, each with its follower."""
         with self._changed:
             unsent, self._unsent = self._unsent, []
             return unsent
 
-    def put(self, agent: str, receipt: Receipt) -> None:
-        """Accept a receipt. A late answer to an earlier request is dropped."""
+    def put(self, agent: str, done: Done) -> None:
+        """Accept a report. A late answer to an earlier round is dropped."""
         with self._changed:
-            if receipt.request != self._request or agent not in self._awaited:
-                return
-            if receipt.error:
-                self._error = receipt.error
-            else:
-                self._awaited.remove(agent)
-                self._receipts.append(receipt)
-            self._changed.notify()
+            if done.round == self._round and self._awaited.get(done.node) == agent:
+                del self._awaited[done.node]
+                self._reports[done.node] = done.report
+                self._changed.notify()
 
     def fail(self, agent: str, why: str) -> None:
-        """Fail the request in progress if it waits for this follower."""
+        """Fail the tasks that wait for this follower."""
         with self._changed:
-            if self._request is not None:
-                self.put(agent, Receipt(request=self._request, error=why))
+            for node in list(self._awaited):
+                self.put(agent, Done(self._round, node, Report(error=why)))

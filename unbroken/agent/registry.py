@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Any
 
 from unbroken.agent.cluster_table import ClusterTable
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.node_memory import NodeMemory
+from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.persist import Outcome, Persister, PersistJob
 from unbroken.agent.receipts import ReceiptBox
 from unbroken.agent.restore_plan import MemoryCut
@@ -39,7 +40,7 @@ class SnapshotRegistry:
     def __init__(
         self, folder: RunFolder, drained: Callable[[Outcome], None], tell: Callable[[Committed | Failed], None], wake: Callable[[], None]
     ) -> None:
-        self.table = ClusterTable()
+        self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.witnessed = False
         self._tell = tell
@@ -91,6 +92,7 @@ class SnapshotRegistry:
         if self._current is not None:
             self.persister.sync(self._current)
         stopped = self.persister.stop(0.0 if self._draining is not None else DRAIN_TIMEOUT_S)
+        self.table.memory.close()
         if stopped:
             self.table.close()
         return stopped
@@ -168,9 +170,13 @@ class SnapshotRegistry:
         waiting = self._next()
         if self._draining is None and waiting is not None:
             self._draining = waiting
-            slots, journal = tuple(self.table.find(waiting.slots)), self._journals[waiting.generation]
-            collect = partial(self.receipts.collect, agents=list(self.table.remote(waiting)))
-            self.persister.submit(PersistJob(waiting, self._folder.repository, slots, journal, collect))
+            journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
+            self.persister.submit(PersistJob(waiting, self._folder.repository, journal, self.table.memory, parts, self.receipts))
+
+    def copy_orders(self) -> list[tuple[str, CopyPart]]:
+        """Return the new orders for peer copies of the newest cut, each with its agent."""
+        rate = self._folder.rules.peer_bytes_per_s
+        return self.table.copy_orders(self._held[max(self._held)], rate) if self._held and rate else []
 
     def drained(self, outcome: Outcome) -> None:
         """Record and broadcast the outcome of a persist job."""
@@ -212,17 +218,18 @@ class SnapshotRegistry:
     def _hold(self, cuts: Sequence[MemoryCut]) -> None:
         """Protect the newest cut (for a restart), the cut being persisted, and any milestone or base not yet persisted.
 
-        The base must reach the disk so that the generation's initial state can be verified later.
+        The base must reach the disk so that the generation's initial state can be verified later. The previous cut is kept until the
+        newest one can survive the loss of a node (I15).
         """
         wanted = {_stamp(self._draining): self._draining} if self._draining is not None else {}
-        newest_found = False
+        newest_found, copies = False, self._folder.rules.peer_bytes_per_s > 0
         for cut in cuts:
             stamp = _stamp(cut)
             if newest_found and (stamp in self._fates or not (cut.milestone or self._is_base(stamp))):
                 continue
             if stamp in self._held or self.table.hold(cut):
                 wanted[stamp] = cut
-                newest_found = True
+                newest_found = newest_found or stamp in self._fates or not (copies and self.table.needs_copies(cut))
         for stamp, cut in self._held.items():
             if stamp not in wanted:
                 self.table.release(cut)

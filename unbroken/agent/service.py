@@ -15,13 +15,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from unbroken.agent.channel import address
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
+from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.server import Client, Server
-from unbroken.agent.slot_table import SlotTable
+from unbroken.agent.slot_table import SlotTable, SnapshotId
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, Refused, UnbrokenError
@@ -44,6 +45,7 @@ class NodeAgent(ABC):
 
     _table: SlotTable
     _slots_changed: Callable[[], None]
+    _memory: NodeMemory
     _watchdog: Watchdog
 
     def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
@@ -60,6 +62,7 @@ class NodeAgent(ABC):
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             m.NeedSlots: self._need_slots,
             m.OldSlots: self._old_slots,
+            m.FindSlots: self._find_slots,
             m.Watch: self._watch,
             m.Leaving: self._leaving,
             m.Dismiss: self._dismiss,
@@ -224,6 +227,14 @@ class NodeAgent(ABC):
         only_workers(client)
         slots = self._table.find(message.slots)
         client.send(m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
+
+    def _find_slots(self, client: Client, message: m.FindSlots) -> None:
+        only_workers(client)
+        self._memory.update(self._table)
+        for cut in self._table.partial_cuts():
+            if (cut.generation, cut.step, cut.milestone) == (message.generation, message.step, message.milestone):
+                message = structs.replace(message, slots=cut.slots, parts=self._memory.parts(SnapshotId.of(cut)))
+        client.send(structs.replace(message, secret_file=self._memory.secret_file))
 
     def _watch(self, client: Client, message: m.Watch) -> None:
         self._watchdog.answer(client, message)

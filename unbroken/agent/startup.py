@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import structs
+
 from unbroken.agent.background import BackgroundTasks
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.registry import SnapshotRegistry
@@ -11,6 +13,7 @@ from unbroken.agent.restore_plan import Key, MemoryCut
 from unbroken.agent.server import Client
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Bad, Begin
+from unbroken.core.vector_clock import why_mixed
 from unbroken.store.copies.fetch import Found, bring_back, mend
 
 
@@ -57,7 +60,7 @@ class StartHandler:
 
     def _cuts(self) -> list[MemoryCut]:
         """Return the memory snapshots that the starting job can restore."""
-        return [cut for cut in self._registry.cuts() if self._registry.table.fits(cut, self._request.world_size, self._request.followers)]
+        return [cut for cut in self._registry.cuts() if self._request.from_peers or len(cut.slots) == cut.world_size]
 
     def _wait_for_commit(self, say: Callable[[str], None]) -> None:
         """Wait for a snapshot that this job cannot restore from memory, because a node was replaced, to reach the disk."""
@@ -70,6 +73,9 @@ class StartHandler:
     def _plan(self, client: Client, message: Begin) -> None:
         plan = self._folder.begin(message, self._cuts(), witnessed=self._registry.witnessed, last_applied=self._registry.last_applied)
         self._registry.witnessed |= message.restart_count == 0
+        clock = self._registry.table.clock()
+        if message.at_most is None and any(entry.step > plan.step for entry in clock) and (mixed := why_mixed(clock)):
+            plan = structs.replace(plan, notes=(*plan.notes, f"passed over: the newest memory snapshots are of different steps: {mixed}"))
         client.send(plan)
 
     def _brought(self, client: Client, message: Begin, found: Found) -> None:

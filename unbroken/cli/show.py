@@ -24,7 +24,9 @@ DATA_GRADES = {
 
 def command(
     directory: DirArgument,
+    *,
     variables: Annotated[bool, typer.Option("--variables", help="List every variable of the checkpoint.")] = False,
+    clock: Annotated[bool, typer.Option("--clock", help="Show each rank's generation and step.")] = False,
     step: Annotated[int | None, typer.Option(min=0, help="Step of the checkpoint. Default: the newest.", show_default=False)] = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
@@ -39,10 +41,30 @@ def command(
 
         place = chosen(directory, lineage, step)
         archive = open_run(place.directory, place.lineage)
-        if variables:
+        if clock and (variables or place.step is not None):
+            raise ValueError("--clock shows the run as it is now: give it without a step and without --variables")
+        if clock:
+            _show_clock(place, as_json)
+        elif variables:
             _show_variables(archive, place.step, as_json)
         else:
             _show_overview(archive, place, as_json)
+
+
+def _show_clock(place: Place, as_json: bool) -> None:
+    from unbroken.cli.planning import opened
+    from unbroken.planner.clocks import read_clocks
+
+    with opened(place.directory, place.lineage) as repository:
+        clocks = read_clocks(repository)
+    if as_json:
+        print_json(clocks)
+        return
+    table = Table("", "", "generation", "step", box=None)
+    for name, clock in clocks.items():
+        for entry in clock:
+            table.add_row(name, entry.ranks, str(entry.generation), str(entry.step))
+    console().print(table)
 
 
 def _show_variables(archive: Archive, step: int | None, as_json: bool) -> None:

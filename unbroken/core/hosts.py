@@ -33,6 +33,18 @@ def own_addresses(host: str) -> list[str]:
     return found
 
 
+def address_towards(host: str) -> str:
+    """Return the address under which the nodes that know `host` can reach this machine. Sends no packet."""
+    if is_loopback(host) or own_addresses(host):
+        return host
+    with contextlib.suppress(OSError, UnicodeError):
+        for family, kind, _, _, address in socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(address)
+                return str(probe.getsockname()[0])
+    return socket.gethostname()
+
+
 def interface_towards(host: str) -> str | None:
     """Return the name of the interface whose IPv4 address is used to reach `host`. Sends no packet."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:

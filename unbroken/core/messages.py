@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.records import Generation, Keep, ManifestRef, Record
+from unbroken.core.records import Generation, Keep, Record
 
 
 class Hello(Struct, frozen=True, kw_only=True, tag="hello"):
@@ -56,6 +56,7 @@ class Rules(Struct, frozen=True, kw_only=True):
         copy_steps, copy_s: The copy interval. With neither, copy every checkpoint as far as the tier keeps up.
         copy_keep: How many copies to keep, besides milestones.
         allow_lossy: Allow resuming from a quantised checkpoint.
+        peer_bytes_per_s: The rate at which each node copies another node's snapshots. 0 turns peer copies off.
     """
 
     allow_nonfinite: bool = False
@@ -68,6 +69,7 @@ class Rules(Struct, frozen=True, kw_only=True):
     copy_s: float | None = None
     copy_keep: int = KEEP_NEWEST
     allow_lossy: bool = False
+    peer_bytes_per_s: float = 0.0
 
 
 class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
@@ -78,6 +80,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
         at_most: The newest acceptable step.
         from_copy: Also check `copy_to` for a checkpoint newer than the folder's.
         followers: The ranks of each other node, by `agent_id`. Only these agents' memory snapshots count.
+        from_peers: Allow a memory snapshot that was taken on several nodes.
     """
 
     world_size: int
@@ -86,6 +89,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
     restart_count: int = 0
     at_most: int | None = None
     from_copy: bool = False
+    from_peers: bool = True
     rules: Rules = Rules()
     followers: dict[str, tuple[int, ...]] = msgspec.field(default_factory=dict)
 
@@ -98,7 +102,7 @@ class SlotSource(Struct, frozen=True, kw_only=True):
 
 
 class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
-    """Where every rank loads from. `source` "fresh" means nothing to load; "memory" uses `slots`, "disk" uses `manifests`.
+    """The step that every rank loads. `source` "fresh" means nothing to load. For "memory", `slots` are those of rank 0's node.
 
     `last_step` is the newest step that the parent generation's journal holds: the one after it was lost in flight.
     """
@@ -109,7 +113,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     stored_generation: int = 0
     state_root: str = ""
     slots: tuple[SlotSource, ...] = ()
-    manifests: tuple[ManifestRef, ...] = ()
+    milestone: bool = False
     stored_world_size: int = 0
     last_step: int = 0
     options: dict[str, Any] = msgspec.field(default_factory=dict)
@@ -331,12 +335,26 @@ class Join(Struct, frozen=True, kw_only=True, tag="join"):
     secret_file: str
 
 
+class SnapshotPart(Struct, frozen=True, kw_only=True):
+    """One node's part of a snapshot: its ranks and failure domain, and the agent that serves it. With `is_copy`, that is a peer's."""
+
+    ranks: tuple[int, ...]
+    domain: str = ""
+    host: str = ""
+    faster_host: str = ""  # an address on a better interface, tried first
+    port: int = 0
+    is_copy: bool = False
+
+
 class FindSlots(Struct, frozen=True, kw_only=True, tag="find_slots"):
-    """To a follower: name this node's slots of a snapshot. Echoed with `slots`, which is empty if the node does not have it."""
+    """Ask what this node has of a snapshot. Echoed with its `slots` and `parts`, and the file with the secret for reading parts."""
 
     generation: int
     step: int
+    milestone: bool = False
     slots: tuple[SlotSource, ...] = ()
+    parts: tuple[SnapshotPart, ...] = ()
+    secret_file: str = ""
 
 
 class Resumed(Struct, frozen=True, kw_only=True, tag="resumed"):

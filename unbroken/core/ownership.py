@@ -1,8 +1,7 @@
-"""Decide who hashes and writes which bytes of a state that is spread over several holders (nodes or ranks).
+"""Locate the shards of a state that is in the memory of several holders (nodes or ranks).
 
-Holders exchange `Layout`s, and each builds the same `ShardMap` from them. A tensor is divided at the leaves of its global bytes. A leaf
-belongs to a holder of the row that it starts in, who fetches the rest of it from the others. Replicas divide their leaves among
-themselves. The stored bytes and the state root therefore do not depend on the mesh.
+Holders exchange `Layout`s, and each builds the same `ShardMap` from them. It says who has which box, who must have equal bytes, and who
+hashes which leaves for the state root. A leaf belongs to a holder of the row that it starts in, who fetches the rest of it from the others.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from unbroken.core.boxes import Box, misfit, whole
+from unbroken.core.boxes import Box, flat_range, misfit, whole
 from unbroken.core.codec.digest import digest
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
@@ -114,7 +113,7 @@ class Tiling:
         return self.whole not in self.holders
 
     def spans(self, pointer: str, holder: int) -> list[range]:
-        """Return the byte ranges of one tensor that this holder hashes and writes. They start at leaf boundaries."""
+        """Return the byte ranges of one tensor that this holder hashes. They start at leaf boundaries."""
         if holder not in self._eligible:
             self._eligible[holder] = [(number, span, among) for number, (span, among) in enumerate(self._spans) if holder in among]
         turn = zlib.crc32(pointer.encode(errors="replace"))
@@ -140,7 +139,7 @@ class Tiling:
 
     def boxes(self, span: range) -> list[Box]:
         """Return the boxes whose bytes, one after another, are this byte range of the tensor."""
-        return list(_flat_boxes(self.piece.shape, span.start // self._item, span.stop // self._item))
+        return flat_range(self.piece.shape, span.start // self._item, span.stop // self._item)
 
     def assemble(self, boxes: Sequence[Box], read: ReadShard) -> memoryview:
         """Return the bytes of these boxes, one after another. Nothing is copied if they are one range of one shard."""
@@ -278,20 +277,3 @@ def _tiling(pointer: str, groups: Sequence[tuple[Piece, list[tuple[int, tuple[Bo
     if complete and (reason := misfit(whole(piece.shape), holders)):
         raise CheckFailed(f"the ranks' shards do not make up {pointer}: {reason}")
     return Tiling(piece, {box: tuple(sorted(found)) for box, found in holders.items()})
-
-
-def _flat_boxes(shape: tuple[int, ...], start: int, end: int) -> Iterator[Box]:
-    """Yield the boxes that hold the elements [start, end) of a tensor, in order: a partial row, whole rows, and a partial row."""
-    if not shape:
-        yield whole(())
-        return
-    row = math.prod(shape[1:])
-    while start < end:
-        index, within = divmod(start, row)
-        if within or end - start < row:
-            count = min(row - within, end - start)
-            yield from (Box((index, *box.offsets), (1, *box.shape)) for box in _flat_boxes(shape[1:], within, within + count))
-        else:
-            count = (end - start) // row * row
-            yield Box((index, *[0] * len(shape[1:])), (count // row, *shape[1:]))
-        start += count

@@ -24,7 +24,7 @@ class Staged(NamedTuple):
         data: A read-only view of its bytes. Not verified yet.
         checksum: The checksum of the bytes at capture.
         fingerprint: Equal on all replicas of the piece.
-        slot: The slot that holds the bytes.
+        slot: The slot that holds the bytes, or None for the copy of a peer's piece.
     """
 
     rank: int
@@ -32,12 +32,12 @@ class Staged(NamedTuple):
     data: memoryview
     checksum: bytes
     fingerprint: bytes
-    slot: Slot
+    slot: Slot | None
 
     def verify(self) -> None:
         """Raise Damaged if the bytes have changed since capture."""
         if checksum(self.data) != self.checksum:
-            if self.slot.frozen_id:  # later snapshots would depend on it too, so make its rank stage the tensors again
+            if self.slot and self.slot.frozen_id:  # later snapshots would depend on it too, so make its rank stage the tensors again
                 self.slot.free()
             raise Damaged(f"memory slot of rank {self.rank}", f"{self.piece.pointer} does not match its checksum")
 

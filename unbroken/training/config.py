@@ -70,6 +70,7 @@ class Options(TypedDict, total=False):
         milestone_every: Step count between milestones, which are never removed. Default: none.
         full_every: Store lossless deltas, with a full checkpoint at least this often ("1000 steps" or "6h"), counted across restarts.
             Default: every checkpoint is full, although unchanged data is stored only once.
+        peer_mb_per_s: Rate limit for copying each node's snapshots into another node's memory. Default: 1000. 0 turns the copies off.
         scrub_every: Duration between background verifications of the stored checkpoints. Default: never.
         copy_to: Second location ("s3://bucket/run", "file:///other/disk/run") that checkpoints are copied to in the background. A run
             resumes from it if it is ahead of the folder.
@@ -102,6 +103,7 @@ class Options(TypedDict, total=False):
     keep_hours: int | None
     keep_best: str | None
     milestone_every: str | None
+    peer_mb_per_s: int
     scrub_every: str | timedelta | None
     full_every: str | timedelta | None
     copy_to: str | None
@@ -138,6 +140,7 @@ class RunConfig:
     log_to: tuple[Target, ...] = (Target(JSON_LINES),)
     milestone_every: int | None = None
     full_every: Interval | None = None
+    peer_mb_per_s: int = 1000
     scrub_every: float | None = None
     copy_to: str | None = None
     copy_every: Interval | None = None
@@ -320,6 +323,14 @@ RUN = Table(
             accepts='steps such as "1000 steps", a time such as "6h", or both: "1000 steps or 6h"',
             help="Store lossless deltas, with a full checkpoint at least this often and at each milestone. Default: all are full.",
             check=to_interval_or_both,
+        ),
+        Setting(
+            name="peer_mb_per_s",
+            default=1000,
+            accepts="a whole number of MB per second, or 0",
+            help="The rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off.",
+            check=lambda value: whole(value, 0, 10**9),
+            from_text=number,
         ),
         Setting(
             name="scrub_every",

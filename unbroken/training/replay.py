@@ -10,14 +10,14 @@ from typing import NoReturn
 import msgspec
 
 from unbroken.checkpoint.certificate.replay import Check
-from unbroken.core.codec.digest import state_root
 from unbroken.core.errors import Refused
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.records import StepRecord
 from unbroken.core.replay import Replay
 from unbroken.store.repository import Repository
-from unbroken.training.recovery.restore import Counters, digests
+from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
+from unbroken.training.step.global_digests import global_root
 from unbroken.training.step.update import Applied
 
 
@@ -50,9 +50,7 @@ class ReplayChecker:
         """Raise Refused if this step has a recorded state root and the live state differs from it."""
         root = None
         if self._check.wants_root(counters.step):
-            items = self._startup.pieces(counters)
-            found = digests(items)
-            root = state_root((item.piece, found[item.piece.pointer]) for item in items)
+            root = global_root(self._startup.exchange, ((item.piece, item.data, "") for item in self._startup.pieces(counters)))
         if not self._check.boundary(counters.step, root):
             self._part()
 

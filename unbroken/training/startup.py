@@ -12,6 +12,7 @@ import msgspec
 import torch
 from torch import nn
 
+from unbroken.checkpoint.importing.footprint import reader_bytes
 from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.cluster.exitcode import use_exit_codes
@@ -34,7 +35,7 @@ from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, set_attempt, tell_launcher
-from unbroken.training.recovery.collective import in_turn, together
+from unbroken.training.recovery.collective import together, within_memory
 from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
@@ -413,7 +414,7 @@ def _require_sharding(stack: TrainingState, exchange: Exchange, config: RunConfi
 def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
     """Load `start_from` into a new run, and return the plan with its origin. An existing run only gets a note that it is ignored.
 
-    For a sharded model the ranks read in turn, so that host memory holds only one copy of the source.
+    All ranks read at once, as far as their host has the memory for it.
     """
     if plan.source != "fresh":
         ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
@@ -421,7 +422,7 @@ def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -
         return plan
     exchange = start.exchange
     read = lambda: start_from(start.stack, spec, exchange.rank)  # noqa: E731
-    report = in_turn(exchange, read, start.clock) if start.stack.is_sharded else together(exchange, read)
+    report = within_memory(exchange, read, reader_bytes(spec.source), start.clock)
     start.origin = report.facts()
     start.notes += tuple(report.lines())
     return msgspec.structs.replace(plan, options=plan.options | {"started_from": start.origin})
@@ -435,6 +436,7 @@ def rules_of(config: RunConfig) -> Rules:
         keep=config.rules,
         full_steps=None if full is None else full.steps,
         full_s=None if full is None else full.seconds,
+        peer_bytes_per_s=config.peer_mb_per_s * 1e6,
         scrub_s=config.scrub_every,
         copy_to=config.copies_to or "",
         copy_steps=None if every is None else every.steps,

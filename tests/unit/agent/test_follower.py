@@ -1,23 +1,54 @@
 """A real coordinator and two real followers, driven by ranks without torch."""
 
+import math
 import os
+import random
 import signal
+import struct
 
 import pytest
+from msgspec.structs import replace
 
-from tests.rigs.fake_trainer import FakeJob, FakeRank, lives, run_folder, status, until
+from tests.rigs.fake_trainer import FakeJob, FakeRank, kill, lives, open_run, run_folder, status, until
 from unbroken.core import messages as m
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.core.codec.digest import digest
+from unbroken.store.packs.stored_state import StoredState
+
+SHARD, SHARD_BYTES = "/model/parameters/shard", 700_000
+
+
+class ShardedRank(FakeRank):
+    def index(self, step, milestone=False):
+        index, rows = super().index(step, milestone), SHARD_BYTES // 4
+        place = {"offsets": (self.rank * rows,), "global_shape": (3 * rows,)}
+        return replace(
+            index, pieces=tuple(replace(p, piece=replace(p.piece, **place)) if p.piece.pointer == SHARD else p for p in index.pieces)
+        )
+
+
+def shard_of(rank):
+    return random.Random(rank).randbytes(SHARD_BYTES // 2).hex().encode()  # finite as float32
+
+
+def newest(job):
+    repository = open_run(job.directory)
+    return StoredState(repository.tier, repository.visible()[-1])
+
+
+def is_copied(job):
+    question = m.FindSlots(generation=job.ranks[0].generation, step=job.step)
+    return all(len(rank.ask(question, m.FindSlots).parts) == 2 for rank in job.ranks)
 
 
 class ThreeNodes(FakeJob):
-    """One rank on each node."""
+    """One rank on each node, with replicated pieces, a shard, and a piece that only its pipeline stage has."""
 
-    def start(self):
-        self.ranks = [FakeRank(self.directory, rank, 3, first_rank=rank) for rank in range(3)]
+    def start(self, **begin):
+        self.ranks = [ShardedRank(self.directory, rank, 3, first_rank=rank) for rank in range(3)]
+        for rank in self.ranks:
+            rank.state |= {SHARD: shard_of(rank.rank), f"/stage{rank.rank}": b"s"}
         self.agents = [rank.hello(keeper_pid=os.getpid()) for rank in self.ranks]
-        plan = self.ranks[0].begin(followers={self.agents[rank].agent_id: (rank,) for rank in (1, 2)})
+        plan = self.ranks[0].begin(followers={self.agents[rank].agent_id: (rank,) for rank in (1, 2)}, **begin)
         invitation = self.ranks[0].ask(m.Listen(host="localhost"), m.Join)
         for rank in self.ranks[1:]:
             rank.ask(invitation, m.Join)
@@ -25,12 +56,16 @@ class ThreeNodes(FakeJob):
         self.open(plan)
         return plan
 
+    def snapshot(self, milestone=False):
+        for rank in self.ranks:  # a follower releases its older slot a moment after the commit
+            until(lambda rank=rank: rank.ready(self.step, milestone), "a free slot")
+
 
 @pytest.fixture
-def job(tmp_path, monkeypatch):
+def job(tmp_path, monkeypatch, request):
     with run_folder(tmp_path, monkeypatch) as directory:
         job = ThreeNodes(directory, 3)
-        job.start()
+        job.start(rules=m.Rules(peer_bytes_per_s=getattr(request, "param", 1e9)))
         job.train(1)
         job.save()
         yield job
@@ -44,8 +79,10 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
         job.train(1)
         assert job.ranks[0].ready(job.step) and job.ranks[1].ready(job.step)
     job.vanish()
+    until(lambda: not status(job.directory).facts["members"], "all ranks have left")
     plan = job.start()
     assert (plan.source, plan.step) == ("memory", 1)
+    assert "ranks 0-1 at step 4 of generation 0, rank 2 at step 1 of generation 0" in plan.notes[-1]
     assert all(rank.ask(m.FindSlots(generation=0, step=1), m.FindSlots).slots for rank in job.ranks[1:])
 
     os.kill(job.agents[2].pid, signal.SIGSTOP)  # it cannot confirm the next snapshot
@@ -56,18 +93,53 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
     assert job.committed().step == 2
 
 
-def test_a_checkpoint_has_each_ranks_own_state_and_a_diverged_replica_is_named(job):
-    repository = Repository.open(DiskTier(job.directory))
-    (manifest,) = repository.manifests(repository.visible()[-1])
-    stored = {piece.rank: bytes(data) for piece, data in repository.read_pieces(manifest, manifest.pieces) if piece.rank is not None}
-    assert stored == {rank.rank: rank.own["/rng"] for rank in job.ranks}
+def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
+    stored = newest(job)
+    assert [shard.node for shard in stored.layout(SHARD)] == [stored.layout(f"/stage{rank}")[0].node for rank in range(3)] == [0, 1, 2]
+    assert stored.pieces[SHARD].digest == digest(b"".join(map(shard_of, range(3)))), "leaves straddle the nodes"
+    assert [bytes(data) for rank in range(3) for _, data in stored.read_rank(rank)] == [rank.own["/rng"] for rank in job.ranks]
     job.train(1)
     job.ranks[2].state["/b"] = b"x"
     job.snapshot()
     assert all("diverged" in (text := rank.expect(m.Failed).text) and "/b (ranks 2)" in text for rank in job.ranks)
 
 
-def test_I9_a_lost_follower_fails_the_save_and_the_next_start_reads_the_disk(job):
+def test_I3_nan_or_corruption_in_a_followers_shard_is_not_committed(job):
+    job.train(1)
+    assert job.ranks[2].ready(job.step)
+    slot = max(job.ranks[2].slots, key=lambda slot: slot.step)
+    os.pwrite(slot.fd, b"!", os.pread(slot.fd, slot.size_bytes, 0).index(shard_of(2)) + SHARD_BYTES - 4)
+    assert job.ranks[0].ready(job.step) and job.ranks[1].ready(job.step)
+    assert "does not match its checksum" in job.ranks[0].expect(m.Failed).text
+    job.train(1)
+    job.ranks[1].state[SHARD] = struct.pack("<f", math.nan) + shard_of(1)[4:]
+    job.snapshot()
+    assert job.ranks[0].expect(m.Failed).poisoned and newest(job).commit.step == 1
+
+
+def test_I15_an_uncommitted_snapshot_survives_its_node_and_is_committed_from_the_copy(job):
+    manifests = os.path.join(job.directory, "manifests")
+    os.rename(manifests, f"{manifests}.away")
+    os.mknod(manifests)  # no node can write
+    job.train(1)
+    job.snapshot()
+    job.ranks[0].expect(m.Failed)
+    until(lambda: is_copied(job), "all parts have a copy")
+    job.vanish()
+    until(lambda: not status(job.directory).facts["members"], "all ranks have left")
+    kill(job.agents[2].pid)
+    os.unlink(manifests)
+    os.rename(f"{manifests}.away", manifests)
+    own = job.ranks[2].own["/rng"]
+    plan = job.start()
+    assert (plan.source, plan.step, plan.state_root) == ("memory", 2, "")
+    until(lambda: newest(job).commit.step == 2, "the base is committed")
+    assert bytes(newest(job).get(SHARD)) == b"".join(map(shard_of, range(3))) and "/stage2" in newest(job).pieces
+    assert [bytes(data) for _, data in newest(job).read_rank(2)] == [own]
+
+
+@pytest.mark.parametrize("job", [0.0, 1.0], indirect=True, ids=["copies off", "rate limit of 1 B/s"])
+def test_I9_without_a_copy_a_lost_follower_fails_the_save_and_the_next_start_reads_the_disk(job):
     os.kill(job.agents[2].pid, signal.SIGKILL)
     until(lambda: status(job.directory).facts["members"] == [0, 1], "the follower is missed")
     job.train(1)

@@ -13,20 +13,19 @@ import numpy as np
 import pytest
 
 from tests.rigs.fake_trainer import pieces_of
-from unbroken.agent import persist as draining
+from tests.rigs.persist_jobs import LocalJob, job_of, save
 from unbroken.agent.channel import encode
 from unbroken.agent.folder import RunFolder
-from unbroken.agent.persist import PersistJob, Poisoned, drain
-from unbroken.agent.restore_plan import MemoryCut
+from unbroken.agent.persist import Poisoned
 from unbroken.checkpoint.committer import LiveJournal
+from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.errors import CheckFailed, Damaged, SaveFailed, Transient, describe
-from unbroken.core.messages import Begin, Failed, Opened, Rules, SlotSource
-from unbroken.core.os import memory_file
+from unbroken.core.messages import Begin, Failed, Opened, Rules
 from unbroken.core.ports import SystemClock, SystemNonces, arm
 from unbroken.core.records import EventRecord, Keep, RootRecord, SlotIndex, StepRecord
-from unbroken.core.slots import Slot, slot_bytes
+from unbroken.core.slots import Slot
 from unbroken.store.logs.journal import read_journal
-from unbroken.store.packs.deltas import Remembered
+from unbroken.store.packs import deltas
 
 
 @pytest.fixture
@@ -43,37 +42,19 @@ def open_run(folder: RunFolder, **options: int) -> LiveJournal:
     return folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
 
 
-def slot_of(rank: int, step: int, logical: dict[str, bytes]) -> Slot:
-    placed, data = pieces_of(logical, {"/rng": b"%d" % rank})
-    index = SlotIndex(generation=0, step=step, rank=rank, world_size=2, milestone=False, pieces=placed)
-    slot = Slot(memory_file("test", slot_bytes(index)), slot_bytes(index))
-    view = slot.begin(index)
-    view[:] = data
-    view.release()
-    slot.finish()
-    return slot
-
-
-def cargo_of(folder: RunFolder, live: LiveJournal, step: int, *states: dict[str, bytes]) -> PersistJob:
-    sources = tuple(SlotSource(rank=rank, slot=rank) for rank in range(2))
-    cut = MemoryCut(generation=0, step=step, world_size=2, slots=sources)
-    slots = tuple(slot_of(rank, step, state) for rank, state in enumerate(states))
-    return PersistJob(cut, folder.repository, slots, live)
-
-
 def steps(folder: RunFolder) -> list[int]:
     return [commit.step for commit in folder.repository.visible()]
 
 
 def test_ranks_without_logical_pieces_are_no_divergence(folder: RunFolder) -> None:
-    drain(cargo_of(folder, open_run(folder), 0, {"/w": b"1"}, {}), folder)
+    save(job_of(folder, open_run(folder), 0, {"/w": b"1"}, {}), folder)
     assert steps(folder) == [0]
 
 
 @pytest.mark.parametrize("other", [{"/w": b"2"}, {"/w": b"11"}, {"/w": b"1", "/more": b"x"}, {"/less": b"1"}])
 def test_every_difference_between_replicas_is_named(folder: RunFolder, other: dict[str, bytes]) -> None:
     with pytest.raises(CheckFailed, match=r"diverged at step 0.*/\w+ \(ranks 1\)"):
-        drain(cargo_of(folder, open_run(folder), 0, {"/w": b"1"}, other), folder)
+        save(job_of(folder, open_run(folder), 0, {"/w": b"1"}, other), folder)
     assert steps(folder) == []
 
 
@@ -84,43 +65,43 @@ def weights(value: float) -> dict[str, bytes]:
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_B38_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, value: float) -> None:
     live = open_run(folder)
-    job = cargo_of(folder, live, 0, weights(value), weights(value))
+    job = job_of(folder, live, 0, weights(value), weights(value))
     with pytest.raises(Poisoned, match=rf"state of step 0 is poisoned: /model/parameters/w holds {'NaN' if value != value else 'inf'}"):
-        drain(job, folder)
+        save(job, folder)
     assert steps(folder) == []
-    drain(cargo_of(folder, live, 0, weights(0.0), weights(0.0)), folder)
+    save(job_of(folder, live, 0, weights(0.0), weights(0.0)), folder)
     assert steps(folder) == [0]
 
 
 def test_B38_who_asks_for_it_gets_poisoned_checkpoints(folder: RunFolder) -> None:
     folder.begin(Begin(world_size=2, resume="auto", rules=Rules(allow_nonfinite=True)), [], witnessed=False, last_applied=None)
     live = folder.opened(Opened(generation=0, step=0, loaded_root=""))
-    drain(cargo_of(folder, live, 0, weights(math.nan), weights(math.nan)), folder)
+    save(job_of(folder, live, 0, weights(math.nan), weights(math.nan)), folder)
     assert steps(folder) == [0]
 
 
 def test_I4_a_slot_overwritten_during_the_drain_voids_it(folder: RunFolder) -> None:
-    job = cargo_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
+    job = job_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
     arm("drain.written", job.slots[1].free)
     with pytest.raises(SaveFailed, match="given up"):
-        drain(job, folder)
+        save(job, folder)
     assert steps(folder) == []
 
 
 def test_I3_a_slot_whose_index_is_damaged_is_not_committed(folder: RunFolder) -> None:
-    job = cargo_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
+    job = job_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
     with open(f"/proc/self/fd/{job.slots[0].fd}", "r+b") as file:
         file.seek(4096 + 5)
         file.write(b"#")
     with pytest.raises(Damaged, match="rank 0, generation 0, step 0"):
-        drain(job, folder)
+        save(job, folder)
     assert steps(folder) == []
 
 
 def test_chunks_withdrawn_during_a_write_are_written_anew(folder: RunFolder) -> None:
     live = open_run(folder)
     state = {"/w": b"w" * 200_000}
-    drain(cargo_of(folder, live, 0, state, state), folder)
+    save(job_of(folder, live, 0, state, state), folder)
     repository = folder.repository
     pack = repository.manifests(repository.visible()[0])[0].chunks[0].pack
 
@@ -130,7 +111,7 @@ def test_chunks_withdrawn_during_a_write_are_written_anew(folder: RunFolder) -> 
 
     live.add([StepRecord(step=1, units=(), num_samples=0, loss="0" * 16, clock=(), time_s=0.0)])
     arm("drain.written", condemn)
-    drain(cargo_of(folder, live, 1, state, state), folder)
+    save(job_of(folder, live, 1, state, state), folder)
     assert steps(folder) == [1]
     assert pack not in {chunk.pack for chunk in repository.manifests(repository.visible()[0])[0].chunks}
     records = [line.record for line in read_journal(repository.tier, "main", 0, live.generation.nonce)]
@@ -144,25 +125,25 @@ def test_a_write_that_never_gets_through_fails_in_the_end(folder: RunFolder) -> 
 
     arm("drain.before_commit", strike)
     with pytest.raises(Transient):
-        drain(cargo_of(folder, open_run(folder), 0, {}, {}), folder)
+        save(job_of(folder, open_run(folder), 0, {}, {}), folder)
     assert steps(folder) == []
 
 
 def test_nothing_is_written_into_a_removed_run_folder(folder: RunFolder) -> None:
-    job = cargo_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
+    job = job_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
     shutil.rmtree(folder.directory)
     with pytest.raises(SaveFailed, match="removed"):
-        drain(job, folder)
+        save(job, folder)
     assert not Path(folder.directory).exists()
 
 
 def test_I2_nothing_is_removed_while_a_start_is_in_progress(folder: RunFolder) -> None:
     live = open_run(folder, keep=1)
     for step in (0, 1):
-        drain(cargo_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}), folder)
+        save(job_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}), folder)
     assert steps(folder) == [1]
     plan = folder.begin(Begin(world_size=2, resume="auto"), [], witnessed=False, last_applied=1)
-    drain(cargo_of(folder, live, 2, {"/w": b"2"}, {"/w": b"2"}), folder)
+    save(job_of(folder, live, 2, {"/w": b"2"}, {"/w": b"2"}), folder)
     assert steps(folder) == [1, 2]
     folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
     assert steps(folder) == [1]
@@ -171,7 +152,7 @@ def test_I2_nothing_is_removed_while_a_start_is_in_progress(folder: RunFolder) -
 def test_I11_a_start_does_not_wait_for_a_long_collection(folder: RunFolder) -> None:
     live = open_run(folder, keep=100)
     for step in range(8):
-        drain(cargo_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}), folder)
+        save(job_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}), folder)
     removing = threading.Event()
 
     def slow() -> None:
@@ -234,17 +215,18 @@ def write_into(slot: Slot, offset: int, data: bytes) -> None:
         file.write(data)
 
 
-def two_steps(folder: RunFolder, meddle: Callable[[PersistJob], None]) -> tuple[LiveJournal, list[str]]:
+def two_steps(folder: RunFolder, meddle: Callable[[LocalJob], None]) -> tuple[LiveJournal, list[str]]:
     """A committed cut, something that happens to its slots, and the next one; the journal, and what was read of packs meanwhile."""
     live = open_differences(folder)
-    last = cargo_of(folder, live, 0, drifting(0), drifting(0))
-    drain(last, folder)
+    last = job_of(folder, live, 0, drifting(0), drifting(0))
+    writer = NodeWriter.of(folder.repository)
+    save(last, folder, writer)
     meddle(last)
     read: list[str] = []
     tier = folder.repository.tier
     plain = tier.reading  # type: ignore[attr-defined]
     tier.reading = lambda path: (read.append(path), plain(path))[1]  # type: ignore[attr-defined]
-    drain(cargo_of(folder, live, 1, drifting(1), drifting(1)), folder, last)
+    save(job_of(folder, live, 1, drifting(1), drifting(1)), folder, writer)
     del tier.reading  # type: ignore[attr-defined]
     assert restored(folder) == drifting(1)
     return live, read
@@ -264,7 +246,7 @@ def test_I3_a_slot_altered_after_its_commit_is_no_base_and_that_is_said(folder: 
 
 @pytest.mark.parametrize("how", ["taken", "rewritten", "closed"])
 def test_a_slot_that_is_not_there_any_more_is_no_base_and_nothing_is_said(folder: RunFolder, how: str) -> None:
-    def meddle(last: PersistJob) -> None:
+    def meddle(last: LocalJob) -> None:
         slot = last.slots[0]
         if how == "closed":
             return slot.close()
@@ -282,13 +264,10 @@ def test_a_slot_that_is_not_there_any_more_is_no_base_and_nothing_is_said(folder
 
 def test_a_slot_that_is_closed_during_the_drain_is_no_base_from_then_on(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its rank has been given a larger one meanwhile."""
-    plain = draining._remembered
+    plain = deltas.Encoder.__init__
 
-    def struck(last: PersistJob) -> Remembered | None:
-        found = plain(last)
-        last.slots[0].close()
-        return found
+    def close_after_the_encoder_is_made(last: LocalJob) -> None:
+        monkeypatch.setattr(deltas.Encoder, "__init__", lambda *args: plain(*args) or last.slots[0].close())
 
-    monkeypatch.setattr(draining, "_remembered", struck)
-    _, read = two_steps(folder, lambda last: None)
+    _, read = two_steps(folder, close_after_the_encoder_is_made)
     assert read

@@ -142,7 +142,7 @@ def test_after_the_agents_death_a_start_comes_from_disk(directory: str) -> None:
     plan = again.start(options={"units": 99})
     assert (plan.source, plan.step, plan.generation, plan.stored_world_size) == ("disk", 4, 1, 2)
     assert (plan.state_root, plan.last_step, plan.options) == (committed.state_root, 4, {"units": 4})
-    assert [ref.path.startswith("manifests/") for ref in plan.manifests] == [True]
+
     assert any("took the run over" in note for note in plan.notes)
 
 
@@ -277,7 +277,7 @@ def test_bad_memory_is_dropped_then_bad_disk_is_condemned(directory: str) -> Non
 
     plan = again.ranks[0].ask(bad(plan), m.Plan)
     assert (plan.source, plan.step) == ("disk", 10)
-    plan = again.ranks[0].ask(bad(plan, plan.manifests[0].path), m.Plan)
+    plan = again.ranks[0].ask(bad(plan, open_run(directory).visible()[-1].manifests[0].path), m.Plan)
     assert (plan.source, plan.step) == ("memory", 5)
     plan = again.ranks[0].ask(bad(plan), m.Plan)
     assert (plan.source, plan.step) == ("disk", 5)
@@ -298,9 +298,9 @@ def test_I10_when_all_checkpoints_are_bad_the_start_is_refused(directory: str) -
     job.vanish()
     rank = FakeRank(directory, 0, 1)
     rank.hello()
-    plan = rank.begin()
+    rank.begin()
     with pytest.raises(Told) as caught:
-        rank.ask(m.Bad(step=5, stored_generation=0, objects=(plan.manifests[0].path,), reason="torn"), m.Plan)
+        rank.ask(m.Bad(step=5, stored_generation=0, objects=(open_run(directory).visible()[-1].manifests[0].path,), reason="torn"), m.Plan)
     assert (caught.value.error.kind, caught.value.error.code) == ("NoCheckpoint", 3)
     assert "torn" in caught.value.error.text
 

@@ -12,13 +12,12 @@ import torch
 
 import unbroken
 from tests.rigs.growth import assert_linear
+from tests.rigs.restoring import from_disk
 from tests.rigs.store_run import WRITER, StillClock, part, start
 from unbroken.core.messages import Plan
-from unbroken.core.records import ManifestRef
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.memory import MemoryTier
-from unbroken.training.recovery.sources import from_disk
 
 MIB = 1 << 20
 CHECKOUT = Path(__file__).parents[3]
@@ -158,11 +157,8 @@ def test_B40_e_a_rank_reads_what_is_its_own_and_not_what_is_another_ranks(tmp_pa
     written = trainer.repository.write(
         step=1, generation=g.number, nonce=g.nonce, node=0, world_size=4, logical=[part("/step", b"1", dtype="py:int")], per_rank=per_rank
     )
-    commit = trainer.repository.commit(
-        manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=StillClock()
-    )
-    refs: tuple[ManifestRef, ...] = commit.manifests
-    plan = Plan(generation=1, step=1, source="disk", stored_generation=0, manifests=refs, stored_world_size=4)
+    trainer.repository.commit(manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=StillClock())
+    plan = Plan(generation=1, step=1, source="disk", stored_generation=0, stored_world_size=4)
     read = 0
     whole = DiskTier.read
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from unbroken.core.boxes import Box, misfit, whole
+from unbroken.core.boxes import Box, misfit
 from unbroken.core.ports import Buffer
 from unbroken.core.records import StoredPiece
-from unbroken.store.packs.loading import OWN_PAGES_BYTES, Chunks, check_claim, fresh
+from unbroken.store.packs.loading import OWN_PAGES_BYTES, fresh
 
 Array = np.ndarray[Any, Any]
 
@@ -40,17 +40,6 @@ def cut(rows: bytearray, place: Box, box: Box, item: int) -> Array:
         return np.frombuffer(rows, np.uint8)
     table = np.frombuffer(rows, np.uint8).reshape(box.shape[0], *place.shape[1:], item)
     return np.ascontiguousarray(table[(slice(None), *box.slices(place)[1:])])
-
-
-def read_box(stored: StoredPiece, box: Box, chunks: Chunks, item: int) -> memoryview:
-    """The verified bytes of a box of a piece that is a whole tensor, in order. Damaged if a chunk is, or claims more than there is."""
-    if not box.volume:
-        return memoryview(b"")
-    check_claim(stored, chunks)
-    place, rows = whole(stored.piece.shape), bytearray()
-    for number, start, end in spans(stored, place, box):
-        rows += memoryview(chunks.get(number).data)[start:end]
-    return cut(rows, place, box, item).reshape(-1).data
 
 
 def crop(data: Buffer, place: Box, box: Box, item: int) -> memoryview:

@@ -10,6 +10,7 @@ from msgspec import Struct
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS, TASK_TIMEOUT_S
 from unbroken.core.messages import Error
+from unbroken.core.os import available_memory_bytes, boot_id
 from unbroken.core.ports import Clock
 from unbroken.training.recovery.agent_client import raise_error
 from unbroken.training.step.exchange import Exchange
@@ -43,31 +44,36 @@ def together(exchange: Exchange, action: Callable[[], T]) -> T:
     return result  # type: ignore[return-value]
 
 
-def in_turn(exchange: Exchange, action: Callable[[], T], clock: Clock) -> T:
-    """Like `together`, but run one rank at a time. Can be used once per connection.
+def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock) -> T:
+    """Like `together`, for a long action that needs `need_bytes` of host memory. Can be used once per connection.
 
-    Ranks wait on the store, because a collective would time out. After a failure, the remaining ranks skip the action.
+    All hosts work at once, each on as many ranks as fit into its memory. Ranks wait on the store, because a collective would time out.
+    After a failure, the ranks that were waiting for that one skip the action.
     """
     if exchange.world_size == 1:
         return together(exchange, action)
+    hosts = exchange.share((boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int])
+    local = [rank for rank, (host, _) in enumerate(hosts) if host == hosts[exchange.rank][0]]
+    before = local.index(exchange.rank) - max(1, hosts[local[0]][1])
+    store, deadline_s = exchange.store, clock.monotonic() + TASK_TIMEOUT_S
 
-    deadline_s = clock.monotonic() + TASK_TIMEOUT_S
-
-    def hear(rank: int) -> bytes:
-        while not exchange.store.check([f"turn of {rank}"]):
+    def wait_for(who: str) -> bytes:
+        while not store.check([f"turn of {who}"]):
             if clock.monotonic() > deadline_s:
-                raise TimeoutError(f"rank {rank} has not ended its turn after {TASK_TIMEOUT_S:g} s")
+                raise TimeoutError(f"waited {TASK_TIMEOUT_S:g} s for {who} to finish")
             clock.sleep(LOOK_S)
-        return bytes(exchange.store.get(f"turn of {rank}"))
+        return bytes(store.get(f"turn of {who}"))
 
     def turn() -> T | None:
-        told, result = b"failed", None
+        outcome, result = b"failed", None
         try:
-            if exchange.rank == 0 or hear(exchange.rank - 1) == b"done":
-                result, told = action(), b"done"
+            if before < 0 or wait_for(f"rank {local[before]}") == b"done":
+                result, outcome = action(), b"done"
         finally:
-            exchange.store.set(f"turn of {exchange.rank}", told)
-        hear(exchange.world_size - 1)
+            store.set(f"turn of rank {exchange.rank}", outcome)
+            if store.add("turns", 1) == exchange.world_size:
+                store.set("turn of all ranks", b"done")
+            wait_for("all ranks")
         return result
 
     return together(exchange, turn)  # type: ignore[return-value]

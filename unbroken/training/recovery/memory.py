@@ -11,14 +11,16 @@ from collections.abc import Mapping, Sequence
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import Damaged
 from unbroken.core.messages import OldSlots, Plan, Slots
+from unbroken.core.ownership import whole_piece
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.core.slots import Hashes, Slot, checksum
 from unbroken.core.snapshot import NodeSnapshot, Staged
 from unbroken.state.flatten import Item, view
 from unbroken.state.freeze import LARGE_BYTES, fingerprints
+from unbroken.store.packs.shards import box_of
 from unbroken.training.recovery.agent_client import AgentClient
-from unbroken.training.recovery.sources import Loaded, Shares, box_in, is_loaders, joined, whole_of
+from unbroken.training.recovery.sources import Loaded, Shares, is_loaders
 
 _COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
 
@@ -40,43 +42,35 @@ def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
     return snapshot
 
 
-def from_memory(link: AgentClient, plan: Plan, rank: int, shares: Shares = lambda _: {}, *, copy_first: bool = False) -> Loaded:
-    """Return views of this rank's pieces. A rank that the snapshot does not have gets the shared ones.
+def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str) -> Loaded | None:
+    """Return views of the pieces that this rank captured, or None if it was on another node or had other shards.
 
     Args:
-        link: The connection to this node's agent.
-        plan: A plan whose `slots` are this node's.
+        snapshot: This node's snapshot.
         rank: This rank.
-        shares: The boxes that this rank needs. They are assembled if the sharding has changed.
-        copy_first: Leave the large tensors `unverified`. The caller must call `check_copied` after loading them.
+        shares: The boxes that it needs.
+        root: The state root if the snapshot is committed. The large tensors are then left `unverified`, and the caller must call
+            `check_copied` after loading them.
 
     Raises:
         Damaged: The snapshot does not verify.
     """
-    snapshot = open_snapshot(link, plan)
-    loaded = Loaded({}, own=rank in snapshot.ranks, snapshot=snapshot)
-    try:
-        staged = snapshot.of_rank(rank if loaded.own else snapshot.ranks[0])
-        staged = [one for one in staged if loaded.own or one.piece.scope == "logical" or one.piece.role == "compared"]
-        boxes = shares(whole_of(one.piece) for one in staged)
-        moved: dict[str, list[Staged]] = {one.piece.pointer: [] for one in staged if boxes.get(one.piece.pointer) != box_in(one.piece)}
-        for one in snapshot.shared() if moved else ():
-            moved.get(one.piece.pointer, []).append(one)
-        for one in staged:
-            pointer, hashes = one.piece.pointer, Hashes(one.checksum, one.fingerprint)
-            if pointer in moved:
-                loaded.pieces[pointer] = joined(pointer, boxes.get(pointer), list(map(_verified, moved[pointer])), rank)
-                found = checksum(loaded.pieces[pointer][1])
-                hashes = Hashes(found, found)
-            elif copy_first and one.piece.kind in _COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
-                loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
-            else:
-                loaded.pieces[pointer] = _verified(one)
-            if one.piece.role == "restored":
-                loaded.hashes[pointer], loaded.digests[pointer] = hashes, hashes.checksum.hex()
-    except Damaged:
-        loaded.close()
-        raise
+    if rank not in snapshot.ranks:
+        return None
+    staged = snapshot.of_rank(rank)
+    boxes = shares(whole_piece(one.piece) for one in staged)
+    if any(boxes.get(one.piece.pointer) != box_of(one.piece) for one in staged):
+        return None
+    loaded = Loaded({}, own=True, root=root)  # the agent computed the root from bytes with the same checksums
+    for one in staged:
+        pointer = one.piece.pointer
+        if root and one.piece.kind in _COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
+            loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
+        else:
+            loaded.pieces[pointer] = _verified(one)
+        if one.piece.role == "restored":
+            loaded.hashes[pointer] = Hashes(one.checksum, one.fingerprint)
+        loaded.bytes_from["memory"] += len(one.data)
     return loaded
 
 

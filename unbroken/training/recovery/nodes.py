@@ -11,16 +11,21 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 import unbroken
 from unbroken.agent.channel import local_agents
+from unbroken.agent.peer_copy import complete_set
 from unbroken.core import os as host
-from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.limits import REPLY_TIMEOUT_S
-from unbroken.core.messages import Dismiss, Hello, Join, Listen, Plan, Resumed
+from unbroken.core.errors import NoCheckpoint, Refused, UnbrokenError
+from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
+from unbroken.core.log import logger
+from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
 from unbroken.core.ports import Clock, environment
+from unbroken.health.network.routes import Routes
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.sources import InMemory
 from unbroken.training.step.exchange import Exchange
 
 T = TypeVar("T")
@@ -62,22 +67,28 @@ class Nodes:
         """The lowest rank on this node."""
         return self.groups[self._index_of(self._exchange.rank)][0]
 
-    def discover(self, *, is_sharded: bool) -> None:
+    def discover(self) -> None:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ."""
         launcher, folders = environment("GROUP_RANK"), (self._directory, os.path.realpath(self._directory))
         own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage)
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         groups: dict[object, list[int]] = {}
-        for rank, info in enumerate(infos):  # shards are joined in one agent's memory, so the launchers of a machine then share one
-            groups.setdefault(info.boot_id if is_sharded else (info.boot_id, info.host, info.launcher), []).append(rank)
+        for rank, info in enumerate(infos):
+            groups.setdefault((info.boot_id, info.host, info.launcher), []).append(rank)
         self.groups, self._hosts = [tuple(ranks) for ranks in groups.values()], [info.host for info in infos]
-        if is_sharded and len(groups) > 1:
-            raise Refused(
-                f"the model is sharded over {len(groups)} hosts, but Run supports sharded models on one host only. Keep your own loop and "
-                "save with unbroken.integrations.dcp"
-            )
         for rank, info in enumerate(infos):
             self._require_same(rank, info, infos[0])
+
+    def hello(self, *, stays: bool = False) -> Hello:
+        """Return this worker's first message to its agent."""
+        return Hello(
+            role="worker",
+            pid=host.current_pid(),
+            rank=self._exchange.rank,
+            world_size=self._exchange.world_size,
+            stays=stays,
+            keeper_pid=int(environment("UNBROKEN_KEEPER_PID", "0")) or (host.parent_pid() if environment("TORCHELASTIC_RUN_ID") else 0),
+        )
 
     def connect(self, hello: Hello) -> AgentClient:
         """Connect to this node's agent, starting it if necessary."""
@@ -96,6 +107,22 @@ class Nodes:
             self.followers = {ids[ranks[0]]: ranks for ranks in self.groups[1:]}
         return link
 
+    def request_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
+        """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
+        rank, told = self._exchange.rank, ""
+        deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
+        while True:
+            ask = lambda is_asked=bool(told): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
+            answer = self._exchange.share(together(self._exchange, ask if rank == 0 else lambda: None), Plan | Wait | None)[0]
+            if isinstance(answer, Plan):
+                return answer
+            assert isinstance(answer, Wait)
+            if rank == 0 and answer.text != told:
+                logger.info(answer.text)
+            told = answer.text
+            if self._clock.monotonic() >= deadline_s:
+                raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {told}")
+
     def join_agents(self, link: AgentClient) -> None:
         """Connect the followers to the coordinator. Call before reading a checkpoint: this proves that the folder is shared."""
         if self.followers:
@@ -104,11 +131,42 @@ class Nodes:
             invitation = self._exchange.share(answer, Join | None)[0]
             self._on_each_node(lambda: link.ask(invitation, Join) if self.first_rank else None)
 
+    def locate(self, link: AgentClient, plan: Plan) -> InMemory:
+        """Find the planned step in the memory of all nodes. Parts of it may be there even if the plan names a checkpoint."""
+        if not self.followers and (plan.source == "disk" or len(plan.slots) >= plan.stored_world_size):
+            return InMemory(plan.slots)
+        from unbroken.agent.network import read_secret  # a single node does not load ZeroMQ
+
+        def ask() -> tuple[FindSlots, bytes]:
+            found = link.ask(FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone), FindSlots)[0]
+            return found, read_secret(self._directory, found.secret_file, self._clock)
+
+        found, secret = together(self._exchange, ask)
+        first = self.first_rank
+        parts = self._exchange.share(found.parts if self._exchange.rank == first else (), tuple[SnapshotPart, ...])
+        routes = Routes.load(self._directory, self._lineage, first)
+        order = routes.prefer([*range(first + 1, len(parts)), *range(first)])  # each node starts with another peer
+        others = [replace(part, faster_host=routes.address(node, "")) for node in order for part in parts[node]]
+        if plan.source == "memory" and not complete_set([*parts[first], *others], plan.stored_world_size):
+            return InMemory()
+        return InMemory(found.slots, [*found.parts[1:], *others], secret)
+
     def resumed(self, link: AgentClient, plan: Plan) -> None:
         """Tell the followers that the plan's generation is open."""
         if self.followers:
             message = Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1)
             self._on_each_node(lambda: link.ask(message, Resumed) if self.first_rank else None)
+
+    def _ask_for_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
+        try:
+            answers: tuple[type[Plan], type[Wait]] = Plan, Wait
+            found = link.expect(answers) if is_asked else link.ask(question, answers)
+            return found[0]  # type: ignore[return-value]  # mypy joins the two
+        except NoCheckpoint as error:
+            moved = f"; the attempt before trained in {elsewhere}" if elsewhere else ""
+            hint = f"{moved}. {RELATIVE}" if isinstance(question, Begin) and question.restart_count else ""
+            named = str(error).removeprefix(f"{self._directory}: ")  # most of what the agent says names the folder already
+            raise NoCheckpoint(f"{self._directory}: {named}{hint}") from None
 
     def _index_of(self, rank: int) -> int:
         return next(index for index, ranks in enumerate(self.groups) if rank in ranks)

@@ -6,35 +6,34 @@ what was saved (I3, I5).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
-from unbroken.core import os as host
-from unbroken.core.codec.digest import digest, state_root
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, NoCheckpoint, Unreadable
-from unbroken.core.limits import TASK_TIMEOUT_S
-from unbroken.core.log import logger
-from unbroken.core.messages import Bad, Begin, FindSlots, Hello, Opened, Plan, Rules, Wait
-from unbroken.core.ports import Clock, Tier, environment
+from unbroken.core.messages import Bad, Begin, Note, Opened, Plan, Rules
+from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import MAIN_LINEAGE, Piece
-from unbroken.core.slots import Hashes
+from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.training_state import Pieces, TrainingState
 from unbroken.state.tree import Item, flatten, rebuild
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far
 from unbroken.training.recovery.collective import together
-from unbroken.training.recovery.memory import check_copied, from_memory, loaders_in, mismatched, require_sound
-from unbroken.training.recovery.nodes import RELATIVE, Nodes
+from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
+from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.once import Once
-from unbroken.training.recovery.sources import Loaded, from_disk, is_loaders, loaders
+from unbroken.training.recovery.rank_reader import RankReader
+from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders
 from unbroken.training.step.anomalies import Watch
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.global_digests import whole_digests
+from unbroken.training.step.global_digests import global_root
 
 MAX_DIFFERENCES = 64
 """Limit on the differences that are logged, journalled and certified, so that they fit in one message. The rest are counted."""
@@ -46,9 +45,10 @@ MAX_OBJECTS = 16
 
 
 class _Found(Struct, frozen=True):
-    """What one rank read: the root of the state, or the object that is bad (`path`) and why, and on which ranks if not on all."""
+    """The result of one rank's read: `root` and `bytes_from` as in `Loaded`, or the damaged object (`path`), why, and on which ranks."""
 
     root: str = ""
+    bytes_from: dict[str, int] = {}
     path: str = ""
     reason: str = ""
     where: str = ""
@@ -107,7 +107,6 @@ class Restorer:
     _hashes: dict[str, Hashes] = field(default_factory=dict)
     _verified: set[str] = field(default_factory=set)
     _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
-    _digests: dict[str, str] = field(default_factory=dict)
     _own: bool = False
 
     def __post_init__(self) -> None:
@@ -117,17 +116,8 @@ class Restorer:
 
     def connect(self) -> AgentClient:
         """Find the job's nodes, and connect to this node's agent."""
-        exchange = self.exchange
-        self.nodes.discover(is_sharded=self.stack.is_sharded)
-        hello = Hello(
-            role="worker",
-            pid=host.current_pid(),
-            rank=exchange.rank,
-            world_size=exchange.world_size,
-            stays=self.can_stay(),
-            keeper_pid=int(environment("UNBROKEN_KEEPER_PID", "0")) or (host.parent_pid() if environment("TORCHELASTIC_RUN_ID") else 0),
-        )
-        return self.nodes.connect(hello)
+        self.nodes.discover()
+        return self.nodes.connect(self.nodes.hello(stays=self.can_stay()))
 
     def plan(self, link: AgentClient, at_most: int | None = None, *, from_followers: bool = True) -> Plan:
         """Rank 0 asks where to start, at step `at_most` or before; all learn the answer, or its refusal."""
@@ -141,8 +131,9 @@ class Restorer:
             from_copy=self.from_copy and bool(self.rules.copy_to),
             rules=self.rules,
             followers=self.nodes.followers if from_followers else {},
+            from_peers=from_followers,
         )
-        plan = self._from_rank_0(link, question, elsewhere)
+        plan = self.nodes.request_plan(link, question, elsewhere)
         self.nodes.join_agents(link)
         return plan
 
@@ -153,12 +144,10 @@ class Restorer:
         """
         is_modified = False
         while plan.source != "fresh":
-            loaded, found = together(self.exchange, lambda plan=plan: self._read(link, plan))  # type: ignore[misc]
-            told = self.exchange.share(found, _Found)
-            faults = self._faults(loaded, told)
+            loaded, faults = self._read_together(link, plan, self.nodes.locate(link, plan))
             if not faults:
                 assert loaded is not None
-                is_modified, faults = True, self._restore(plan, loaded, adopt)
+                is_modified, faults = True, self._restore(link, plan, loaded, adopt)
             if loaded is not None:
                 loaded.close()
             if not faults:
@@ -171,32 +160,28 @@ class Restorer:
                 is_unreadable=is_unreadable,
                 reason="; ".join(sorted({f"{f.path}: {f.reason}{f.where}" for f in faults}))[:MAX_REASON_CHARS],
             )
-            plan = self._from_rank_0(link, bad)
+            plan = self.nodes.request_plan(link, bad)
         if is_modified:
             raise NoCheckpoint(f"{self.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
         adopt(plan)
         return plan
 
     def open(self, link: AgentClient, plan: Plan, items: list[Item]) -> str:
-        """Prove that all ranks hold what was stored, then open the generation; the state root."""
+        """Check that all ranks hold what was read, open the generation, and return the state root."""
         items = [item for item in items if _is_checked(item.piece)]
-        is_known = plan.source == "memory" and bool(plan.state_root)  # the agent computed the root from bytes with the same checksums
-        live = {} if is_known else {item.piece.pointer: (item.piece, digest(view(item))) for item in items}
-        together(self.exchange, lambda: self._check_loaded(items, live))
-        root = plan.state_root if is_known else self._agree_on_root([*self._wholes(live, items).values()])
-        if plan.state_root and plan.state_root != root:
-            raise CheckFailed(f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}")
-        self.root = root
-        self._digests = {pointer: found for pointer, (_, found) in live.items()}
-        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=root, differences=self.differences, origin=self.origin)
+        if plan.source == "fresh":
+            self.root = self._initial_root(items)
+        else:
+            together(self.exchange, lambda: self._check_loaded(items))
+        if plan.state_root and plan.state_root != self.root:
+            raise CheckFailed(_other_root(plan, self.root))
+        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=self.root, differences=self.differences, origin=self.origin)
         self._open_generation(link, plan, opened)
-        return root
+        return self.root
 
     def changed(self, items: list[Item]) -> list[str]:
         """Return the pointers of the items whose bytes differ from those that the generation was opened with."""
-        if self._hashes:
-            return mismatched(items, self._hashes)
-        return [pointer for pointer, found in digests(items).items() if self._digests.get(pointer) != found]
+        return mismatched(items, self._hashes)
 
     def continue_from(self, link: AgentClient, plan: Plan) -> Plan:
         """Open a generation on a plan without loading it: the live state descends from it. Raises Fenced if it does not."""
@@ -226,37 +211,36 @@ class Restorer:
         together(self.exchange, (lambda: link.ask(opened, Opened)) if self.exchange.rank == 0 else (lambda: None))
         self.nodes.resumed(link, plan)
 
-    def _ask_for_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
+    def _read_together(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, list[_Found]]:
+        """Read on all ranks, and establish the root of what was read. Returns this rank's state and the faults of all."""
+        loaded, own = together(self.exchange, lambda: self._read(link, plan, memory))
+        found = self.exchange.share(own, _Found)
+        if (faults := _faults(found)) or loaded is None:
+            return loaded, faults
+        loaded.bytes_from = sum((Counter(one.bytes_from) for one in found), Counter())
         try:
-            answers: tuple[type[Plan], type[Wait]] = Plan, Wait
-            found = link.expect(answers) if is_asked else link.ask(question, answers)
-            return found[0]  # type: ignore[return-value]  # mypy joins the two
-        except NoCheckpoint as error:
-            moved = f"; the attempt before trained in {elsewhere}" if elsewhere else ""
-            hint = f"{moved}. {RELATIVE}" if isinstance(question, Begin) and question.restart_count else ""
-            named = str(error).removeprefix(f"{self.directory}: ")  # most of what the agent says names the folder already
-            raise NoCheckpoint(f"{self.directory}: {named}{hint}") from None
+            if not all(one.root for one in found):
+                held = ((*loaded.pieces[pointer], hashes.checksum.hex()) for pointer, hashes in loaded.hashes.items())
+                loaded.root = global_root(self.exchange, held)
+            reason = _other_root(plan, loaded.root) if plan.state_root not in ("", loaded.root) else ""
+        except CheckFailed as error:
+            reason = str(error)
+        if reason and plan.source == "memory":
+            return loaded, [_Found(path="memory slots", reason=reason)]
+        if reason and loaded.bytes_from.keys() - {"storage"}:  # a node's memory holds another history of this step
+            loaded.close()
+            return self._read_together(link, plan, InMemory())
+        return loaded, []  # `open` refuses a checkpoint with another root, unless loading explains the mismatch first
 
-    def _read(self, link: AgentClient, plan: Plan) -> tuple[Loaded | None, _Found]:
-        """What this rank needs, or what is wrong with it. Damage can be planned around; any other error ends the start on all ranks."""
-        rank, loaded = self.exchange.rank, None
+    def _read(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, _Found]:
+        """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
+        rank, stack, loaded = self.exchange.rank, self.stack, None
+        wants = stack.wants if stack.is_staged else None
         try:
-            is_stored = plan.source == "disk"
-            shares = self.stack.shares
-            if not is_stored and self.nodes.first_rank:  # the plan names the coordinator's slots
-                slots = link.ask(FindSlots(generation=plan.stored_generation, step=plan.step), FindSlots)[0].slots
-                if all(source.rank != rank for source in slots):
-                    raise Damaged(f"memory slot of rank {rank}", f"no longer holds step {plan.step}")
-                plan = msgspec.structs.replace(plan, slots=slots)
-            if is_stored:
-                loaded = from_disk(self.tier, plan, rank, self.lineage, shares)
-            else:
-                loaded = from_memory(link, plan, rank, shares, copy_first=bool(plan.state_root))
-            if "stripes" in plan.options.get("data", {}):  # this rank's may have been another's
-                loaded.loaders = loaders(self.tier, plan, self.lineage) if loaded.snapshot is None else loaders_in(loaded.snapshot)
-            if not is_stored and not self.rules.allow_nonfinite:
+            loaded = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants).read(plan, memory)
+            if not self.rules.allow_nonfinite:
                 require_sound(loaded, plan, rank)
-            return loaded, _Found(root=loaded.root if is_stored or not self.stack.is_sharded else "")
+            return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
         except Damaged as error:
             if loaded is not None:
                 loaded.close()
@@ -264,25 +248,7 @@ class Restorer:
             is_unreadable = isinstance(error, Unreadable) or self.nodes.first_rank != 0
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
 
-    def _wholes(self, live: Mapping[str, tuple[Piece, str]], items: list[Item]) -> dict[str, tuple[Piece, str]]:
-        """Return `live` with shards replaced by their full tensors' digests, which are equal on all ranks."""
-        if not self.stack.is_sharded:
-            return dict(live)
-        return {**live, **whole_digests(self.exchange, ((i.piece, i.data) for i in items if i.piece.pointer in live))}
-
-    def _faults(self, loaded: Loaded | None, found: list[_Found]) -> list[_Found]:
-        """Return the faults found by any rank, including memory snapshots that are readable but differ between ranks."""
-        bad = [rank for rank, f in enumerate(found) if f.path]
-        where = f" (on rank {', '.join(map(str, bad))} only)" if len(bad) < len(found) else ""
-        faults = [msgspec.structs.replace(found[rank], where=where) for rank in bad]
-        if faults or len({f.root for f in found}) == 1:
-            return faults
-        assert loaded is not None
-        logical = {p: d for p, d in loaded.digests.items() if loaded.pieces[p][0].scope == "logical"}
-        wrong = self._differing({p: loaded.wholes[p][1] if p in loaded.wholes else d for p, d in logical.items()})
-        return [_Found(path="memory slots", reason=f"{len(wrong)} pieces are not the same on all ranks, first {wrong[:3]}")]
-
-    def _restore(self, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> list[_Found]:
+    def _restore(self, link: AgentClient, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> list[_Found]:
         """Load the live objects. Returns the damage that any rank found while verifying the copies."""
 
         def put_back() -> _Found:
@@ -300,12 +266,13 @@ class Restorer:
                 return _Found(path=error.path, reason=error.reason)
             return _Found()
 
-        if faults := self._faults(loaded, self.exchange.share(together(self.exchange, put_back), _Found)):
+        if faults := _faults(self.exchange.share(together(self.exchange, put_back), _Found)):
             return faults
-        self._hashes = loaded.hashes
+        self.root, self._hashes = loaded.root, loaded.hashes
+        if self.nodes.followers or "peer" in loaded.bytes_from:
+            self._report_sources(link, loaded.bytes_from)
         self._forms = {pointer: (piece.dtype, piece.shape) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
         self._own = loaded.own
-        self._digests = {p: value for p, value in loaded.digests.items() if _is_checked(loaded.pieces[p][0])}
         self.stored = {p: (piece, bytes(data)) for p, (piece, data) in loaded.pieces.items() if piece.role == "compared"}
         if plan.stored_world_size > self.exchange.world_size:
             gone = f"{self.exchange.world_size}..{plan.stored_world_size - 1}"
@@ -314,30 +281,17 @@ class Restorer:
             self.notes += (f"ranks beyond the {plan.stored_world_size} of the checkpoint start random streams of their own",)
         return []
 
-    def _from_rank_0(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
-        """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
-        rank, told = self.exchange.rank, ""
-        deadline_s = self.clock.monotonic() + TASK_TIMEOUT_S
-        while True:
-            ask = lambda is_asked=bool(told): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
-            answer = self.exchange.share(together(self.exchange, ask if rank == 0 else lambda: None), Plan | Wait | None)[0]
-            if isinstance(answer, Plan):
-                return answer
-            assert isinstance(answer, Wait)
-            if rank == 0 and answer.text != told:
-                logger.info(answer.text)
-            told = answer.text
-            if self.clock.monotonic() >= deadline_s:
-                raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {told}")
+    def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
+        if self.exchange.rank == 0:
+            link.send(Note(name="restored", at={}, facts={f"{origin}_bytes": size for origin, size in bytes_from.items()}))
+        if "peer" in bytes_from:
+            self.notes += ("read " + ", ".join(f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items())),)
 
-    def _check_loaded(self, items: list[Item], live: Mapping[str, tuple[Piece, str]]) -> None:
-        """Raise CheckFailed unless every live piece equals the stored one. `live` has their digests, if they came from disk."""
-        items = [item for item in items if self._forms and (self._own or item.piece.scope == "logical")]
+    def _check_loaded(self, items: list[Item]) -> None:
+        """Raise CheckFailed unless every live piece equals the stored one."""
+        items = [item for item in items if self._own or item.piece.scope == "logical"]
         forms = {item.piece.pointer: (item.piece.dtype, item.piece.shape) for item in items}
-        if self._hashes:
-            changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
-        else:
-            changed = [pointer for pointer in forms if live[pointer][1] != self._digests.get(pointer)]
+        changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
             raise CheckFailed(
@@ -345,22 +299,29 @@ class Restorer:
                 "(a load_state_dict that casts or re-initialises)"
             )
 
-    def _agree_on_root(self, digests: list[tuple[Piece, str]]) -> str:
-        root = state_root(digests)
-        if len(set(self.exchange.share(root, str))) > 1:
-            own = {p.pointer: d for p, d in digests if p.scope == "logical"}
-            wrong = self._differing(own)
-            has_all = all(self.exchange.share(all(pointer in own for pointer in wrong), bool))
-            raise ValueError(
-                f"the ranks do not start from one state; {len(wrong)} pieces differ, first {wrong[:3]}. {_SEED if has_all else _STAGES}"
-            )
-        return root
+    def _initial_root(self, items: list[Item]) -> str:
+        """Return the root of a new run's state. Raises ValueError unless the ranks agree on it."""
+        self._hashes = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in items}
+        try:
+            return global_root(self.exchange, ((i.piece, i.data, self._hashes[i.piece.pointer].checksum.hex()) for i in items))
+        except CheckFailed as error:
+            same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.stack.is_staged
+            raise ValueError(f"the ranks do not start from one state; {error}. {_SEED if same_names else _STAGES}") from None
 
-    def _differing(self, digests: dict[str, str]) -> list[str]:
-        """Names of the pieces that are not the same on all ranks; every rank calls it."""
-        tables = self.exchange.share(digests, dict[str, str])
-        wrong = sorted(p for p in tables[0] if any(t.get(p) != tables[0][p] for t in tables))
-        return wrong + sorted({p for t in tables for p in t} - set(tables[0]))
+
+def _names(items: list[Item]) -> str:
+    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical"))
+
+
+def _faults(found: list[_Found]) -> list[_Found]:
+    """Return the faults that any rank found, naming the ranks unless all did."""
+    bad = [rank for rank, one in enumerate(found) if one.path]
+    where = f" (on rank {', '.join(map(str, bad))} only)" if len(bad) < len(found) else ""
+    return [msgspec.structs.replace(found[rank], where=where) for rank in bad]
+
+
+def _other_root(plan: Plan, root: str) -> str:
+    return f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}"
 
 
 def _is_checked(piece: Piece) -> bool:
@@ -369,10 +330,7 @@ def _is_checked(piece: Piece) -> bool:
 
 
 _SEED = "Seed before the model is built (torch.manual_seed(...) with the same number on every rank)"
-_STAGES = (
-    "Some ranks lack some of them: a Run trains one model, whole on every rank or sharded. For stages of a pipeline keep your loop, and "
-    "save by unbroken.integrations.dcp"
-)
+_STAGES = "Some ranks lack some of them. For pipeline stages, pass the PipelineStage as model= to unbroken.follow"
 
 _CONTAINER = object()
 
@@ -389,11 +347,6 @@ def _value(stored: tuple[Piece, Any]) -> Any:
     if piece.kind == "container" or piece.dtype in ("py:dict", "py:list", "py:tuple"):
         return _CONTAINER
     return rebuild({piece.pointer: (piece, data)}, piece.pointer)
-
-
-def digests(items: Iterable[Item]) -> dict[str, str]:
-    """Digest by pointer of live pieces."""
-    return {item.piece.pointer: digest(view(item)) for item in items}
 
 
 def fact_items(facts: Mapping[str, Any]) -> list[Item]:

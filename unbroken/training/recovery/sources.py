@@ -1,25 +1,27 @@
-"""Read and verify the pieces that one rank needs from the run folder. See `memory` for memory snapshots."""
+"""Read the pieces that one rank needs for a restore plan, from any mesh and any mix of sources.
+
+`memory` has the faster path for a rank that finds its own, unchanged shards on its node.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import contextlib
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from msgspec import UNSET
-from msgspec.structs import replace
-
-from unbroken.core.boxes import Box, whole
-from unbroken.core.codec.digest import digest, state_root
-from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.agent.memory_source import MemorySource, Source
+from unbroken.agent.slot_table import SnapshotId
+from unbroken.agent.snapshot_reader import SnapshotReader
+from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import Plan
+from unbroken.core.messages import Plan, SlotSource, SnapshotPart
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Manifest, Piece, StoredPiece
-from unbroken.core.slots import Hashes
+from unbroken.core.records import MAIN_LINEAGE, Piece
+from unbroken.core.slots import Hashes, checksum
 from unbroken.core.snapshot import NodeSnapshot, Staged
-from unbroken.store.packs.loading import Chunks
-from unbroken.store.packs.ranges import join, read_box
-from unbroken.store.packs.shards import global_shape
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
 Shares = Callable[[Iterable[Piece]], Mapping[str, Box]]
@@ -33,12 +35,12 @@ class Loaded:
     Attributes:
         pieces: The data by pointer. For a sharded tensor, only this rank's box.
         own: The per-rank pieces are this rank's own.
-        snapshot: The memory snapshot that `pieces` are views of, mapped until `close`.
-        hashes: For a memory snapshot, the hashes of the restored pieces.
+        snapshot: The memory snapshot that `pieces` may be views of, mapped until `close`.
+        hashes: The hashes of the restored pieces.
         unverified: The pieces that `memory.check_copied` has yet to verify.
-        digests: The digests of the restored pieces. For a memory snapshot these are checksums, so `root` only compares ranks.
-        wholes: The description and digest of each sharded tensor as a whole.
         loaders: Every rank's loader state, if this rank may take over other ranks' data.
+        bytes_from: The bytes read from "memory", "peer" and "storage".
+        root: The state root, if the source vouches for it. It does not for pieces that were assembled or mixed.
     """
 
     pieces: dict[str, tuple[Piece, Buffer]]
@@ -46,14 +48,9 @@ class Loaded:
     snapshot: NodeSnapshot | None = None
     hashes: dict[str, Hashes] = field(default_factory=dict)
     unverified: dict[str, Staged] = field(default_factory=dict)
-    digests: dict[str, str] = field(default_factory=dict)
-    wholes: dict[str, tuple[Piece, str]] = field(default_factory=dict)
     loaders: list[dict[str, tuple[Piece, Buffer]]] = field(default_factory=list)
-
-    @property
-    def root(self) -> str:
-        """State root of what was loaded; `wholes` must be known."""
-        return state_root(self.wholes.get(pointer) or (self.pieces[pointer][0], value) for pointer, value in self.digests.items())
+    bytes_from: Counter[str] = field(default_factory=Counter)
+    root: str = ""
 
     def close(self) -> None:
         """Unmap the slots. The pieces' buffers become invalid."""
@@ -64,92 +61,67 @@ class Loaded:
             self.snapshot.close()
 
 
-def loaders(tier: Tier, plan: Plan, lineage: str = MAIN_LINEAGE) -> list[dict[str, tuple[Piece, Buffer]]]:
-    """Read every rank's loader state, for a rank that may take over others' units. Raises Damaged if it does not verify."""
-    repository = Repository.open(tier, lineage)
-    found: list[dict[str, tuple[Piece, Buffer]]] = []
-    for manifest in repository.manifests(_commit_of(repository, plan)):
-        for rank in manifest.ranks:
-            wanted = [s for s in manifest.pieces if s.rank == rank and is_loaders(s.piece)]
-            found.append({s.piece.pointer: (s.piece, data) for s, data in repository.read_pieces(manifest, wanted)})
-    return found
+@dataclass(frozen=True)
+class InMemory:
+    """Where a step is in memory: in this node's `slots`, and in `peers`, nearest first, whose agents accept `secret`."""
+
+    slots: tuple[SlotSource, ...] = ()
+    peers: Sequence[SnapshotPart] = ()
+    secret: bytes = field(default=b"", repr=False)
 
 
-def is_loaders(piece: Piece) -> bool:
-    """Does it belong to the state that a loader keeps itself?"""
-    return (piece.pointer + "/").startswith("/loader/")
-
-
-def box_in(piece: Piece) -> Box | None:
-    """Return the position of a shard, or None for another piece."""
-    return None if piece.offsets is UNSET else Box(piece.offsets, piece.shape)
-
-
-def whole_of(piece: Piece) -> Piece:
-    """Describe the full tensor that a shard belongs to."""
-    return piece if piece.offsets is UNSET else replace(piece, shape=global_shape(piece), offsets=UNSET, global_shape=UNSET)
-
-
-def _cut(piece: Piece, box: Box) -> Piece:
-    """The piece that is a box of this whole one."""
-    return replace(piece, shape=box.shape, offsets=box.offsets, global_shape=piece.shape)
-
-
-def joined(pointer: str, box: Box | None, parts: list[tuple[Piece, Buffer]], rank: int) -> tuple[Piece, Buffer]:
-    """A box of a tensor, or all of it, from what several ranks hold."""
-    piece = whole_of(parts[0][0])
-    try:
-        data = join(box or whole(piece.shape), [(box_in(one) or whole(one.shape), raw) for one, raw in parts], ITEM_BYTES[piece.dtype])
-    except (ValueError, KeyError) as error:
-        raise Damaged(f"memory slot of rank {rank}", f"the ranks' shards do not make up {pointer}: {error}") from error
-    return piece if box is None else _cut(piece, box), data
-
-
-def from_disk(tier: Tier, plan: Plan, rank: int, lineage: str = MAIN_LINEAGE, shares: Shares = lambda _: {}) -> Loaded:
-    """Pieces out of the folder, each chunk and piece verified; raises Damaged naming the pack or manifest.
-
-    Of a tensor that is sharded here the chunks are read that hold this rank's rows.
-    """
-    repository = Repository.open(tier, lineage)
-    pieces: dict[str, tuple[Piece, Buffer]] = {}
-    digests: dict[str, str] = {}
-    wholes: dict[str, tuple[Piece, str]] = {}
-    own = False
-    for manifest in repository.manifests(_commit_of(repository, plan)):
-        known = rank in manifest.ranks
-        own = own or known
-        # a rank that was not there compares itself with rank 0
-        wanted = [s for s in manifest.pieces if s.rank in (None, rank) or (not known and s.rank == 0 and s.piece.role == "compared")]
-        boxes = shares(s.piece for s in wanted if s.rank is None)
-        rows = [s for s in wanted if s.rank is None and s.piece.pointer in boxes and s.derived_from is UNSET]
-        by_rows = {id(s) for s in rows}
-        for stored, data in repository.read_pieces(manifest, [s for s in wanted if id(s) not in by_rows]):
-            pieces[stored.piece.pointer] = (stored.piece, data)
-            if stored.piece.role == "restored":
-                digests[stored.piece.pointer] = stored.digest
-            if stored.rank is None and stored.piece.pointer in boxes:  # made of another piece, and that as a whole
-                box = boxes[stored.piece.pointer]
-                piece, part = joined(stored.piece.pointer, box, [(stored.piece, data)], rank)
-                pieces[piece.pointer], digests[piece.pointer] = (piece, part), digest(part)
-                wholes[piece.pointer] = (stored.piece, stored.digest)
-        for piece, data, stored in _read_boxes(tier, manifest, rows, boxes):
-            pieces[piece.pointer], digests[piece.pointer] = (piece, data), digest(data)
-            wholes[piece.pointer] = (stored.piece, stored.digest)
-    return Loaded(pieces, own=own, digests=digests, wholes=wholes)
-
-
-def _commit_of(repository: Repository, plan: Plan) -> CommitEntry:
-    for commit in repository.visible(lossy=True):
+def stored_state(tier: Tier, plan: Plan, lineage: str = MAIN_LINEAGE) -> StoredState:
+    """Open the checkpoint of a plan. Raises Damaged if it is not visible or does not verify."""
+    for commit in Repository.open(tier, lineage).visible(lossy=True):
         if (commit.step, commit.generation) == (plan.step, plan.stored_generation):
-            return commit
+            return StoredState(tier, commit)
     raise Damaged("log", f"the commit of step {plan.step}, generation {plan.stored_generation}, is not visible")
 
 
-def _read_boxes(
-    tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece], boxes: Mapping[str, Box]
-) -> Iterator[tuple[Piece, memoryview, StoredPiece]]:
-    """In the order of their chunks, so that those which small pieces share are read once."""
-    chunks = Chunks(tier, manifest)
-    for stored in sorted(wanted, key=lambda s: s.extents[0].chunk if s.extents else -1):
-        box = boxes[stored.piece.pointer]
-        yield _cut(stored.piece, box), read_box(stored, box, chunks, ITEM_BYTES[stored.piece.dtype]), stored
+@contextlib.contextmanager
+def open_reader(plan: Plan, local: NodeSnapshot | None, memory: InMemory, stored: StoredState | None) -> Iterator[SnapshotReader]:
+    """Yield a reader over this node's snapshot, the peers and the checkpoint, as far as they are given."""
+    sources: list[Source] = [] if local is None else [MemorySource.of(local)]
+    with contextlib.ExitStack() as stack:
+        if memory.peers:
+            from unbroken.agent.transfer import peer_sources  # a single node does not load ZeroMQ
+
+            snapshot = SnapshotId(plan.step, plan.stored_generation, plan.milestone, plan.stored_world_size)
+            sources += stack.enter_context(peer_sources(memory.secret, snapshot, memory.peers))
+        yield SnapshotReader(sources, stored)
+
+
+def read_state(reader: SnapshotReader, rank: int, shares: Shares = lambda _: {}, wants: Callable[[Piece], bool] | None = None) -> Loaded:
+    """Read and verify one rank's state.
+
+    Args:
+        reader: The step to read.
+        rank: This rank. If the step was saved by fewer ranks, it gets only rank 0's environment, to compare its own with.
+        shares: The boxes that this rank needs.
+        wants: Selects the pieces, such as those of one pipeline stage.
+
+    Raises:
+        Damaged: No source has a valid copy of a piece.
+    """
+    wanted = list(filter(wants, reader.pieces.values()))
+    boxes = shares(wanted)
+    loaded = Loaded({}, own=rank < reader.world_size, bytes_from=reader.bytes_from)
+    own = reader.read_rank(rank) if loaded.own else reader.read_rank(0, lambda piece: piece.role == "compared")
+    own = [(piece, data) for piece, data in own if wants is None or wants(piece)]
+    for piece, data in itertools.chain(reader.read({piece.pointer: boxes.get(piece.pointer) for piece in wanted}), own):
+        loaded.pieces[piece.pointer] = piece, data
+        if piece.role == "restored":
+            loaded.hashes[piece.pointer] = Hashes(found := checksum(data), found)
+    if not boxes and len(wanted) == len(reader.pieces):
+        loaded.root = reader.verified_root
+    return loaded
+
+
+def read_loaders(reader: SnapshotReader) -> list[dict[str, tuple[Piece, Buffer]]]:
+    """Read every rank's loader state, for a rank that may take over others' units. Raises Damaged if it does not verify."""
+    return [{piece.pointer: (piece, data) for piece, data in reader.read_rank(rank, is_loaders)} for rank in range(reader.world_size)]
+
+
+def is_loaders(piece: Piece) -> bool:
+    """Return True if the piece is part of a data loader's own state."""
+    return (piece.pointer + "/").startswith("/loader/")

@@ -1,50 +1,138 @@
-"""Hash sharded tensors as full tensors, so that the state root is the same on every mesh."""
+"""Compute the state root of a state that is spread over ranks, without gathering a tensor.
+
+Each rank hashes the leaves that it owns (`core.ownership`), so replicas share the work. Only the bytes of leaves that straddle shards
+travel. One rank per tensor joins the leaf digests, and all ranks then learn one digest per tensor.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
+import msgspec
 import torch
-from msgspec import UNSET
-from msgspec.structs import replace
 
 from unbroken.core.boxes import Box
-from unbroken.core.codec.digest import digest
+from unbroken.core.codec.digest import join_leaves, leaf_digest, state_root
+from unbroken.core.errors import CheckFailed
+from unbroken.core.limits import LEAF_BYTES
+from unbroken.core.ownership import SPAN_BYTES, Boxes, Layout, Names, ShardKey, ShardMap, disagreements, shard_key
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.state import tensors
-from unbroken.store.packs.shards import global_shape
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.gather import Place, ShardGatherer
 
-Whole = tuple[Piece, str]
+Data = torch.Tensor | Buffer
+_Span = tuple[str, range, dict[Box, range]]
+"""A byte range of a tensor, and the ranges of other ranks' shards in it."""
 
 
-def whole_digests(exchange: Exchange, found: Iterable[tuple[Piece, torch.Tensor | Buffer]]) -> dict[str, Whole]:
-    """Return the description and digest of each shard's full tensor, by pointer. Call on all ranks.
+def global_root(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> str:
+    """Return the state root of what all ranks hold together. See `whole_digests`."""
+    return state_root(whole_digests(exchange, held).values())
 
-    Each shard is sent and hashed once. Raises ExchangeFailed, or ValueError if the ranks hold shards of different tensors.
+
+def whole_digests(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> dict[str, tuple[Piece, str]]:
+    """Return the description and digest of every logical piece that any rank holds, by pointer. Call on all ranks.
+
+    Args:
+        exchange: The ranks.
+        held: This rank's pieces, each with its data and a checksum of that data. Replicas are compared by their checksums.
+
+    Raises:
+        CheckFailed: On all ranks, if replicas differ or shards do not make up their tensor.
     """
-    shards = sorted(((p, data) for p, data in found if p.offsets is not UNSET), key=lambda one: one[0].pointer)
-    wholes = [replace(p, shape=global_shape(p), offsets=UNSET, global_shape=UNSET) for p, _ in shards]
-    told = exchange.share([(w.pointer, w.dtype, list(w.shape)) for w in wholes], list[tuple[str, str, list[int]]])
-    if any(other != told[0] for other in told):
-        odd = sorted({name for other in told for name, *_ in other} ^ {name for name, *_ in told[0]})
-        raise ValueError(f"the ranks do not hold shards of the same tensors: they differ in {odd[:3] or 'shapes'}")
-    if not shards:
-        return {}
-    parts = [_tensor(piece, data, exchange.device) for piece, data in shards]
-    places = [Place(w.shape, part.dtype, Box(p.offsets, p.shape)) for w, (p, _), part in zip(wholes, shards, parts, strict=True)]  # type: ignore[arg-type]
-    digests = ShardGatherer(exchange, places).ask(parts, _digest, str)
-    return {whole.pointer: (whole, value) for whole, value in zip(wholes, digests, strict=True)}
+    own = {shard_key(piece): (piece, data, value) for piece, data, value in held if piece.scope == "logical"}
+    shards = _shard_map(exchange, Layout.of(piece for piece, _, _ in own.values()))
+    digests = {key: value for key, (_, _, value) in own.items()}
+    _compare_replicas(exchange, shards, digests)
+    joiner = {pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)}
+    outgoing: list[list[tuple[str, int, list[bytes]]]] = [[] for _ in range(exchange.world_size)]
+    for pointer, start, data in _owned_bytes(exchange, shards, {key: data for key, (_, data, _) in own.items()}):
+        found = [leaf_digest(data[at : at + LEAF_BYTES]) for at in range(0, len(data) or 1, LEAF_BYTES)]
+        outgoing[joiner[pointer]].append((pointer, start, found))
+    leaves: defaultdict[str, list[bytes]] = defaultdict(list)
+    for pointer, _, found in sorted(one for part in _all_to_all(exchange, outgoing, list[tuple[str, int, list[bytes]]]) for one in part):
+        leaves[pointer] += found
+    tables = exchange.share({pointer: join_leaves(found) for pointer, found in leaves.items()}, dict[str, str])
+    return {pointer: (shards.piece(pointer), tables[rank][pointer]) for pointer, rank in joiner.items()}
 
 
-def _tensor(piece: Piece, data: torch.Tensor | Buffer, device: torch.device) -> torch.Tensor:
-    if isinstance(data, torch.Tensor):
-        return data.detach()
-    return tensors.read(piece.dtype, piece.shape, memoryview(data).cast("B") if memoryview(data).nbytes else memoryview(b"")).to(device)
+def _shard_map(exchange: Exchange, own: Layout) -> ShardMap:
+    key = own.names_digest
+    layouts = exchange.share((key, own.boxes), tuple[str, Boxes])
+    keys, names = [other for other, _ in layouts], {key: own.names}
+    if len(set(keys)) > 1:
+        sent = exchange.share(own.names if keys.index(key) == exchange.rank else (), Names)
+        names = {other: sent[keys.index(other)] for other in set(keys)}
+    return ShardMap({rank: Layout(names[other], boxes) for rank, (other, boxes) in enumerate(layouts)})
 
 
-def _digest(tensor: torch.Tensor) -> str:
-    flat = tensor.detach().cpu().contiguous().view(-1)
-    return digest(flat.view(torch.uint8).numpy().data if flat.numel() else b"")
+def _compare_replicas(exchange: Exchange, shards: ShardMap, digests: Mapping[ShardKey, str]) -> None:
+    if odd := disagreements(exchange.share(shards.fingerprints(digests), dict[str, str])):
+        rank, other = min(odd.items())
+        tables = exchange.share(list(digests.items()) if exchange.rank in (rank, other) else [], list[tuple[ShardKey, str]])
+        expected = dict(tables[other])
+        wrong = sorted({key[0] for key, value in tables[rank] if expected.get(key, value) != value})
+        raise CheckFailed(f"{len(wrong)} pieces differ, first {wrong[:3]} (ranks {other} and {rank})")
+
+
+def _owned_bytes(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[tuple[str, int, memoryview]]:
+    """Yield this rank's byte ranges, each with its pointer and start."""
+    for pointer, tiling, span in shards.share(exchange.rank):
+        if not tiling.is_sharded:
+            yield pointer, span.start, _slice(own[pointer, tiling.whole], span.start, span.stop or None)
+    rounds = _rounds(shards, exchange.rank)
+    rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
+    for spans in rounds:
+        requests: list[list[tuple[ShardKey, int, int]]] = [[] for _ in range(exchange.world_size)]
+        for pointer, _, remote in spans:
+            for box, needed in remote.items():
+                requests[shards.tilings[pointer].sources(box, exchange.rank)[0]].append(((pointer, box), needed.start, needed.stop))
+        asked = _all_to_all(exchange, requests, list[tuple[ShardKey, int, int]])
+        answers = _all_to_all(exchange, [[_slice(own[key], start, end) for key, start, end in part] for part in asked], list[memoryview])
+        fetched = {request[:2]: data for pair in zip(requests, answers, strict=True) for request, data in zip(*pair, strict=True)}
+        for pointer, span, remote in spans:
+            parts = {box: (fetched[(pointer, box), needed.start], needed.start) for box, needed in remote.items()}
+
+            def read(box: Box, start: int, end: int, pointer: str = pointer, parts: Any = parts) -> memoryview:
+                data, base = parts.get(box) or (own[pointer, box], 0)
+                return _slice(data, start - base, end - base)
+
+            tiling = shards.tilings[pointer]
+            yield pointer, span.start, tiling.assemble(tiling.boxes(span), read)
+
+
+def _rounds(shards: ShardMap, rank: int) -> list[list[_Span]]:
+    """Group a rank's ranges so that it receives at most SPAN_BYTES at a time."""
+    rounds: list[list[_Span]] = []
+    room = -1
+    for pointer, tiling, span in shards.share(rank):
+        if tiling.is_sharded:
+            remote = {box: needed for box, needed in tiling.needs(span).items() if rank not in tiling.holders[box]}
+            size = sum(map(len, remote.values()))
+            if size > room:
+                rounds.append([])
+                room = SPAN_BYTES
+            rounds[-1].append((pointer, span, remote))
+            room -= size
+    return rounds
+
+
+def _slice(data: Data, start: int, end: int | None) -> memoryview:
+    if not isinstance(data, torch.Tensor):
+        return memoryview(data)[start:end]
+    flat = data.detach().resolve_conj().resolve_neg().contiguous().as_strided((data.numel(),), (1,))
+    return flat.view(torch.uint8)[start:end].cpu().numpy().data
+
+
+def _all_to_all(exchange: Exchange, values: Sequence[Any], as_type: Any) -> list[Any]:
+    """Send `values[r]` to rank r, and return what each rank has sent here."""
+    frames = [msgspec.msgpack.encode(value) for value in values]
+    sent, words = [len(frame) for frame in frames], [8] * exchange.world_size
+    sizes = torch.tensor(sent, dtype=torch.int64, device=exchange.device).view(torch.uint8)
+    received = exchange.scatter(sizes, words, words).view(torch.int64).tolist()
+    exchange.confirm()
+    data = exchange.scatter(torch.frombuffer(bytearray().join(frames), dtype=torch.uint8).to(exchange.device), sent, received).cpu()
+    exchange.confirm()
+    return [msgspec.msgpack.decode(part.numpy().data, type=as_type) for part in torch.split(data, received)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
 import pytest
@@ -10,7 +11,8 @@ from tests.rigs import thread_exchange
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core import errors
 from unbroken.core.ports import SystemClock
-from unbroken.training.recovery.collective import in_turn, together
+from unbroken.training.recovery import collective
+from unbroken.training.recovery.collective import together, within_memory
 from unbroken.training.step.exchange import Exchange
 
 
@@ -86,7 +88,7 @@ def test_in_turn_nobody_waits_in_a_collective_while_another_works(monkeypatch: p
             done.append(exchange.rank)
             return exchange.rank * 2
 
-        return in_turn(exchange, act, SystemClock())
+        return within_memory(exchange, act, 1 << 60, SystemClock())
 
     assert all_ranks(3, rank) == [0, 2, 4]
     assert done == [0, 1, 2]
@@ -102,7 +104,26 @@ def test_after_a_turn_that_failed_nobody_else_begins() -> None:
                 raise errors.LayoutMismatch("another model")
 
         with pytest.raises(errors.LayoutMismatch, match="another model"):
-            in_turn(exchange, act, SystemClock())
+            within_memory(exchange, act, 1 << 60, SystemClock())
 
     all_ranks(3, rank)
     assert done == [0, 1]
+
+
+@pytest.mark.parametrize(("hosts", "fit", "at_once"), [(1, 4, 4), (1, 2, 2), (2, 1, 2)])
+def test_all_hosts_work_at_once_on_as_many_ranks_as_fit(monkeypatch: pytest.MonkeyPatch, hosts: int, fit: int, at_once: int) -> None:
+    here, meeting, room = threading.local(), threading.Barrier(at_once, timeout=20), threading.Semaphore(at_once)
+    monkeypatch.setattr(collective, "boot_id", lambda: here.host)
+    monkeypatch.setattr(collective, "available_memory_bytes", lambda: 100 * fit)
+
+    def act() -> bool:
+        has_room = room.acquire(blocking=False)
+        meeting.wait()
+        room.release()
+        return has_room
+
+    def rank(exchange: Exchange) -> bool:
+        here.host = str(exchange.rank * hosts // 4)
+        return within_memory(exchange, act, 100, SystemClock())
+
+    assert all(all_ranks(4, rank))

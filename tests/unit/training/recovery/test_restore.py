@@ -20,7 +20,7 @@ from tests.rigs.step_rank import CPU, raw, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.agent.channel import encode
 from unbroken.core import os as host
-from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, Refused, UnbrokenError
+from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, UnbrokenError
 from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry
@@ -102,16 +102,14 @@ def stored(tmp_path: Path) -> tuple[Path, list[CommitEntry]]:
 # -- connecting and planning ---------------------------------------------------------------------------------------------------
 
 
-def test_ranks_are_grouped_by_host_and_a_sharded_model_is_refused_on_several(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_are_grouped_by_host(monkeypatch: pytest.MonkeyPatch) -> None:
     own = threading.local()
     monkeypatch.setattr(host, "boot_id", lambda: own.name)
 
     def rank(exchange: Exchange) -> int:
         own.name = f"host{exchange.rank % 2}"
         nodes = starting(exchange, stack_of(Job())).nodes
-        with pytest.raises(Refused, match=r"sharded over 2 hosts.*integrations.dcp"):
-            nodes.discover(is_sharded=True)
-        nodes.discover(is_sharded=False)
+        nodes.discover()
         return nodes.first_rank
 
     assert all_ranks(3, rank) == [0, 1, 0]
@@ -477,7 +475,7 @@ def test_I5_stages_of_a_pipeline_are_refused_with_the_remedy(agents: Callable[..
 
     def rank(exchange: Exchange) -> None:
         stack = stack_of(nn.Sequential(OrderedDict({str(exchange.rank): nn.Linear(2, 2)})))
-        with pytest.raises(ValueError, match=r"Some ranks lack some of them: .*stages of a pipeline .*unbroken\.integrations\.dcp"):
+        with pytest.raises(ValueError, match=r"Some ranks lack some of them\. For pipeline stages.*unbroken\.follow"):
             starting(exchange, stack).open(agent.link, FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
 
     all_ranks(2, rank)
@@ -554,7 +552,7 @@ def test_a_thousand_differences_still_fit_into_a_message() -> None:
 
 
 def test_damage_on_many_ranks_fits_into_a_message(agents: Callable[..., AgentEnd], monkeypatch: pytest.MonkeyPatch) -> None:
-    def read(self: Restorer, link: Any, plan: Plan) -> Any:
+    def read(self: Restorer, link: Any, plan: Plan, memory: object) -> Any:
         return None, _Found(path=f"packs/{self.exchange.rank}", reason="x" * 200_000)
 
     agent = agents(lambda m: [FRESH] if isinstance(m, Bad) else [])

@@ -10,22 +10,26 @@ import pytest
 import torch
 
 from tests.rigs.agent_end import AgentEnd
+from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import plan_for
 from tests.rigs.store_run import WRITER, StillClock, start
-from unbroken.agent.unshard import gathered, joined
+from unbroken.checkpoint.committer import Committer, LiveJournal
+from unbroken.checkpoint.node_state import NodeState
+from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.boxes import Box, whole
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import Damaged
 from unbroken.core.messages import Plan
-from unbroken.core.records import CommitEntry, Piece, RootRecord
+from unbroken.core.records import CommitEntry, Piece
+from unbroken.core.slots import checksum
+from unbroken.state.flatten import view
 from unbroken.state.freeze import freeze, needed_bytes, plan_slot
 from unbroken.state.tensors import name_of
 from unbroken.state.tree import Item
 from unbroken.store import paths
 from unbroken.store.packs.parts import Part
 from unbroken.store.tiers.memory import MemoryTier
-from unbroken.training.recovery.memory import from_memory
-from unbroken.training.recovery.sources import Shares, from_disk
+from unbroken.training.recovery.sources import Shares
 
 VALUE = torch.randn(5003, 700, generator=torch.Generator().manual_seed(3))
 SMALL = torch.arange(5.0)
@@ -91,23 +95,12 @@ def stored() -> tuple[Counting, CommitEntry]:
     """A checkpoint as the agent makes it of four ranks' shards."""
     tier = Counting()
     trainer = start(tier, world_size=4)
-    slots = [(rank, item.piece, memoryview(raw(item.data))) for rank in range(4) for item in items(rank, 4) if torch.is_tensor(item.data)]
-    generation = trainer.generation
-    written = trainer.repository.write(
-        step=7,
-        generation=generation.number,
-        nonce=generation.nonce,
-        node=0,
-        world_size=4,
-        logical=[Part(Piece(pointer="/counters", dtype="py:int", kind="counter"), memoryview(b"7")), *joined(gathered(slots))],
-        per_rank={rank: () for rank in range(4)},
+    state = NodeState([Part(item.piece, view(item)) for rank in range(4) for item in items(rank, 4)], {rank: () for rank in range(4)})
+    committer = Committer(trainer.repository, WRITER, StillClock())
+    ticket = committer.plan(trainer.generation, 7)
+    commit = committer.commit(
+        ticket, [NodeWriter.of(trainer.repository).write(ticket, 0, state)], LiveJournal(tier, "main", trainer.generation)
     )
-    trainer.journal.add(RootRecord(step=7, state_root=written[0].state_root, rank_roots=()))
-    trainer.journal.sync()
-    commit = trainer.repository.commit(
-        manifests=[written], milestone=False, journal_head=trainer.journal.head, journal_lines=trainer.journal.num_lines,
-        writer=WRITER, clock=StillClock(),
-    )  # fmt: skip
     return tier, commit
 
 
@@ -128,11 +121,11 @@ def test_a_rank_reads_its_rows_and_little_else(stored: tuple[Counting, CommitEnt
             piece, data = loaded.pieces[pointer]
             assert (piece.shape, piece.offsets, piece.global_shape) == (box.shape, box.offsets, tuple(value.shape))
             assert bytes(data) == raw(part(value, box))
-            assert loaded.digests[pointer] == digest(bytes(data))
+            assert loaded.hashes[pointer].checksum == checksum(data)
             share += box.volume * value.itemsize * (value.dtype is torch.float32)
         master = VALUE.nbytes  # which the copy is made of
-        assert master + share <= tier.num_bytes <= master + share + (2 << 20) + 4096, "at most the rest of two chunks"
-        assert loaded.root == commit.state_root
+        assert share <= tier.num_bytes <= master + share + (2 << 20) + 4096, "at most the rest of two chunks"
+        assert not loaded.root, "the ranks must compute the root of shards together"
 
 
 def test_columns_come_out_of_whole_rows(stored: tuple[Counting, CommitEntry]) -> None:

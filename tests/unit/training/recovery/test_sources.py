@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from tests.rigs.agent_end import AgentEnd, flip_bit
+from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import StackRun, items_of, plan_for
 from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
@@ -21,8 +22,7 @@ from unbroken.state.freeze import freeze, needed_bytes, plan_slot
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.recovery.memory import from_memory, loaders_in, open_snapshot, require_sound
-from unbroken.training.recovery.sources import from_disk, loaders
+from unbroken.training.recovery.memory import loaders_in, open_snapshot, require_sound
 
 WORLD = 3
 
@@ -156,7 +156,7 @@ def test_a_rank_that_no_checkpoint_knows_reads_rank_0s_facts_only_to_compare_the
 
 def test_I7_what_each_rank_kept_of_its_loader_is_found_on_disk(stored: tuple[DiskTier, CommitEntry], agent: AgentEnd) -> None:
     tier, commit = stored
-    found = loaders(tier, plan_for(commit))
+    found = from_disk(tier, plan_for(commit, options={"data": {"stripes": 3}}), 0).loaders
     assert [rebuild(pieces, "/loader") for pieces in found] == [{"at": [rank, 3]} for rank in range(WORLD)]
 
 

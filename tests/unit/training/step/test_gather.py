@@ -9,16 +9,12 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec import UNSET
 
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.boxes import Box, whole
-from unbroken.core.codec.digest import digest
-from unbroken.core.records import Piece
 from unbroken.training.step import gather
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.gather import Place, ShardGatherer
-from unbroken.training.step.global_digests import whole_digests
 
 TYPES = (torch.float32, torch.bfloat16, torch.int64, torch.bool)
 
@@ -71,35 +67,3 @@ def test_ranks_own_about_as_many_bytes_and_a_round_is_bounded() -> None:
     assert sorted(i for owners in rounds for owned in owners for i in owned) == list(range(len(sizes)))
     assert max(owned) <= 1.1 * sum(sizes) / 3
     assert all(sum(sizes[i] for i in owned) <= 100 for owners in rounds for owned in owners)
-
-
-def test_the_digests_of_wholes_do_not_depend_on_who_holds_what() -> None:
-    shapes = [(5, 3), (2,), (300_000, 2)]  # the last is longer than a leaf
-    tensors = values(shapes)
-
-    def ask(exchange: Exchange) -> dict[str, tuple[Piece, str]]:
-        found = []
-        for i, (shape, value) in enumerate(zip(shapes, tensors, strict=True)):
-            box = rows(shape, exchange.rank, exchange.world_size)
-            dtype = str(value.dtype).removeprefix("torch.")
-            piece = Piece(pointer=f"/{i}", dtype=dtype, shape=box.shape, global_shape=shape, offsets=box.offsets)
-            own = part(value, box)
-            found.append((piece, own if i else bytes(own.view(-1).view(torch.uint8).numpy())))
-        return whole_digests(exchange, [*found, (Piece(pointer="/plain", dtype="py:int"), b"1")])
-
-    for world_size in (1, 2, 4):
-        for told in all_ranks(world_size, ask):
-            assert list(told) == ["/0", "/1", "/2"]
-            for i, value in enumerate(tensors):
-                piece, found = told[f"/{i}"]
-                assert (piece.shape, piece.offsets) == (tuple(value.shape), UNSET)
-                assert found == digest(value.view(-1).view(torch.uint8).numpy().data)
-
-
-def test_ranks_that_hold_shards_of_other_tensors_are_told_which() -> None:
-    def ask(exchange: Exchange) -> object:
-        piece = Piece(pointer=f"/{exchange.rank}", dtype="bool", shape=(1,), global_shape=(2,), offsets=(exchange.rank,))
-        return whole_digests(exchange, [(piece, b"\0")])
-
-    with pytest.raises(ValueError, match="differ in"):
-        all_ranks(2, ask)

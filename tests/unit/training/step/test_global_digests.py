@@ -1,0 +1,44 @@
+"""Ranks compute the digests of full tensors from their shards, without gathering."""
+
+import pytest
+import torch
+
+from tests.rigs.thread_exchange import ThreadExchange, all_ranks
+from unbroken.core.boxes import Box
+from unbroken.core.codec.digest import digest
+from unbroken.core.errors import CheckFailed
+from unbroken.core.limits import LEAF_BYTES
+from unbroken.core.ownership import shard_piece
+from unbroken.core.records import Piece
+from unbroken.training.step.global_digests import whole_digests
+
+SHAPES = {"/few": (2, 3), "/empty": (0, 4), "/large": (3001, 1000)}
+TENSORS = {name: torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in SHAPES.items()}
+EXPECTED = {
+    name: (Piece(pointer=name, dtype="float32", shape=SHAPES[name]), digest(value.numpy().tobytes())) for name, value in TENSORS.items()
+}
+
+
+def shards(index, count, dim):
+    for name, value in TENSORS.items():
+        parts = value.tensor_split(count, dim)
+        start = sum(part.shape[dim] for part in parts[:index])
+        box = Box((0, start) if dim else (start, 0), tuple(parts[index].shape))
+        yield shard_piece(EXPECTED[name][0], box), parts[index], "checksum"
+
+
+@pytest.mark.parametrize(("ranks", "count", "dim"), [(1, 1, 0), (3, 1, 0), (3, 3, 0), (3, 3, 1), (4, 2, 0)])
+def test_digests_do_not_depend_on_the_mesh_and_cover_all_stages(ranks, count, dim, monkeypatch):
+    moved, scatter = [], ThreadExchange.scatter
+    monkeypatch.setattr(ThreadExchange, "scatter", lambda self, frames, *sizes: moved.append(len(frames)) or scatter(self, frames, *sizes))
+    stages = [Piece(pointer=f"/stage{rank}", dtype="py:int") for rank in range(ranks)]
+    found = all_ranks(ranks, lambda e: whole_digests(e, [*shards(e.rank % count, count, dim), (stages[e.rank], b"1", "")]))
+    assert found == [EXPECTED | {piece.pointer: (piece, digest(b"1")) for piece in stages}] * ranks
+    assert dim or sum(moved) < (count - 1) * LEAF_BYTES + 4096, "of row shards, at most one leaf per boundary travels"
+
+
+def test_a_diverged_replica_and_a_missing_shard_are_named():
+    with pytest.raises(CheckFailed, match=r"\['/n'\] \(ranks 0 and 2\)"):
+        all_ranks(3, lambda e: whole_digests(e, [(Piece(pointer="/n", dtype="py:int"), b"1", str(e.rank // 2))]))
+    with pytest.raises(CheckFailed, match="do not make up /large"):
+        all_ranks(2, lambda e: whole_digests(e, shards(e.rank, 3, 0)))

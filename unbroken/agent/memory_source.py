@@ -1,0 +1,130 @@
+"""Verified range reads of one node's part of a memory snapshot. `agent.transfer` offers the same interface over the network."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from typing import NamedTuple, Protocol
+
+from unbroken.core.boxes import Box
+from unbroken.core.errors import Damaged
+from unbroken.core.ownership import Layout, ShardMap, shard_key
+from unbroken.core.ports import Buffer
+from unbroken.core.records import Piece
+from unbroken.core.snapshot import NodeSnapshot, Staged
+
+
+class Key(NamedTuple):
+    """Names a box of a logical piece, or of a piece that belongs to `rank` alone."""
+
+    pointer: str
+    box: Box
+    rank: int | None = None
+
+    @classmethod
+    def of(cls, piece: Piece, rank: int) -> Key:
+        return cls(*shard_key(piece), rank if piece.scope == "rank" else None)
+
+
+class Entry(NamedTuple):
+    """A `Staged` piece without its bytes."""
+
+    rank: int
+    piece: Piece
+    size_bytes: int
+    checksum: bytes
+    fingerprint: bytes
+
+    @property
+    def key(self) -> Key:
+        return Key.of(self.piece, self.rank)
+
+
+class Source(Protocol):
+    """One node's part of a snapshot. The methods raise Damaged if it is corrupt, gone or unreachable."""
+
+    ranks: tuple[int, ...]
+
+    def layout(self, like: Layout | None = None) -> Layout:
+        """Return the logical pieces. Their names are not transferred if they are those of `like`."""
+
+    def entries(self, rank: int | None = None) -> list[Entry]:
+        """List one rank's own pieces, or by default all pieces."""
+
+    def read(self, key: Key, start: int = 0, end: int = sys.maxsize) -> Buffer:
+        """Return the verified bytes [start, end) of a box."""
+
+
+class MemorySource:
+    """A `Source` in this process: mapped slots, or the copy of a peer's. It is thread-safe."""
+
+    def __init__(self, ranks: tuple[int, ...], staged: Iterable[Staged], is_intact: Callable[[], bool] = lambda: True) -> None:
+        self.ranks = ranks
+        self.staged = {Key.of(one.piece, one.rank): one for one in staged}
+        self.is_intact = is_intact
+        self._verified: set[Key] = set()
+
+    @classmethod
+    def of(cls, snapshot: NodeSnapshot) -> MemorySource:
+        """Wrap a node's slots. Raises Diverged if the replicas in them differ."""
+        if found := snapshot.diverged():
+            raise Diverged(snapshot.step, found)
+        staged = [*snapshot.shared(), *(one for rank in snapshot.ranks for one in snapshot.own(rank))]
+        return cls(snapshot.ranks, staged, lambda: snapshot.is_intact)
+
+    def layout(self, like: Layout | None = None) -> Layout:
+        return self._layout
+
+    def entries(self, rank: int | None = None) -> list[Entry]:
+        found = (one for key, one in self.staged.items() if rank in (None, key.rank))
+        return [Entry(one.rank, one.piece, len(one.data), one.checksum, one.fingerprint) for one in found]
+
+    def read(self, key: Key, start: int = 0, end: int = sys.maxsize, verified: set[Key] | None = None) -> memoryview:
+        """Return a view of a box, which may span several shards. `verified` remembers the pieces that were checked for this reader."""
+        verified = self._verified if verified is None else verified
+        if key in self.staged:
+            self.verify(key, verified)
+            return self.staged[key].data[start:end]
+        try:
+            tiling = self._shards.tilings[key.pointer]
+            return tiling.assemble([key.box], lambda box, first, last: self.read(Key(key.pointer, box), first, last, verified))[start:end]
+        except (KeyError, IndexError, ValueError):
+            raise Damaged(name_of(self.ranks), f"does not hold {key.pointer[:200]} at {list(key.box.offsets)}") from None
+
+    def verify(self, key: Key, verified: set[Key]) -> None:
+        """Check a piece against its checksum, unless it is in `verified`, and add it there."""
+        if key not in verified:
+            self.staged[key].verify()
+            verified.add(key)
+
+    @cached_property
+    def _layout(self) -> Layout:
+        return Layout.of(one.piece for one in self.staged.values())
+
+    @cached_property
+    def _shards(self) -> ShardMap:
+        return ShardMap({0: self._layout}, complete=False)
+
+
+class Diverged(Damaged):
+    """Replicas of a piece differ. `ranks` names, by pointer, the ranks that disagree with the first replica."""
+
+    def __init__(self, step: int, ranks: dict[str, list[int]]) -> None:
+        found = first_few([f"{pointer} (ranks {', '.join(map(str, odd))})" for pointer, odd in ranks.items()])
+        super().__init__("memory slots", f"replicas have diverged at step {step}: {found}")
+
+
+def shard_map(sources: Sequence[Source], like: Layout) -> ShardMap:
+    """Ask all parts of a snapshot for their layouts. The holders are numbered by their position."""
+    return ShardMap({number: source.layout(like) for number, source in enumerate(sources)})
+
+
+def name_of(ranks: Sequence[int]) -> str:
+    """Name a node's part of a snapshot in an error."""
+    return f"memory snapshot of rank {ranks[0]}" if len(ranks) == 1 else f"memory snapshot of ranks {ranks[0]}-{ranks[-1]}"
+
+
+def first_few(found: Sequence[str], limit: int = 8) -> str:
+    """Join the first findings, and count the rest."""
+    return "; ".join(found[:limit]) + (f" and {len(found) - limit} more" if len(found) > limit else "")

@@ -1,0 +1,152 @@
+"""The snapshots that an agent offers: its own node's part of each, and a copy of one other node's part."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from unbroken.agent.memory_source import MemorySource, name_of
+from unbroken.agent.peer_copy import copy_part
+from unbroken.agent.peer_messages import CopyPart
+from unbroken.agent.slot_table import SlotTable, SnapshotId
+from unbroken.core.errors import Damaged, describe
+from unbroken.core.hosts import address_towards
+from unbroken.core.messages import Join, SnapshotPart
+from unbroken.core.os import hostname, yield_to_others
+from unbroken.core.ports import Clock, environment
+from unbroken.core.records import EventRecord
+from unbroken.core.slots import Slot
+from unbroken.core.snapshot import NodeSnapshot
+
+if TYPE_CHECKING:  # a single node does not load ZeroMQ
+    from unbroken.agent.transfer import PeerSource, SnapshotServer
+
+
+@dataclass
+class _Snapshot:
+    ranks: tuple[int, ...]
+    slots: list[Slot]
+    own: MemorySource | None = None
+    copy: tuple[SnapshotPart, MemorySource] | None = None
+    is_copy_done: bool = False
+
+
+class NodeMemory:
+    """Gives other threads and other nodes access to the slots. A copy lives as long as this node's own part of its snapshot.
+
+    `source` and `peers` are thread-safe. Call the other methods from the event loop.
+    """
+
+    def __init__(self, clock: Clock, wake: Callable[[], None] = lambda: None) -> None:
+        self._clock = clock
+        self._wake = wake
+        self._domain = environment("UNBROKEN_FAILURE_DOMAIN") or hostname()
+        self._snapshots: dict[SnapshotId, _Snapshot] = {}
+        self._lock = threading.Lock()
+        self._server: SnapshotServer | None = None
+        self._secret = b""
+        self.secret_file = ""
+        self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
+        self._is_failing = self._has_news = False
+        self._events: list[EventRecord] = []
+
+    def serve(self, invitation: Join, secret: bytes) -> None:
+        """Serve the snapshots to the nodes of this coordinator."""
+        from unbroken.agent.transfer import SnapshotServer
+
+        if secret != self._secret:
+            if self._server is not None:
+                self._server.close()
+            self._server = SnapshotServer(address_towards(invitation.host), secret, self.source)
+            self._secret, self.secret_file = secret, invitation.secret_file
+
+    def update(self, table: SlotTable) -> list[SnapshotId]:
+        """Offer the snapshots that the slots now hold, and return them."""
+        found = {}
+        for cut in table.partial_cuts():
+            known, slots = self._snapshots.get(SnapshotId.of(cut)), table.find(cut.slots)
+            found[SnapshotId.of(cut)] = known if known and known.slots == slots else _Snapshot(tuple(s.rank for s in cut.slots), slots)
+        self._snapshots = found
+        return list(found)
+
+    def parts(self, snapshot: SnapshotId) -> tuple[SnapshotPart, ...]:
+        """Return the parts of a snapshot that are here, this node's own first."""
+        if (found := self._snapshots.get(snapshot)) is None:
+            return ()
+        host, port = (self._server.host, self._server.port) if self._server else ("", 0)
+        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, port=port)
+        return (own,) if found.copy is None else (own, replace(found.copy[0], host=host, port=port, is_copy=True))
+
+    def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
+        """Return the part of a snapshot that holds this rank. Raises Damaged if it is gone or corrupt."""
+        found = self._snapshots.get(snapshot)
+        if found and rank in found.ranks:
+            with self._lock, contextlib.suppress(ValueError):  # the slots were closed meanwhile
+                found.own = found.own or MemorySource.of(NodeSnapshot(found.slots))
+                return found.own
+        if found and found.copy and rank in found.copy[0].ranks:
+            return found.copy[1]
+        raise Damaged(name_of([rank]), f"step {snapshot.step} is no longer in memory")
+
+    @contextlib.contextmanager
+    def peers(self, snapshot: SnapshotId, parts: Sequence[SnapshotPart]) -> Iterator[list[PeerSource]]:
+        """Connect to the parts of a snapshot on demand. A single part is this node's own and needs no connection."""
+        if len(parts) == 1:
+            yield []
+            return
+        from unbroken.agent.transfer import peer_sources
+
+        with peer_sources(self._secret, snapshot, parts) as sources:
+            yield sources
+
+    def start_copy(self, order: CopyPart) -> None:
+        """Copy another node's part of a snapshot in the background."""
+        self._copier.submit(self._copy, order)
+
+    def is_copy_done(self, snapshot: SnapshotId) -> bool:
+        """Return True if the copy has succeeded or failed."""
+        return snapshot in self._snapshots and self._snapshots[snapshot].is_copy_done
+
+    def take_news(self) -> bool:
+        """Return True if a copy has ended since the last call."""
+        has_news, self._has_news = self._has_news, False
+        return has_news
+
+    def take_events(self) -> list[EventRecord]:
+        """Return new journal events. Of consecutive failed copies, only the first is reported."""
+        return [self._events.pop(0) for _ in range(len(self._events))]
+
+    def close(self) -> None:
+        """Close the port, and abandon the copy in progress."""
+        self._snapshots = {}
+        if self._server is not None:
+            self._server.close()
+
+    def _copy(self, order: CopyPart) -> None:
+        if (found := self._snapshots.get(order.id)) is None:
+            return
+        began_s, part = self._clock.monotonic(), order.parts[order.source]
+
+        def pace(size_bytes: int) -> None:
+            while order.id in self._snapshots:
+                if (ahead_s := began_s + size_bytes / order.bytes_per_s - self._clock.monotonic()) <= 0:
+                    return
+                self._clock.sleep(min(ahead_s, 0.1))
+            raise Damaged(name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete")
+
+        try:
+            older = [one.copy[1] for one in self._snapshots.values() if one.copy]
+            with self.peers(order.id, order.parts) as peers:
+                found.copy = part, copy_part(order, peers, self.source(order.id, found.ranks[0]), older, pace)
+        except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
+            if not self._is_failing:
+                self._events.append(EventRecord(name="peer_copy_failed", step=order.id.step, facts={"reason": describe(error)}))
+        self._is_failing, found.is_copy_done = found.copy is None, True
+        self._has_news = True
+        self._wake()

@@ -1,0 +1,82 @@
+"""Keep each node's part of a snapshot in a second failure domain, so that a lost node is restored without reading storage.
+
+Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own state, such as their random state, is therefore transferred.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from unbroken.agent.memory_source import Entry, MemorySource, Source, shard_map
+from unbroken.agent.peer_messages import CopyPart
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.limits import CHUNK_BYTES
+from unbroken.core.messages import SnapshotPart
+from unbroken.core.os import available_memory_bytes
+from unbroken.core.ownership import ShardMap
+from unbroken.core.snapshot import Staged
+
+HEADROOM = 3
+"""A copy is made only if this many times its size is available, which leaves room for the next snapshot and its copy."""
+
+
+def pair_up(parts: Sequence[SnapshotPart]) -> dict[int, int]:
+    """Map each node to the node that it copies. They are in different domains unless one domain has more than half of the nodes."""
+    ring = sorted(range(len(parts)), key=lambda node: (parts[node].domain, node))
+    return {node: ring[(position + len(ring) // 2) % len(ring)] for position, node in enumerate(ring)}
+
+
+def complete_set(parts: Iterable[SnapshotPart], world_size: int) -> list[SnapshotPart]:
+    """Choose parts that hold each rank once, in rank order, or return [] if the snapshot may be incomplete.
+
+    A copy omits the pieces that have a replica in another domain. Copies can therefore stand in for the nodes of one domain only.
+    """
+    chosen: list[SnapshotPart] = []
+    covered: set[int] = set()
+    for part in sorted(parts, key=lambda part: (-len(part.ranks), part.is_copy)):
+        if covered.isdisjoint(part.ranks):
+            chosen.append(part)
+            covered.update(part.ranks)
+    is_complete = len(covered) == world_size and len({part.domain for part in chosen if part.is_copy}) <= 1
+    return sorted(chosen, key=lambda part: part.ranks) if is_complete else []
+
+
+def unreplicated(entries: Iterable[Entry], shards: ShardMap, parts: Sequence[SnapshotPart], source: int, target: int) -> list[Entry]:
+    """Return the pieces of node `source` that neither node `target` nor a node of another domain holds."""
+    safe = {target, *(node for node, part in enumerate(parts) if part.domain != parts[source].domain)}
+    return [e for e in entries if e.piece.scope == "rank" or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))]
+
+
+def copy_part(
+    order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource], pace: Callable[[int], None]
+) -> MemorySource:
+    """Fetch and verify another node's part of a snapshot.
+
+    Args:
+        order: What to copy.
+        peers: The sources of `order.parts`.
+        own: This node's part.
+        older: Earlier copies. Their unchanged pieces, such as frozen tensors, are reused.
+        pace: Called with the bytes fetched so far. It sleeps to limit the rate.
+
+    Raises:
+        UnbrokenError: Memory is short, or the part is corrupt or gone.
+    """
+    peer, target = peers[order.source], [part.ranks for part in order.parts].index(own.ranks)
+    entries = unreplicated(peer.entries(), shard_map(peers, own.layout()), order.parts, order.source, target)
+    known = {one.checksum: one.data for copy in older for one in copy.staged.values()}
+    need_bytes, have_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known), available_memory_bytes()
+    if HEADROOM * need_bytes > have_bytes:
+        raise UnbrokenError(f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but {have_bytes} bytes are")
+    staged, fetched_bytes = [], 0
+    for entry in entries:
+        data = known.get(entry.checksum)
+        if data is None:
+            data = memoryview(bytearray(entry.size_bytes))
+            for start in range(0, len(data), CHUNK_BYTES):
+                data[start : start + CHUNK_BYTES] = block = peer.read(entry.key, start, start + CHUNK_BYTES)
+                fetched_bytes += len(block)
+                pace(fetched_bytes)
+        staged.append(Staged(entry.rank, entry.piece, data.toreadonly(), entry.checksum, entry.fingerprint, None))
+        staged[-1].verify()
+    return MemorySource(peer.ranks, staged)

@@ -1,0 +1,123 @@
+"""Read any box of a snapshot from the nearest source that verifies: local memory, a peer's memory, then the checkpoint in storage."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+from unbroken.agent.memory_source import Key, MemorySource, Source
+from unbroken.core.boxes import Box
+from unbroken.core.codec.digest import state_root
+from unbroken.core.errors import CheckFailed, Damaged
+from unbroken.core.ownership import Layout, ShardMap, shard_piece
+from unbroken.core.ports import Buffer
+from unbroken.core.records import Piece
+from unbroken.store.packs.stored_state import StoredState
+
+T = TypeVar("T")
+
+
+class SnapshotReader:
+    """Reads one step for one rank. The mesh that saved the step does not matter.
+
+    Args:
+        sources: The parts of the step that are in memory, nearest first.
+        stored: Its checkpoint, if it has one. Without it, all `sources` must answer and hold the whole state together.
+
+    Attributes:
+        pieces: The logical pieces by pointer, with sharded tensors described as a whole.
+        world_size: The number of ranks that saved the step.
+        bytes_from: The bytes read so far from "memory", "peer" and "storage".
+
+    Raises:
+        Damaged: Here and in all methods, if no source has a valid copy.
+    """
+
+    def __init__(self, sources: Sequence[Source], stored: StoredState | None) -> None:
+        self._sources, self._stored = sources, stored
+        self.bytes_from: Counter[str] = Counter()
+        layouts: dict[int, Layout] = {}
+        for number, source in enumerate(sources):
+            with self._or_storage():
+                layouts[number] = source.layout(layouts.get(0))
+        try:
+            self._shards = ShardMap(layouts, complete=stored is None)
+        except CheckFailed as error:
+            if stored is None:
+                raise Damaged("memory slots", str(error)) from None
+            self._shards = ShardMap({})
+        if stored is None:
+            self.world_size = len({rank for source in sources for rank in source.ranks})
+            self.pieces = {pointer: self._shards.piece(pointer) for pointer in self._shards.tilings}
+        else:
+            self.world_size = stored.world_size
+            self.pieces = {pointer: found.piece for pointer, found in stored.pieces.items()}
+
+    @property
+    def verified_root(self) -> str:
+        """The state root if only the checkpoint is read, whose digests cover every byte. Otherwise it is empty."""
+        if self._sources or self._stored is None:
+            return ""
+        return state_root((found.piece, found.digest) for found in self._stored.pieces.values())
+
+    def read(self, boxes: Mapping[str, Box | None]) -> Iterator[tuple[Piece, Buffer]]:
+        """Yield these logical pieces in any order: as a shard where a box is given, else whole."""
+        left = dict(boxes)
+        for pointer, box in boxes.items():
+            piece, data = self.pieces[pointer], None
+            if pointer in self._shards.tilings and self._shards.piece(pointer) == piece:
+                with self._or_storage():
+                    data = self._from_memory(pointer, box)
+            if data is not None:
+                del left[pointer]
+                yield piece if box is None else shard_piece(piece, box), data
+        if self._stored is not None:
+            shards = {pointer: box for pointer, box in left.items() if box is not None}
+            for found, data in self._stored.read([pointer for pointer in left if pointer not in shards]):
+                yield found.piece, self._counted("storage", data)
+            for found, data in self._stored.read_boxes(shards):
+                yield shard_piece(found.piece, shards[found.piece.pointer]), self._counted("storage", data)
+
+    def read_rank(self, rank: int, wanted: Callable[[Piece], bool] = lambda piece: True) -> list[tuple[Piece, Buffer]]:
+        """Return pieces that belong to one of the saving ranks alone."""
+
+        def read(source: Source) -> list[tuple[Piece, Buffer]]:
+            return [(entry.piece, self._read(source, entry.key)) for entry in source.entries(rank) if wanted(entry.piece)]
+
+        with self._or_storage():
+            return _first(read, (source for source in self._sources if rank in source.ranks))
+        assert self._stored is not None
+        return [(found.piece, self._counted("storage", data)) for found, data in self._stored.read_rank(rank, wanted)]
+
+    def _from_memory(self, pointer: str, box: Box | None) -> Buffer:
+        tiling = self._shards.tilings[pointer]
+
+        def read(shard: Box, *span: int) -> Buffer:
+            holders = (self._sources[number] for number in tiling.holders[shard])
+            return _first(lambda source: self._read(source, Key(pointer, shard), *span), holders)
+
+        want = box or tiling.whole
+        return read(want) if want in tiling.holders else tiling.assemble([want], read)
+
+    def _read(self, source: Source, key: Key, *span: int) -> Buffer:
+        return self._counted("memory" if isinstance(source, MemorySource) else "peer", source.read(key, *span))
+
+    def _counted(self, origin: str, data: Buffer) -> Buffer:
+        self.bytes_from[origin] += memoryview(data).nbytes
+        return data
+
+    def _or_storage(self) -> contextlib.suppress:
+        """Suppress a fault of the memory sources if the checkpoint can be read instead."""
+        return contextlib.suppress(*() if self._stored is None else (Damaged, ValueError))
+
+
+def _first(read: Callable[[Source], T], sources: Iterable[Source]) -> T:
+    errors = []
+    for source in sources:
+        try:
+            return read(source)
+        except Damaged as error:
+            errors.append(error)
+    raise errors[0] if errors else Damaged("memory slots", "no node holds this part of the snapshot")

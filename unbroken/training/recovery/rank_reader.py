@@ -1,0 +1,80 @@
+"""Read the planned step for one rank, by the cheapest way that verifies."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from unbroken.core.errors import Damaged
+from unbroken.core.messages import Plan
+from unbroken.core.ports import Tier
+from unbroken.core.records import MAIN_LINEAGE, Piece
+from unbroken.core.snapshot import NodeSnapshot
+from unbroken.training.recovery.agent_client import AgentClient
+from unbroken.training.recovery.memory import from_own_slot, loaders_in, open_snapshot
+from unbroken.training.recovery.sources import InMemory, Loaded, Shares, open_reader, read_loaders, read_state, stored_state
+
+
+@dataclass(frozen=True)
+class RankReader:
+    """What one rank needs, and where it can look.
+
+    Attributes:
+        shares: Its boxes of sharded tensors.
+        wants: Selects its logical pieces if the ranks hold different ones, as pipeline stages do.
+    """
+
+    link: AgentClient
+    tier: Tier
+    rank: int
+    world_size: int
+    lineage: str = MAIN_LINEAGE
+    shares: Shares = lambda _: {}
+    wants: Callable[[Piece], bool] | None = None
+
+    def read(self, plan: Plan, memory: InMemory) -> Loaded:
+        """Return this rank's state. Only a plan that names a checkpoint reads storage.
+
+        Raises:
+            Damaged: No source has a valid copy of a piece.
+        """
+        snapshot = None
+        with contextlib.suppress(Damaged) if plan.source == "disk" else contextlib.nullcontext():
+            snapshot = open_snapshot(self.link, replace(plan, slots=memory.slots)) if memory.slots else None
+        try:
+            loaded = self._from_own_slot(plan, snapshot, memory) or self._from_anywhere(plan, snapshot, memory)
+        except Damaged:
+            if snapshot is not None:
+                snapshot.close()
+            raise
+        loaded.snapshot = snapshot
+        return loaded
+
+    def _from_own_slot(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded | None:
+        if plan.source != "memory" or snapshot is None or snapshot.world_size != self.world_size or self.wants is not None:
+            return None
+        try:
+            loaded = from_own_slot(snapshot, self.rank, self.shares, root=plan.state_root)
+            if loaded is not None and _has_stripes(plan):
+                loaded.loaders = loaders_in(snapshot)
+            return loaded
+        except Damaged:
+            if not memory.peers:
+                raise
+            return None
+
+    def _from_anywhere(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded:
+        stored = stored_state(self.tier, plan, self.lineage) if plan.source == "disk" else None
+        with open_reader(plan, snapshot, memory, stored) as reader:
+            loaded = read_state(reader, self.rank, self.shares, self.wants)
+            if _has_stripes(plan):
+                loaded.loaders = read_loaders(reader)
+            return loaded
+
+
+def _has_stripes(plan: Plan) -> bool:
+    """Return True if each unit has its own data stream, whose position another rank may have saved."""
+    return "stripes" in plan.options.get("data", {})
