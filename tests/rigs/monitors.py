@@ -31,11 +31,12 @@ class SkippingClock(SystemClock):
 def placement(run: Path, index: int, num_nodes: int, master: str = "127.0.0.1") -> Placement:
     """A node with one rank."""
     run_of_node = (str(run), "main", index)
-    return Placement(job="job", index=index, num_nodes=num_nodes, ranks=(index,), master=master, scratch=str(run), run=run_of_node)
+    return Placement(job="job", index=index, num_nodes=num_nodes, ranks=(index,), master=master, scratch=f"{run}.{index}", run=run_of_node)
 
 
 @contextlib.contextmanager
 def monitor_process(options: HealthOptions, place: Placement, prefix=(), module="unbroken.cluster.health") -> Iterator[subprocess.Popen]:
+    Path(place.run[0], "run.json").touch()
     with subprocess.Popen([*prefix, sys.executable, "-m", module], stdin=subprocess.PIPE, bufsize=0) as process:
         process.stdin.write(msgspec.json.encode(Update(options, place)) + b"\n")
         yield process

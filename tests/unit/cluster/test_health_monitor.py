@@ -29,6 +29,7 @@ class Job:
     def __init__(self, folder):
         self.folder, self.run, self.clock, self.monitors = folder, folder / "run", SkippingClock(), {}
         self.run.mkdir()
+        (self.run / "run.json").touch()
         for index in (2, 1, 0):
             write_node(folder / f"n{index}", 1)
             self.start(index)

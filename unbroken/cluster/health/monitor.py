@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import re
 import secrets
 from collections.abc import Sequence
@@ -29,6 +28,7 @@ from unbroken.health.files import NODES, job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.job.reports import BASELINE_FILE, Baseline, NodeReport, RankTimes, read_reports, report_path, write_report
 from unbroken.health.monitor import Monitor
+from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Prober, neighbours
 from unbroken.health.network.routes import Routes, routes_path
 from unbroken.health.predictor import Predictor
@@ -71,12 +71,12 @@ class NodeMonitor:
 
     def tick(self, placement: Placement, failures: Sequence[Failure] = ()) -> None:
         """Probe one link, and take a sample if one is due or the job has failed. Raises OSError if a result cannot be stored."""
+        if placement.run is not None and not Path(placement.run[0], "run.json").exists():  # not yet created, refused or deleted
+            placement = replace(placement, run=None)
         if placement != self._placement:
             self.close()
             self._join(placement)
         is_due = bool(failures) or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
-        if is_due and placement.run is not None and not os.path.isdir(placement.run[0]):  # never recreate a deleted run folder
-            return
         try:
             if is_due:
                 self._sample()
@@ -133,6 +133,7 @@ class NodeMonitor:
             directory.mkdir(parents=True, exist_ok=True)
         self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(self._options.interval_s, SOURCE_TIMEOUT_S)
         problems = {(finding.device, finding.rule, str(finding.severity)) for finding in self._report.findings}
+        problems |= _link_faults(self._report.links)
         if problems != self._announced:
             write_json(self._directory / NEWS_FILE, secrets.token_hex(8))
             self._announced = problems
@@ -159,6 +160,9 @@ class NodeMonitor:
             prober.set_peers({report.index: report.contact for report in reports if report.contact is not None})
             self._baseline = read_json(self._directory / BASELINE_FILE, Baseline) or Baseline()
         prober.probe_next(self._baseline.bytes_per_s)
+        if _link_faults(prober.links) != _link_faults(self._report.links):
+            self._report = replace(self._report, links=prober.links)
+            self._publish()
         if (routes := prober.routes(self._baseline.avoided)) != self._routes:
             write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
             self._routes = routes
@@ -172,6 +176,10 @@ class NodeMonitor:
     def _all_reports(self) -> list[NodeReport]:
         others = range(1, self._placement.num_nodes) if self._prober is not None else ()
         return [self._report, *read_reports(self._directory, others, self._fresh_since_s)]
+
+
+def _link_faults(links: list[Link]) -> set[tuple[str, str, str]]:
+    return {(link.interface, link.address, link.state) for link in links if link.is_degraded}
 
 
 def _job_devices(report: NodeReport) -> list[Device]:

@@ -77,8 +77,8 @@ def _check_links(store: Any, report: NodeReport, num_nodes: int) -> list[NodeRep
     prober.set_peers({index: contact for index in neighbours(report.index, num_nodes) if (contact := reports[index].contact)})
     for turn in range(WINDOW):
         rates = good_rates(reports)
-        for _ in prober.links:
-            prober.probe_next(rates)
+        for link in prober.links:
+            prober.probe(link, rates)
         reports = exchange(f"links{turn}")
     prober.close()
     return reports

@@ -64,6 +64,7 @@ class Prober:
         self._probes: dict[Key, list[Probe | None]] = {}
         self._ranking: list[Key] = []
         self._best_rates: dict[str, float] = {}
+        self._probed_at: dict[Key, int] = {}
         self._turn = 0
 
     @property
@@ -81,12 +82,19 @@ class Prober:
         self._peers, self._ranking = peers, rank(self._ranking, self._links)
 
     def probe_next(self, job_rates: Mapping[str, float]) -> None:
-        """Probe the next link in turn. `job_rates` has the rate of the job's good links, by interface."""
-        if not self._links:
-            return
-        key = list(self._links)[self._turn % len(self._links)]
-        link, peer = self._links[key], self._peers[key[0]]
+        """Probe one link. Each peer's best link carries the transfers, so it gets every third turn however many others there are."""
         self._turn += 1
+        in_use = {key[0]: key for key in reversed(self._ranking)}.values()
+        others = [key for key in self._links if key not in in_use]
+        new = [key for key in self._links if not self._probes[key]]
+        if candidates := new or (others if others and self._turn % 3 == 0 else in_use):
+            key = min(candidates, key=lambda key: self._probed_at.get(key, 0))
+            self._probed_at[key] = self._turn
+            self.probe(self._links[key], job_rates)
+
+    def probe(self, link: Link, job_rates: Mapping[str, float]) -> None:
+        """Probe one of `links`, and repeat that to confirm an unusual result. `job_rates` has the rate of good links by interface."""
+        key, peer = (link.peer, link.address), self._peers[link.peer]
         reference = max(job_rates.get(link.interface, 0), self._best_rates.get(link.interface, 0))
         for _ in range(WINDOW):
             try:
