@@ -16,7 +16,7 @@ from unbroken.core.ports import set_environment
 if TYPE_CHECKING:
     from unbroken.health.job.preflight import Preflight
 
-WORKER = "unbroken.cluster.health.preflight"
+WORKER = "unbroken.cluster.preflight"
 
 
 def command(

@@ -15,9 +15,9 @@ from unbroken.cli.app import app
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions
-from unbroken.cluster.health.preflight import check_device
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.membership import NODE_LOST
+from unbroken.cluster.preflight import check_device
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import gather
