@@ -116,13 +116,13 @@ class Cluster(contextlib.ExitStack):
         self._env = {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": str(self._fault_log)} | (env or {})
         self._started: list[Node] = []
 
-    def start(self, index: int, *flags: str, nodes: int = 2, script: list | None = None) -> Node:
+    def start(self, index: int, *flags: str, nodes: int | str = 2, script: list | None = None) -> Node:
         """Start a node. With c10d the first one becomes node 0, so it is waited for."""
         host = FIRST_ADDRESS if self._spaces else "127.0.0.1"
         meeting = {
             "c10d": f"--rdzv-backend c10d --rdzv-endpoint {host}:{self.port}",
             "static": f"--node-rank {index} --master-addr {host} --master-port {self.port}",
-        }[self._backend] * (nodes > 1)
+        }[self._backend] * (nodes != 1)
         args = [*f"--nnodes {nodes} --nproc-per-node {self._workers} {meeting}".split(), *flags, *map(str, script or self.script)]
         command = [sys.executable, "-m", "torch.distributed.run"] if self._torchrun else None
         if self._spaces:
@@ -131,8 +131,8 @@ class Cluster(contextlib.ExitStack):
         node = Node(self._folder / f"launch-{len(self._started)}", args, self._env, command)
         self._started.append(node)
         self.callback(node.close)
-        if index == 0 and nodes > 1 and self._backend == "c10d" and not self._torchrun:
-            self.until(lambda: "waiting for other nodes" in node.stderr or "node 0 of" in node.stderr, "node 0 listens")
+        if index == 0 and nodes != 1 and self._backend == "c10d" and not self._torchrun:
+            self.until(lambda: "waiting for other nodes" in node.stderr or ": ranks " in node.stderr, "node 0 listens")
         return node
 
     def until(self, condition, what: str) -> None:

@@ -179,7 +179,8 @@ class ElasticAgent(LocalElasticAgent):
         if self.num_restarts == 1 and self._around.monitor.directory is None:
             self._around.say(NO_RUN_WARNING)
         who = f"rank {', '.join(map(str, more['replaced']))}" if "replaced" in more else "workers"
-        self._around.say(f"{who} started again {(respawn_s - detected_s) * 1000:.0f} ms after the failure was seen")
+        after = "they stopped" if failure is None else "the failure was seen"
+        self._around.say(f"{who} started again {(respawn_s - detected_s) * 1000:.0f} ms after {after}")
 
     def _evict(self, group: WorkerGroup) -> None:
         """Exclude the device of the last failure, and continue on a spare or with fewer workers. `Run` gives the same bits either way."""

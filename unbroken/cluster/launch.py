@@ -24,15 +24,16 @@ from torch.distributed.run import config_from_args, determine_local_world_size, 
 
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
+from unbroken.cluster.endpoint import Endpoint, endpoint_of
 from unbroken.cluster.forked import ForkServer
 from unbroken.cluster.health.options import HealthOptions, Placement, health_options
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.multinode import MultiNodeAgent
 from unbroken.cluster.progress import ProgressMonitor, last_told
-from unbroken.cluster.rendezvous import Endpoint, endpoint_of
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.hosts import ROUND_VARIABLE, Timeouts
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
@@ -122,6 +123,7 @@ def parser() -> ArgumentParser:
     if "PET_MAX_RESTARTS" not in os.environ:
         made.set_defaults(max_restarts=None)
     helps = {
+        "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
         "max_restarts": "Restarts without a new committed step before giving up (default: 100, and 3 equal errors before any step).",
         "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
         "when a device fails again and again.",
@@ -173,7 +175,8 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
             made.error("--nproc-per-node: MIN:MAX works on one node")
         named(end_signals)
         config, _, _ = config_from_args(args)
-        endpoint = endpoint_of(config, args.training_script, args.training_script_args)
+        script, timeouts = [args.training_script, *args.training_script_args], Timeouts(settings["node_timeout_s"].value)
+        endpoint = endpoint_of(config, script, timeouts, has_spares=":" in args.nnodes)
     except UsageError:
         raise
     except (ValueError, AssertionError, RuntimeError) as error:
@@ -339,6 +342,7 @@ def _set_environment(launch_file: str, end_signals: set[signal.Signals]) -> None
     os.environ[LAUNCH_FILE] = launch_file
     os.environ["UNBROKEN_STOP_FILE"] = launch_file + ".stop"
     os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = HARMLESS_SIGNAL
+    os.environ.pop(ROUND_VARIABLE, None)
     os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)  # each attempt has a store of its own; rank 0 must not make another
 
 
@@ -347,7 +351,7 @@ def _make_agent(command: Command, around: Surroundings) -> ElasticAgent:
     assert config.logs_specs is not None, "torchrun's config always has them"
     if endpoint is not None:
         # TorchElastic asks a handler for the run id. This one is never asked to meet, so it opens no connection.
-        idle = StaticTCPRendezvous(endpoint.host, endpoint.port, 0, endpoint.num_nodes, config.run_id, 0)
+        idle = StaticTCPRendezvous(endpoint.host, endpoint.port, 0, config.max_nodes, config.run_id, 0)
         spec = _worker_spec(config, command.program, idle)
         return MultiNodeAgent(spec, config.logs_specs, around, config.log_line_prefix_template, endpoint)
     parameters = RendezvousParameters(

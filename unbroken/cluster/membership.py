@@ -1,26 +1,22 @@
-"""Which launchers form a job of several nodes, and when their workers start, restart and stop.
+"""The leader's decisions: which launchers have ranks, and when their workers start, restart and stop.
 
-Each launcher publishes a `NodeState`. Node 0 folds them into one `JobState`, which all launchers obey. This module does no I/O and reads
-no clock. A node keeps its index for life, so its ranks stay with their memory snapshots, and a replacement takes the free index.
+This module does no I/O and reads no clock. A node keeps its index, so its ranks stay with their memory snapshots, and a spare takes the
+free index. If the job shrinks, the last node fills the gap, so that only its ranks change.
 """
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field
 
-from msgspec import Struct, field
 from msgspec.structs import replace
 
+from unbroken.cluster.job_state import JobState, Member, NodeState
 from unbroken.core.errors import GaveUp, Refused
-from unbroken.core.hosts import NODE_TIMEOUT_S
+from unbroken.core.hosts import Timeouts
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.restart_policy import FINAL_EXIT_CODES, Failure, Options, decide, exit_code
-
-SUSPECT_S = 5.0
-"""A node that is silent for this long counts as lost if there is a second sign: other workers failed, or a replacement has arrived."""
 
 MAX_HISTORY = 1024
 """Failures kept for the restart policy; no rule looks further back."""
@@ -28,107 +24,107 @@ MAX_HISTORY = 1024
 MAX_NAMED = 8
 NODE_LOST = "the loss of its node"
 
+BEAT_S = 0.5
+_CLOSED_S = 3 * BEAT_S
+"""A closed connection alone stops the workers only after this much silence, because a firewall may have reset it."""
+
 _CONSEQUENCES = ("StepLost", "ExchangeFailed", "DistBackendError", "DistNetworkError", "Connection closed", "Connection reset")
 """Errors that a worker gets because a peer has gone."""
 
 
-class NodeState(Struct, frozen=True, kw_only=True):
-    """What one launcher publishes.
+@dataclass(frozen=True, kw_only=True)
+class Rules:
+    """The size of a job, and how long it waits for nodes.
 
     Attributes:
-        index: The node index that it has or asks for; None accepts any.
-        config: Settings that must be equal on all nodes, by the name that an error gives them.
-        round: The last round in which it started workers. `status` and `failure` refer to that round.
-        failure: Why its workers failed. `codes` is empty if they were only stopped; the step is then still known.
-        signal: The signal that asked this launcher to end the job, or 0.
-        beat: Changes for as long as the launcher lives.
+        has_spares: Launchers beyond `max_nodes` wait. Otherwise they are rejected as a mistake.
+        last_call_s: How long to wait for further nodes before starting, or growing, to fewer than `max_nodes`.
     """
 
-    id: str
-    host: str
-    workers: int
-    index: int | None = None
-    config: dict[str, str] = field(default_factory=dict)
-    round: int = -1
-    status: Literal["waiting", "running", "finished", "left"] = "waiting"
-    failure: Failure | None = None
-    signal: int = 0
-    beat: int = 0
+    min_nodes: int
+    max_nodes: int
+    has_spares: bool = False
+    join_timeout_s: float = 600
+    last_call_s: float = 30
+    timeouts: Timeouts = field(default_factory=Timeouts)
 
 
-class JobState(Struct, frozen=True, kw_only=True):
-    """What node 0 publishes.
-
-    Attributes:
-        members: The launcher id and worker count of each node in `round`, by index.
-        port: Of the store in which the workers of `round` meet.
-        reason: Why the last round ended, or the job.
-        absent: The nodes that the next round waits for.
-        rejected: The launchers that must exit, with the reason.
-    """
-
-    round: int = -1
-    phase: Literal["gathering", "running", "stopping", "ended"] = "gathering"
-    members: tuple[tuple[str, int], ...] = ()
-    port: int = 0
-    reason: str = ""
-    failure: Failure | None = None
-    exit_code: int = 0
-    absent: str = ""
-    rejected: dict[str, str] = field(default_factory=dict)
-
-
-@dataclass
+@dataclass(eq=False)
 class _Node:
     state: NodeState
     arrived_s: float
     heard_s: float
+    is_closed: bool = False
 
 
 class Membership:
-    """Node 0's decisions. A new node 0 rebuilds the indexes and the round number from the states of the others."""
+    """Folds the launchers' states into the job's. A successor continues from `previous`, the last state that it received."""
 
-    def __init__(self, own: NodeState, num_nodes: int, options: Options, join_timeout_s: float, now_s: float) -> None:
+    def __init__(self, own: NodeState, rules: Rules, options: Options, now_s: float, previous: JobState | None = None) -> None:
         self.job = JobState()
-        self._num_nodes = num_nodes
+        self._rules = rules
         self._options = options
-        self._join_timeout_s = join_timeout_s
-        self._nodes = {own.id: _Node(own, now_s, now_s)}
-        self._members = {0: self._nodes[own.id]}
+        self._own = _Node(own, now_s, now_s)
+        self._nodes = {own.id: self._own}
+        self._members: dict[int, _Node] = {}
         self._history: list[Failure] = []
         self._now_s = self._since_s = now_s
+        self._is_planned = False
+        if previous is not None and previous.members:
+            self._take_over(previous)
 
-    def update(self, now_s: float, states: Iterable[NodeState]) -> JobState:
-        """Take in the launchers' current states, and return the job's."""
-        was_frozen, self._now_s = now_s - self._now_s > SUSPECT_S, now_s
+    def update(self, now_s: float, states: Iterable[NodeState], closed: Iterable[str] = (), *, may_start: bool = True) -> JobState:
+        """Take in the launchers' states and the ids of those whose connection has just closed, and return the job's state."""
+        if now_s - self._now_s > self._rules.timeouts.suspect_s:  # the others' silence means nothing if this node was frozen
+            for node in self._nodes.values():
+                node.heard_s += now_s - self._now_s
+        self._now_s = now_s
         for state in states:
             node = self._nodes.setdefault(state.id, _Node(state, now_s, now_s))
-            if state != node.state or was_frozen:  # the others' silence means nothing if this node was not listening
-                node.state, node.heard_s = state, now_s
-        newcomers = self._screen_newcomers() if self.job.phase != "ended" else []
-        if self.job.phase == "running":
-            self._supervise(has_replacement=bool(newcomers))
+            if state != node.state:
+                node.state, node.heard_s, node.is_closed = state, now_s, False
+        for name in closed:
+            self._nodes[name].is_closed = True
+        waiting = self._screen_newcomers() if self.job.phase != "ended" else []
+        if self.job.phase in ("running", "resizing"):
+            self._supervise(waiting)
         if self.job.phase == "stopping":
             self._decide()
         if self.job.phase == "gathering":
-            self._gather(newcomers)
+            self._assign(waiting)
+            self._gather(may_start=may_start and not self._own.state.is_leaving)
         return self.job
 
     @property
     def others_have_left(self) -> bool:
         """True when no other launcher still needs to read the job's state."""
-        return all(self._is_silent(node) for node in self._nodes.values() if node is not self._members[0])
+        return all(self._is_suspect(node) for node in self._nodes.values() if node is not self._own)
 
-    def _is_silent(self, node: _Node, limit_s: float = SUSPECT_S) -> bool:
-        return node.state.status == "left" or self._now_s - node.heard_s > limit_s
+    def _take_over(self, previous: JobState) -> None:
+        for index, member in enumerate(previous.members):
+            state = NodeState(id=member.id, host=member.host, workers=member.workers, index=index, round=previous.round, status="running")
+            absent = _Node(state, self._now_s, self._now_s, is_closed=member.id == previous.leader.id)
+            self._members[index] = self._nodes.setdefault(member.id, absent)
+        self._is_planned = previous.phase == "resizing"
+        self.job = replace(previous, phase="gathering" if previous.phase == "gathering" else "stopping")
+
+    def _is_suspect(self, node: _Node) -> bool:
+        """A suspect node gets no ranks. It counts as lost if there is a second sign: workers failed, or a replacement has arrived."""
+        return node.is_closed or node.state.status == "left" or self._now_s - node.heard_s > self._rules.timeouts.suspect_s
+
+    def _is_lost(self, node: _Node, waiting: list[_Node]) -> bool:
+        if not self._is_suspect(node):
+            return False
+        is_replaced = not self._rules.has_spares and bool(waiting)
+        limit_s = _CLOSED_S if node.is_closed else self._rules.timeouts.node_s
+        return is_replaced or node.state.status == "left" or self._now_s - node.heard_s > limit_s
 
     def _screen_newcomers(self) -> list[_Node]:
         """Reject the launchers that do not fit this job, and return those that wait for an index."""
-        own, known = self._members[0].state, {node.state.id for node in self._members.values()} | self.job.rejected.keys()
+        own, known = self._own.state, {node.state.id for node in self._members.values()} | self.job.rejected.keys()
         waiting = []
-        for node in [node for node in self._nodes.values() if node.state.id not in known and not self._is_silent(node)]:
+        for node in [node for node in self._nodes.values() if node.state.id not in known and not self._is_suspect(node)]:
             state = node.state
-            holders = [self._members.get(index) for index in self._indexes_for(state)]
             if difference := _difference(state, own):
                 if self.job.round >= 0 or state.config.get("--rdzv-id") != own.config.get("--rdzv-id"):
                     self._reject(state, difference)
@@ -136,80 +132,131 @@ class Membership:
                     self._reject(own, difference)
                 else:
                     self._end(Refused.exit_code, difference)
-            elif all(one is not None and one.heard_s > node.arrived_s + 1 and not self._is_silent(one) for one in holders):
-                taken = f"all its {self._num_nodes} nodes" if state.index is None else f"a live node {state.index}"
-                self._reject(state, f"{name_of(state)} cannot join: the job already has {taken}. Check --nnodes and --node-rank")
-            else:
+            elif not self._rules.has_spares and self._is_surplus(node):
+                size = self._rules.max_nodes
+                taken = f"all its {size} nodes" if state.index is None else f"a live node {state.index}"
+                fix = f"Check --nnodes and --node-rank. With --nnodes {size}:{size} on all nodes, further ones wait as spares"
+                self._reject(state, f"{state} cannot join: the job already has {taken}. {fix}")
+            elif not state.is_leaving:
                 waiting.append(node)
         return waiting
 
-    def _indexes_for(self, state: NodeState) -> list[int]:
-        return [index for index in range(self._num_nodes) if state.index in (None, index)]
+    def _is_surplus(self, node: _Node) -> bool:
+        indexes = range(self._rules.max_nodes) if node.state.index is None else [node.state.index]
+        holders = map(self._members.get, indexes)
+        return all(one and one.heard_s > node.arrived_s + 1 and not self._is_suspect(one) and not one.state.is_leaving for one in holders)
 
-    def _supervise(self, *, has_replacement: bool) -> None:
-        limit_s = SUSPECT_S if has_replacement else NODE_TIMEOUT_S
-        busy = [node for node in self._members.values() if self._status(node) != "finished"]
-        if not busy:
-            asked = self._signalled()
-            because = f"{signal.Signals(asked.signal).name} on {name_of(asked)}: " if asked else ""
+    def _supervise(self, waiting: list[_Node]) -> None:
+        members = list(self._members.values())
+        busy = [node for node in members if self._status(node) != "finished"]
+        if not self.job.run:
+            self.job = replace(self.job, run=members[0].state.run)
+        if self.job.phase == "running" and (reason := self._reason_to_resize(waiting, is_training=len(busy) == len(members))):
+            self.job, self._is_planned = replace(self.job, phase="resizing", reason=reason, failure=None), True
+        asked = self._asked_to_end()
+        if not busy and (asked or not self._is_planned):
+            because = f"{signal.Signals(asked.signal).name} on {asked}: " if asked else ""
             self._end(0, f"{because}all workers ended by themselves")
-        elif any(self._status(node) == "waiting" or self._is_silent(node, limit_s) for node in busy):
+        elif not busy or any(self._status(node) == "waiting" or self._is_lost(node, waiting) for node in busy):
             self.job = replace(self.job, phase="stopping")
 
+    def _reason_to_resize(self, waiting: list[_Node], *, is_training: bool) -> str:
+        states = [node.state for node in self._members.values()]
+        if leaving := next((state for state in states if state.is_leaving), None):
+            return f"{leaving} leaves the job"
+        if not is_training or self._asked_to_end():
+            return ""
+        spares = [node for node in waiting if not node.state.drain]
+        if (drained := next((state for state in states if state.drain), None)) and (spares or len(states) > self._rules.min_nodes):
+            return f"{drained} is drained: {drained.drain}"
+        room = self._rules.max_nodes - len(states)
+        if room and spares and (len(spares) >= room or self._is_settled(spares)):
+            return f"the job grows from {len(states)} to {len(states) + min(room, len(spares))} nodes"
+        return ""
+
+    def _is_settled(self, nodes: Iterable[_Node]) -> bool:
+        return all(self._now_s - node.arrived_s >= self._rules.last_call_s for node in nodes)
+
     def _status(self, node: _Node) -> str:
+        if node.state.round > self.job.round and node.state.status != "running":  # a round of another leader
+            return "waiting"
         return node.state.status if node.state.round == self.job.round else "starting"
 
-    def _signalled(self) -> NodeState | None:
-        return next((node.state for node in self._members.values() if node.state.signal), None)
+    def _asked_to_end(self) -> NodeState | None:
+        return next((node.state for node in self._members.values() if node.state.signal and not node.state.is_leaving), None)
 
     def _decide(self) -> None:
         """Once every node has stopped its workers or is lost, apply the restart policy to the root cause."""
         lost = [index for index, node in self._members.items() if self._status(node) not in ("waiting", "finished")]
-        if not all(self._is_silent(self._members[index]) for index in lost):
+        if not all(self._is_suspect(self._members[index]) for index in lost):
             return
-        asked = self._signalled()
+        self.job, self._since_s = replace(self.job, phase="gathering"), self._now_s
+        asked = self._asked_to_end()
+        if self._is_planned and not asked:
+            return
         failure = replace(self._root_cause(lost), at_s=self._now_s, asked_to_end=asked is not None)
         self._history = [*self._history[1 - MAX_HISTORY :], failure]
         decision, reason = decide(self._now_s, self._history, self._options)
-        index = next((index for index in self._members if failure.rank in ranks_of(self.job, index)), 0)
+        index = next((index for index in self._members if failure.rank in self.job.ranks_of(index)), 0)
         reason = f"node {index} ({self._members[index].state.host}): {reason}"
-        self.job, self._since_s = replace(self.job, phase="gathering", reason=reason, failure=failure), self._now_s
+        self.job = replace(self.job, reason=reason, failure=failure)
         if decision == "stop":
             self._end(exit_code(self._history, asked.signal if asked else None, self._options), reason)
 
     def _root_cause(self, lost: list[int]) -> Failure:
-        reports = [node.state.failure for index, node in sorted(self._members.items()) if index not in lost and node.state.failure]
+        reports = [node.state.failure for index, node in self._members.items() if index not in lost and node.state.failure]
         causes = [report for report in reports if report.codes]
         if lost or not causes:
-            index = min(lost or (index for index, node in self._members.items() if index))
-            ranks = ranks_of(self.job, index)
-            cause = Failure(at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error=NODE_LOST)
+            ranks = self.job.ranks_of(min(lost, default=len(self._members) - 1))
+            error = NODE_LOST if lost else "the loss of contact between the launchers"
+            cause = Failure(at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error=error)
         else:
             cause = replace(min(causes, key=_precedence), codes=tuple(code for one in causes for code in one.codes))
         progress = reports[0] if reports else cause  # node 0's agent keeps the journal, so it knows the exact step
         return replace(cause, run=progress.run, step=progress.step, committed=progress.committed)
 
-    def _gather(self, newcomers: list[_Node]) -> None:
-        self._members = {index: node for index, node in self._members.items() if index == 0 or not self._is_silent(node)}
-        for node in sorted(newcomers, key=lambda node: node.state.index is None):
-            free = [index for index in self._indexes_for(node.state) if index not in self._members]
-            if free:
-                self._members[free[0]] = node
-            elif node.state.index and self._members[node.state.index].state.index is None:  # a survivor has the older claim
-                self._members[node.state.index] = node
-        states = [node.state for _, node in sorted(self._members.items()) if node.state.status != "running"]
-        absent = [str(index) for index in range(self._num_nodes) if index not in self._members]
+    def _assign(self, waiting: list[_Node]) -> None:
+        """Give out the indexes: to their holders first, then to those who ask for one, then in order of arrival."""
+        rules = self._rules
+        held = {self._nodes[member.id]: index for index, member in enumerate(self.job.members)}
+        nodes = [node for node in (*self._members.values(), *waiting) if not self._is_suspect(node) and not node.state.is_leaving]
+        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, -node.state.round, node.arrived_s))
+        del nodes[max(rules.min_nodes, sum(not node.state.drain for node in nodes)) :]  # a drained node only serves to reach the minimum
+        self._members, others = {}, []
+        for node in nodes:
+            index = held.get(node, node.state.index)
+            if index is not None and index < rules.max_nodes and index not in self._members:
+                self._members[index] = node
+            elif index is None or rules.has_spares:
+                others.append(node)
+        self._members |= dict(zip([index for index in range(rules.max_nodes) if index not in self._members], others, strict=False))
+
+    def _gather(self, *, may_start: bool) -> None:
+        """Start the next round if enough nodes are ready."""
+        rules, count = self._rules, len(self._members)
+        absent = [str(index) for index in range(rules.max_nodes) if index not in self._members]
         named = f"node {', '.join(absent[:MAX_NAMED])}{' and more' * (len(absent) > MAX_NAMED)}" if absent else ""
-        self.job = replace(self.job, absent=named)
-        if len(states) == self._num_nodes:
-            members, number = tuple((state.id, state.workers) for state in states), 1 + max(state.round for state in states)
-            self.job = replace(self.job, phase="running", round=max(number, self.job.round + 1), members=members)
-        elif self._now_s - self._since_s > self._join_timeout_s:
-            self._end(
-                GaveUp.exit_code,
-                f"{named or 'a node'} of {self._num_nodes} did not join within {self._join_timeout_s:g} s. Start the job again, or allow "
-                "more time with --rdzv-conf join_timeout=SECONDS",
+        beyond = [node for index, node in sorted(self._members.items()) if index >= count]
+        nodes = [self._members.get(index) or beyond.pop() for index in range(count)]
+        # Spares need a moment to find a new leader.
+        is_known = self._now_s - self._own.arrived_s > 4 * BEAT_S and (self.job.round >= 0 or self._is_settled(nodes))
+        is_enough = count == rules.max_nodes or (count >= rules.min_nodes and is_known)
+        states = [node.state for node in nodes]
+        self.job = replace(self.job, absent="" if is_enough else named, first=states[0].id if is_enough else "")
+        is_ready = all(state.status != "running" for state in states)
+        if is_enough and is_ready and may_start and states[0].store_port:
+            self._members, self._is_planned = dict(enumerate(nodes)), False
+            self.job = replace(
+                self.job,
+                phase="running",
+                round=1 + max(self.job.round, *(state.round for state in states)),
+                members=tuple(Member(state.id, state.host, state.workers) for state in states),
+                store=(states[0].address, states[0].store_port),
             )
+        elif self._now_s - self._since_s > rules.join_timeout_s:
+            what = f"{named or 'a node'} of {rules.max_nodes} did not join" if may_start else "the leader's lease could not be read"
+            fix = "Start the job again, or allow more time with --rdzv-conf join_timeout=SECONDS"
+            self._end(GaveUp.exit_code, f"{what} within {rules.join_timeout_s:g} s. {fix}")
 
     def _reject(self, state: NodeState, why: str) -> None:
         self.job = replace(self.job, rejected=self.job.rejected | {state.id: why})
@@ -218,21 +265,10 @@ class Membership:
         self.job = replace(self.job, phase="ended", exit_code=code, reason=reason)
 
 
-def ranks_of(job: JobState, index: int) -> range:
-    """Return the global ranks of a node."""
-    first = sum(workers for _, workers in job.members[:index])
-    return range(first, first + job.members[index][1])
-
-
 def _precedence(failure: Failure) -> tuple[bool, bool]:
     """Order failures from different nodes, whose clocks cannot be compared: the likeliest root cause first."""
     is_certain = any(code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes)
     return not is_certain, any(word in failure.error for word in _CONSEQUENCES)
-
-
-def name_of(state: NodeState) -> str:
-    """Return how messages name a node."""
-    return f"the node on {state.host}" if state.index is None else f"node {state.index} ({state.host})"
 
 
 def _difference(state: NodeState, own: NodeState) -> str:
@@ -242,8 +278,8 @@ def _difference(state: NodeState, own: NodeState) -> str:
             continue
         if key.startswith("script argument"):  # only digests are published
             return (
-                f"{name_of(state)} and {name_of(own)} differ in {key}. Give all nodes the same arguments and run folder; if they must "
+                f"{state} and {own} differ in {key}. Give all nodes the same arguments and run folder; if they must "
                 "differ, pass --rdzv-conf check_args=false on all nodes"
             )
-        return f"{name_of(state)} has {key} {found}, but {name_of(own)} has {expected}. Use the same on all nodes"
+        return f"{state} has {key} {found}, but {own} has {expected}. Use the same on all nodes"
     return ""

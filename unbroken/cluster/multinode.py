@@ -1,8 +1,9 @@
-"""The launcher of one node in a job of several: it runs its workers round by round, as node 0 decides."""
+"""The launcher of one node in a job of several: it runs its workers round by round, as the leader decides."""
 
 from __future__ import annotations
 
 import os
+import signal
 from typing import Any
 
 from torch.distributed import HashStore  # type: ignore[attr-defined]
@@ -10,11 +11,18 @@ from torch.distributed.elastic.agent.server.api import DEFAULT_ROLE, RunResult, 
 from torch.distributed.elastic.multiprocessing import LogsSpecs
 
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
-from unbroken.cluster.membership import MAX_HISTORY, JobState, name_of, ranks_of
-from unbroken.cluster.rendezvous import Endpoint, Rendezvous
+from unbroken.cluster.endpoint import Endpoint
+from unbroken.cluster.job_state import JobState, action_for
+from unbroken.cluster.membership import MAX_HISTORY
+from unbroken.cluster.rendezvous import Rendezvous
+from unbroken.cluster.replacement import Attempt
+from unbroken.cluster.roles import serve
 from unbroken.core.errors import GaveUp, Refused
-from unbroken.core.hosts import interface_towards, is_loopback, own_addresses
+from unbroken.core.hosts import ROUND_VARIABLE, interface_towards, is_loopback, own_addresses
 from unbroken.core.os import hostname, wait_any
+
+PAUSE_S = 300.0
+"""How long workers may take to reach a step boundary and commit when the job is resized. No scheduler is waiting for them."""
 
 
 class MultiNodeAgent(ElasticAgent):
@@ -25,7 +33,13 @@ class MultiNodeAgent(ElasticAgent):
         self._meeting = Rendezvous(endpoint, around.options, around.clock)
         self._wake_fds.append(self._meeting.fd)
         self._job = JobState()
-        self._said = ""
+        self._said: set[str] = set()
+        self._next_store: Any = None
+        self._pause_until_s: float | None = None
+
+    def drain(self, reason: str) -> None:
+        """Give this node's ranks away at a step boundary, as soon as the job can do without it. "" cancels. Safe in any thread."""
+        self._meeting.publish(drain=reason)
 
     def exit_code(self) -> int:
         return self._job.exit_code
@@ -58,29 +72,36 @@ class MultiNodeAgent(ElasticAgent):
         self._kill_and_reap()
         self.end_signal = self.end_signal or next(iter(self._around.inbox.take()), None)
         failure = self._failure(self._worker_group, attempt, causes, detected_s)
-        if not is_finished:
+        if not is_finished or self._pause_until_s is not None:
             self._end_strays()
         self._close_attempt()
-        self._meeting.publish(status="finished" if is_finished else "waiting", failure=failure, signal=int(self.end_signal or 0))
+        self._pause_until_s = None
+        self._publish_progress()
+        if self._meeting.node.index == 0:
+            self._open_store()
+        self._meeting.publish(status="finished" if is_finished else "waiting", failure=failure)
         return detected_s
 
     def _next_round(self) -> JobState:
         """Wait until a new round starts or the job ends. A signal interrupts the wait, because no worker has anything to finish."""
-        meeting, clock = self._meeting, self._around.clock
+        meeting, endpoint, clock = self._meeting, self._meeting.endpoint, self._around.clock
         began_s = reached_s = clock.monotonic()
-        timeout_s = meeting.endpoint.connect_timeout_s if meeting.node.round < 0 else meeting.endpoint.join_timeout_s
+        timeout_s = endpoint.connect_timeout_s if meeting.node.round < 0 else endpoint.rules.join_timeout_s
         with self._around.inbox.interrupting():
             while True:
                 job, node, now_s = meeting.job(), meeting.node, clock.monotonic()
                 if job is not None:
-                    reached_s = now_s
+                    reached_s, timeout_s = now_s, endpoint.rules.join_timeout_s
                     if (found := self._obey(job)) is not None:
                         return found
                 elif now_s - reached_s > timeout_s:
                     return _ended(GaveUp.exit_code, self._unreachable(timeout_s))
-                else:
-                    self._say_once(f"waiting up to {timeout_s:g} s for node 0 at {meeting.endpoint}" if node.index != 0 else "")
-                if node.signal and (job is None or now_s > (self._kill_at_s or began_s + self._around.grace_s)):
+                elif now_s - reached_s >= LOOK_INTERVAL_S:
+                    self._say_once(f"waiting up to {timeout_s:g} s for node 0 at {endpoint}")
+                is_late = job is None or now_s > (self._kill_at_s or began_s + self._around.grace_s)
+                if node.is_leaving and (is_late or job is None or job.phase == "gathering" or job.index_of(node.id) is None):
+                    return _ended(128 + node.signal, f"{signal.Signals(node.signal).name}: {node} has left the job, which is not finished")
+                if node.signal and is_late:
                     return _ended(0 if node.status == "finished" else 128 + node.signal, "asked to end, and other nodes have not ended")
                 self._around.monitor.look()
                 wait_any([meeting.fd], LOOK_INTERVAL_S)
@@ -93,37 +114,70 @@ class MultiNodeAgent(ElasticAgent):
         if job.failure is not None and self.history[-1:] != [job.failure] and node.round >= 0:
             self.history = [*self.history[1 - MAX_HISTORY :], job.failure]
             self._say_once(job.reason if job.phase != "ended" else "")
-        is_new = job.round > node.round and node.id in dict(job.members)
-        if job.phase == "ended" or (job.phase == "running" and is_new):
+        if job.leader.term and job.leader.id == node.id != self._job.leader.id:
+            self._say_once(f"{node} now leads the job")
+        action = action_for(node, job, self._job)
+        if action in ("start", "exit"):
             return job
-        if job.phase == "stopping" and is_new:  # the round failed before this node saw it start
-            self._meeting.publish(round=job.round, status="waiting", failure=None)
+        if action == "skip":  # other nodes' workers may have used the store
+            self._meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
+        if job.first == node.id:
+            self._open_store()
         if job.absent:
             self._say_once(f"waiting for other nodes at {self._meeting.endpoint}: {job.absent}")
+        elif job.phase == "running" and job.index_of(node.id) is None and self._meeting.endpoint.rules.has_spares and not node.signal:
+            self._say_once("this node is drained" if node.drain else "this node waits as a spare")
+            if self._around.server is not None:
+                self._around.server.stand_by(node.workers, [])
         return None
 
+    def _open_store(self) -> None:
+        """Open the store for the next round's workers. Each round has its own, so that no worker reads the address of a dead one."""
+        if not self._meeting.node.store_port:
+            self._next_store = serve(self._meeting.endpoint.host, 0, self._meeting.endpoint.rules.timeouts)
+            self._meeting.publish(store_port=self._next_store.port)
+
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
-        job, endpoint = self._job, self._meeting.endpoint
-        index = list(dict(job.members)).index(self._meeting.node.id)
-        ranks, world_size = ranks_of(job, index), sum(workers for _, workers in job.members)
-        if self._meeting.node.round < 0:
-            self._say_once(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {world_size}")
-            _choose_gloo_interface(endpoint.host)
-        self._meeting.publish(index=index, round=job.round, status="running", failure=None)
-        self._remaining_restarts = worker_group.spec.max_restarts - job.round  # the workers' restart count is the round
-        self._said = ""
+        job, node = self._job, self._meeting.node
+        index = job.index_of(node.id)
+        assert index is not None, "only members start workers"
+        ranks, world_size = job.ranks_of(index), sum(member.workers for member in job.members)
         group: Any = worker_group
+        if (group.group_rank, group.group_world_size) != (index, len(job.members)):
+            self._around.say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {world_size}")
+            _choose_gloo_interface(job.store[0])
+        self._meeting.publish(index=index, round=job.round, status="running", failure=None, store_port=0)
+        self._worker_store, self._next_store = self._next_store, None
+        self._remaining_restarts = worker_group.spec.max_restarts - job.round  # the workers' restart count is the round
+        self._said.clear()
+        os.environ[ROUND_VARIABLE] = f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}"
         group.workers = [Worker(local, rank, rank, world_size, world_size) for local, rank in enumerate(ranks)]
         group.group_rank, group.group_world_size = index, len(job.members)
-        group.master_addr, group.master_port = endpoint.host, job.port
+        group.master_addr, group.master_port = job.store
         group.store = HashStore()  # TorchElastic requires one, for an exit barrier that is not used here
 
+    def _publish_progress(self) -> None:
+        meeting, monitor = self._meeting, self._around.monitor
+        if self.end_signal is not None and not meeting.node.signal:
+            meeting.publish(signal=int(self.end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
+        if meeting.node.index == 0 and not meeting.node.run and monitor.progress().generation is not None:
+            meeting.publish(run=monitor.directory)
+
     def _nodes_changed(self) -> bool:
-        job = self._meeting.job()
+        job, now_s = self._meeting.job(), self._around.clock.monotonic()
+        self._publish_progress()
         if self.end_signal is not None:  # the workers keep their grace period
-            self._meeting.publish(signal=int(self.end_signal))
             return False
-        return job is None or (job.round, job.phase) != (self._job.round, "running")
+        action = action_for(self._meeting.node, job, self._job)
+        if action == "pause" and self._pause_until_s is None and job is not None and self._attempt is not None:
+            self._around.say(f"{job.reason}; workers finish their step and commit")
+            self._pause_until_s = now_s + PAUSE_S
+            self._pass_on(self._attempt, signal.SIGTERM)
+        return action == "kill" or now_s > (self._pause_until_s or now_s)
+
+    def _recognise_stop(self, attempt: Attempt) -> None:
+        if self._pause_until_s is None:  # otherwise the signal was this launcher's own
+            super()._recognise_stop(attempt)
 
     def _end(self, job: JobState) -> RunResult:
         self._job, self.reason = job, job.reason
@@ -136,14 +190,14 @@ class MultiNodeAgent(ElasticAgent):
     def _unreachable(self, timeout_s: float) -> str:
         meeting = self._meeting
         return (
-            f"{name_of(meeting.node)} could not reach node 0 at {meeting.endpoint} within {timeout_s:g} s ({meeting.error}). Check that "
+            f"{meeting.node} could not reach node 0 at {meeting.endpoint} within {timeout_s:g} s ({meeting.error}). Check that "
             "node 0 is running and that the address and port are right. To wait longer, pass --rdzv-conf read_timeout=S,join_timeout=S"
         )
 
     def _say_once(self, text: str) -> None:
-        if text and text != self._said:
+        if text and text not in self._said:
             self._around.say(text)
-            self._said = text
+            self._said.add(text)
 
 
 def _ended(code: int, reason: str) -> JobState:
@@ -151,6 +205,6 @@ def _ended(code: int, reason: str) -> JobState:
 
 
 def _choose_gloo_interface(host: str) -> None:
-    """Gloo listens on the address of the host name. If that is a loopback address, use the interface that leads to node 0 instead."""
+    """Gloo listens on the address of the host name. If that is a loopback address, use the interface that leads to `host` instead."""
     if (is_loopback(host) or all(map(is_loopback, own_addresses(hostname())))) and (name := interface_towards(host)):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", name)

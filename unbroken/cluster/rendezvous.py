@@ -1,219 +1,169 @@
-"""The launchers' meeting point: torch's TCPStore at the rendezvous endpoint, hosted by node 0.
-
-A thread writes this launcher's `NodeState` to the store and reads the `JobState`; on node 0 it runs `Membership`. The main thread never
-touches the store, so a dead host cannot block it. Like torchrun's, the store is not authenticated. It holds no secret and no command.
-"""
+"""One launcher's connection to its job. It leads or follows as the election decides, starting at the rendezvous endpoint."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
-import socket
 import threading
-from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
-import msgspec
-import torch
 from msgspec.structs import replace
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
-from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
-from torch.distributed.launcher.api import LaunchConfig
 
-import unbroken
-from unbroken.cluster.membership import SUSPECT_S, JobState, Membership, NodeState
-from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import NODE_TIMEOUT_S, is_loopback, own_addresses
+from unbroken.cluster.election import Election
+from unbroken.cluster.endpoint import Endpoint, lease_at
+from unbroken.cluster.job_state import JobState, Leader
+from unbroken.cluster.membership import BEAT_S, Membership
+from unbroken.cluster.roles import ERRORS, FollowerRole, LeaderRole, Role, announce, serve
+from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.hosts import listen, own_addresses
+from unbroken.core.log import logger
 from unbroken.core.os import hostname
-from unbroken.core.ports import Clock, SystemNonces, environment
+from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import Options
-
-POLL_S = 0.05
-RETRY_S = 0.2
-JOIN_TIMEOUT_S = 600
-CONNECT_TIMEOUT_S = 60
-DEFAULT_PORT = 29400
-"""These three are torchrun's defaults for the c10d backend."""
-
-_TIMEOUT = timedelta(seconds=NODE_TIMEOUT_S)
-_IDS, _JOB = "unbroken/nodes", "unbroken/job"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Endpoint:
-    """The rendezvous flags of a job with a fixed number of nodes. `is_host` is None if the first launcher to bind the port hosts."""
-
-    host: str
-    port: int
-    num_nodes: int
-    is_host: bool | None
-    join_timeout_s: float
-    connect_timeout_s: float
-    node: NodeState
-
-    def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
-
-
-def endpoint_of(config: LaunchConfig, script: str, arguments: list[str]) -> Endpoint | None:
-    """Return the endpoint, or None where TorchElastic's own rendezvous is used. Raises ValueError for bad flags."""
-    num_nodes, is_static = config.max_nodes, config.rdzv_backend == "static"
-    if num_nodes == 1 or config.min_nodes != num_nodes:
-        return None
-    conf = RendezvousParameters(config.rdzv_backend, config.rdzv_endpoint, config.run_id, num_nodes, num_nodes, **config.rdzv_configs)
-    if config.rdzv_backend not in ("static", "c10d") or conf.get("store_type", "tcp") != "tcp":
-        return None
-    host, port = parse_rendezvous_endpoint(config.rdzv_endpoint, DEFAULT_PORT)
-    index = conf.get_as_int("rank") if is_static else None
-    if index is not None and not 0 <= index < num_nodes:
-        raise ValueError(f"--node-rank {index}: must be from 0 to {num_nodes - 1} with --nnodes {num_nodes}")
-    same = {"--rdzv-id": config.run_id, "--nnodes": str(num_nodes)}
-    if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
-        same |= {"script": os.path.basename(script), "torch version": str(torch.__version__)}
-        same |= {f"script argument {number}": text_digest(ascii(word))[:8] for number, word in enumerate(arguments, 1)}
-    same = {"unbroken version": unbroken.__version__} | same
-    join_s = conf.get_as_int("join_timeout") or (conf.get_as_int("timeout") if is_static else None) or JOIN_TIMEOUT_S
-    return Endpoint(
-        host=host,
-        port=port,
-        num_nodes=num_nodes,
-        is_host=index == 0 if is_static else conf.get_as_bool("is_host"),
-        join_timeout_s=join_s,
-        connect_timeout_s=conf.get_as_int("read_timeout") or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
-        node=NodeState(id=SystemNonces().nonce(), host=hostname(), workers=config.nproc_per_node, index=index, config=same),
-    )
 
 
 class Rendezvous:
-    """One launcher's connection to the job.
+    """Exchanges this launcher's state for the job's, in background threads.
 
     Attributes:
         fd: Becomes readable when the job's state changes.
-        error: Why node 0 cannot be reached.
     """
 
     def __init__(self, endpoint: Endpoint, options: Options, clock: Clock) -> None:
         self.endpoint = endpoint
+        self.clock = clock
         self.node = endpoint.node
-        self.error = "no answer"
         self.fd, self._notify = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._options = options
-        self._clock = clock
-        self._job: JobState | None = None
-        self._heard_s = clock.monotonic()
-        self._changed = threading.Event()
-        self._thread = threading.Thread()
+        self._timeouts = endpoint.rules.timeouts
+        self._election = Election(self.node.id, Leader(host=endpoint.host, port=endpoint.port), self._candidate, self._timeouts)
+        self._role: Role = FollowerRole(self, self._election.leader)
+        self._last: JobState | None = None
+        self._lease = endpoint.lease
+        self._lease_job = ""
+        self._run_known_s = math.inf
+        self._has_warned = False
+        self._store: Any = None
+        self._publishing = threading.Lock()
+        self._news = threading.Event()
+        self._elector = threading.Thread(target=self._keep_electing, name="election", daemon=True)
+
+    @property
+    def error(self) -> str:
+        """Why the leader cannot be reached."""
+        return self._role.error
 
     def open(self) -> None:
-        """Host the store or connect to it, in the background."""
+        """Host the endpoint or connect to it. Raises OSError if this launcher must host it and cannot."""
         endpoint = self.endpoint
+        self._alive = listen(endpoint.host, 0)  # never accepts: the leader only waits for its connection to be reset
+        self.publish(alive_port=self._alive.getsockname()[1])
         if endpoint.is_host or (endpoint.is_host is None and own_addresses(endpoint.host)):
             try:
-                store = _serve(endpoint.host, endpoint.port)
+                self._store = serve(endpoint.host, endpoint.port, self._timeouts)
             except OSError as error:  # usually another launcher has the port, and will accept or reject this one
                 if endpoint.is_host:
                     raise OSError(f"cannot listen on {endpoint} ({error.strerror})") from error
             else:
-                self.publish(index=0)
-                self._start(self._lead, store)
-                return
-        self._start(self._follow)
+                self.publish(address=endpoint.host)
+                self._election.leader = self._candidate()
+        self._take_role()
+        self._elector.start()
 
     def job(self) -> JobState | None:
-        """Return the job's state, or None while node 0 cannot be reached."""
+        """Return the job's state, or None while no leader can be reached."""
         with contextlib.suppress(BlockingIOError):
             os.read(self.fd, 4096)
-        if self.node.index != 0 and self._clock.monotonic() - self._heard_s > NODE_TIMEOUT_S:
-            self._job, self.error = None, "no answer"
-            self._start(self._follow)  # the old thread may be blocked on a dead connection; it exits if it ever returns
-        return self._job
+        role = self._role
+        is_lost = isinstance(role, FollowerRole) and (role.is_closed or self.clock.monotonic() - role.heard_s > self._timeouts.node_s)
+        return None if is_lost and not _has_ended(role.job) else role.job
 
     def publish(self, **changes: Any) -> None:
         """Change fields of this launcher's state."""
-        self.node = replace(self.node, **changes)
-        self._changed.set()
+        with self._publishing:
+            self.node = replace(self.node, **changes)
+        self._role.wake.set()
+
+    def notify(self) -> None:
+        """Wake the launcher and the election."""
+        self._news.set()
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._notify, b"\0")
 
     def close(self) -> None:
-        """Leave the job. Node 0 first gives the others time to read how it ended."""
+        """Leave the job. The leader first gives the others time to read how it ended."""
         self.publish(status="left")
-        if self._thread.is_alive():
-            self._thread.join(2 * SUSPECT_S)
+        self._news.set()
+        for thread in (self._elector, self._role.thread):
+            if thread.is_alive():
+                thread.join(2 * self._timeouts.suspect_s)
+        self._role.stop()
 
-    def _start(self, work: Any, *args: Any) -> None:
-        self._heard_s = self._clock.monotonic()
-        self._thread = threading.Thread(target=work, args=args, name="rendezvous", daemon=True)
-        self._thread.start()
+    def _candidate(self) -> Leader:
+        if self._store is None:
+            self._store = serve(self.endpoint.host, 0, self._timeouts)
+        if not self.node.address:
+            self.publish(address=self.endpoint.host if own_addresses(self.endpoint.host) else hostname())
+        return Leader(id=self.node.id, host=self.node.address, port=self._store.port, job=self.node.id)
 
-    def _lead(self, store: Any) -> None:
-        endpoint = self.endpoint
-        membership = Membership(self.node, endpoint.num_nodes, self._options, endpoint.join_timeout_s, self._clock.monotonic())
-        worker_store: dict[int, Any] = {}  # a new one for each round, so that no worker reads the address of a dead one
-        store.append(_IDS, "")
+    def _take_role(self) -> None:
+        leader, old = self._election.leader, self._role
+        old.stop()
+        if isinstance(old, LeaderRole):
+            old.thread.join(self._timeouts.suspect_s)
+        if self._election.is_leader:
+            membership = Membership(self.node, self.endpoint.rules, self._options, self.clock.monotonic(), self._last)
+            role: Role = LeaderRole(self, leader, self._store, membership, self._may_start)
+        else:
+            role = FollowerRole(self, leader)
+            if leader == old.leader and isinstance(old, FollowerRole) and old.thread.is_alive():
+                role.heard_s = old.heard_s
+            if self._store is not None:
+                announce(self._store, JobState(phase="moved", leader=leader))
+        self._role = role
+        role.thread.start()
+        self.notify()
+
+    def _may_start(self) -> bool:
+        return self._lease is None or self._election.is_confirmed(self.clock.monotonic())
+
+    def _keep_electing(self) -> None:
+        while self.node.status != "left" and not _has_ended(self._role.job):
+            self._news.clear()
+            self._elect(self._role, self.clock.monotonic())
+            self._news.wait(BEAT_S)
+        if self._lease is not None and self._election.is_leader and _has_ended(self._role.job):
+            with contextlib.suppress(UnbrokenError, *ERRORS):
+                self._lease.clear()
+
+    def _locate_lease(self, now_s: float) -> None:
+        """Use the run's storage once it is known. The leader waits a moment, so that all launchers know of a lease that exists."""
+        job = self._last
+        if self.endpoint.lease is not None or job is None or not job.run or self._lease_job == job.leader.job:
+            return
+        self._run_known_s = min(self._run_known_s, now_s)
+        if not self._election.is_leader or now_s - self._run_known_s > 2 * BEAT_S:
+            self._lease, self._lease_job = lease_at(job.run, job.leader.job, self._timeouts), job.leader.job
+
+    def _elect(self, role: Role, now_s: float) -> None:
+        election, is_over = self._election, not role.thread.is_alive()
+        election.leader = known = role.leader
+        self._last = role.job or self._last
         try:
-            while self.node.status != "left" or (membership.job.phase == "ended" and not membership.others_have_left):
-                keys = [f"{_IDS}/{name}" for name in set(store.get(_IDS).decode().split())]
-                states = [msgspec.json.decode(raw, type=NodeState) for raw in store.multi_get(keys)] if keys else []
-                job = membership.update(self._clock.monotonic(), [self._beating(), *states])
-                if job.phase == "running":
-                    if job.round not in worker_store:
-                        worker_store = {job.round: _serve(endpoint.host, 0)}
-                    job = replace(job, port=worker_store[job.round].port)
-                if job != self._job:
-                    store.set(_JOB, msgspec.json.encode(job))
-                self._heard(job)
-                self._pause(POLL_S)
-        except (OSError, RuntimeError, ValueError, msgspec.MsgspecError) as error:
-            self._heard(JobState(phase="ended", exit_code=1, reason=f"the rendezvous store at {endpoint} failed: {error}"))
-
-    def _follow(self) -> None:
-        me = threading.current_thread()
-        while self._thread is me and self.node.status != "left":
-            try:
-                self._follow_connection(me)
-            except (OSError, RuntimeError, ValueError, msgspec.MsgspecError) as error:
-                if self._thread is me:
-                    self.error = getattr(error, "strerror", None) or str(error).partition("\n")[0]
-                    self._heard(None)
-                    self._pause(RETRY_S)
-
-    def _follow_connection(self, me: threading.Thread) -> None:
-        endpoint, key = self.endpoint, f"{_IDS}/{self.node.id}"
-        socket.create_connection((endpoint.host, endpoint.port), SUSPECT_S).close()  # TCPStore would retry for its whole time-out
-        store: Any = TCPStore(endpoint.host, endpoint.port, is_master=False, wait_for_workers=False, timeout=_TIMEOUT)
-        if not store.check([_JOB]):
-            raise ConnectionError("the store there does not belong to `unbroken run`")
-        sent = self._beating()
-        store.set(key, msgspec.json.encode(sent))
-        store.append(_IDS, f"{self.node.id} ")
-        while self._thread is me and sent.status != "left":
-            if (state := self._beating()) != sent:
-                store.set(key, msgspec.json.encode(sent := state))
-            self._heard(msgspec.json.decode(store.get(_JOB), type=JobState))
-            self._pause(POLL_S)
-
-    def _beating(self) -> NodeState:
-        return replace(self.node, beat=int(self._clock.monotonic() * 2))
-
-    def _pause(self, seconds: float) -> None:
-        self._changed.wait(seconds)
-        self._changed.clear()
-
-    def _heard(self, job: JobState | None) -> None:
-        self._heard_s = self._clock.monotonic()
-        if job != self._job and (self._job is None or self._job.phase != "ended"):
-            self._job = job
-            with contextlib.suppress(BlockingIOError):
-                os.write(self._notify, b"\0")
+            self._locate_lease(now_s)
+            if election.is_leader and self._lease is not None:
+                election.renew(now_s, self._lease, has_nodes=role.job is None or not role.job.absent)
+            elif not election.is_leader and not is_over and not self.node.signal:
+                election.watch(now_s, self._lease, silent_s=now_s - role.heard_s, is_closed=role.is_closed)
+        except (UnbrokenError, ImportError, *ERRORS) as error:
+            if not self._has_warned:
+                logger.warning(f"the leader's lease is unavailable, so no launcher can take over until it is back: {describe(error)}")
+            self._has_warned = True
+        is_stuck = isinstance(role, FollowerRole) and now_s - max(role.began_s, role.heard_s) > self._timeouts.node_s
+        if (election.leader != known or is_over or is_stuck) and self.node.status != "left" and not _has_ended(role.job):
+            self._take_role()
 
 
-def _serve(host: str, port: int) -> Any:
-    """Start a store: on loopback if `host` is a loopback address, else on all interfaces. Raises OSError if the port is taken."""
-    if is_loopback(host):
-        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    else:
-        both, host = socket.has_dualstack_ipv6(), "127.0.0.1"
-        listener = socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
-    port = listener.getsockname()[1]
-    return TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=_TIMEOUT, master_listen_fd=listener.detach())
+def _has_ended(job: JobState | None) -> bool:
+    return job is not None and job.phase == "ended"

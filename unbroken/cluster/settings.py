@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
+from unbroken.core.hosts import MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.intervals import to_seconds
 from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
 
@@ -25,6 +26,12 @@ def _seconds(value: Any) -> float:
         seconds = -1.0
     if not 0 <= seconds < float("inf"):
         raise ValueError("give a number of seconds, 0 or more")
+    return seconds
+
+
+def _node_timeout(value: Any) -> float:
+    if not MIN_NODE_TIMEOUT_S <= (seconds := _seconds(value)) <= 3600:
+        raise ValueError(f"give {MIN_NODE_TIMEOUT_S:g} to 3600 seconds")
     return seconds
 
 
@@ -65,6 +72,13 @@ LAUNCH = Table(
             accepts='"plain" or "context"',
             help="What the processes that wait for a restart hold: nothing, or a context on their device, some 300 to 600 MB there.",
             check=lambda value: one_of(value, {"plain": "", "context": ""}),
+        ),
+        Setting(
+            name="node_timeout_s",
+            default=NODE_TIMEOUT_S,
+            accepts=f"seconds, from {MIN_NODE_TIMEOUT_S:g} to 3600",
+            help="A node that is silent for this long is lost. The other timeouts between launchers derive from it.",
+            check=_node_timeout,
         ),
         Setting(
             name="grace_s",

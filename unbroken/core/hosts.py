@@ -1,4 +1,4 @@
-"""Network addresses of this host, and the time-out after which another node counts as lost."""
+"""Network addresses of this host, and the timeouts after which another node counts as lost."""
 
 from __future__ import annotations
 
@@ -7,11 +7,47 @@ import fcntl
 import ipaddress
 import socket
 import struct
+from dataclasses import dataclass
 
 NODE_TIMEOUT_S = 30.0
 """A node that is silent for this long is lost. A node whose connections close is noticed sooner."""
 
+MIN_NODE_TIMEOUT_S = 4.0
+
+ROUND_VARIABLE = "UNBROKEN_ROUND"
+"""Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
+
 _SIOCGIFADDR = 0x8915
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """The timeouts between launchers. All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12)."""
+
+    node_s: float = NODE_TIMEOUT_S
+
+    @property
+    def renew_s(self) -> float:
+        """The interval at which a lease is renewed."""
+        return self.node_s / 10
+
+    @property
+    def suspect_s(self) -> float:
+        """The silence after which a node counts as lost if there is a second sign. It spans at least three heartbeats."""
+        return max(1.5, self.node_s / 6)
+
+    @property
+    def lease_s(self) -> float:
+        """The time after which a lease that is not renewed expires."""
+        return self.node_s / 2
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Listen on `host` if it is a loopback address, and otherwise on all interfaces. Raises OSError if the port is taken."""
+    if is_loopback(host):
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    both = socket.has_dualstack_ipv6()
+    return socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
 
 
 def is_loopback(host: str) -> bool:

@@ -16,7 +16,7 @@ POLICIES = {
     "async": "the other replicas continue while the failed one heals",
     "shadow": "as async, and one redundant replica takes over at once",
 }
-MODEL_ONLY = frozenset({"barrier", "async", "shadow"})
+MODEL_ONLY = frozenset({"async", "shadow"})
 """Policies that unbroken cannot run yet. They are labelled in all output and never recommended."""
 
 NEED_REPLICAS = frozenset({"async", "shadow"})

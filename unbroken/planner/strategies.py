@@ -60,7 +60,8 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
     spares = spares_for(scenario)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
     strategies = [_forecast(scenario, policy_for(name, scenario), spares, price.amount) for name in names]
-    best = min((one for one in strategies if not one.model_only), key=lambda one: one.cost)
+    runnable = [one for one in strategies if not one.model_only and (one.name != "barrier" or (scenario.nodes > 1 and spares))]
+    best = min(runnable, key=lambda one: one.cost)
     return Plan(
         gpus=scenario.gpus,
         nodes=scenario.nodes,
@@ -120,5 +121,6 @@ def _command(scenario: Scenario, strategy: Strategy) -> str:
         words.append(f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * strategy.interval_s)}")
     words.append(f"unbroken run --nproc-per-node {min(scenario.gpus, scenario.gpus_per_node)}")
     if scenario.nodes > 1:
-        words.append(f"--nnodes {scenario.nodes} --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR:29400")
+        size = f"{scenario.nodes}:{scenario.nodes}" if strategy.name == "barrier" else scenario.nodes  # further launchers are spares
+        words.append(f"--nnodes {size} --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR:29400")
     return " ".join([*words, "train.py"])

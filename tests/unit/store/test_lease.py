@@ -230,3 +230,14 @@ def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(tmp_path:
         lease.release()
     assert not lease.is_held
     assert try_in_child(str(tmp_path)) == [f"got process {os.getpid()} on {hostname()} (since 2026-01-01T00:00:00.000Z)"]
+
+
+@pytest.mark.parametrize(
+    ("start", "wins"), [("j/1/6", True), ("j/2/0", True), ("j/1/5", False), ("j/0/9", False), ("k/9/9", False), ("", False)]
+)
+def test_only_a_later_start_of_the_same_job_displaces_a_live_holder(tmp_path, monkeypatch, start, wins) -> None:
+    monkeypatch.setenv("UNBROKEN_ROUND", "j/1/5")
+    lease = WriterLease.acquire(str(tmp_path), me())
+    monkeypatch.setenv("UNBROKEN_ROUND", start)
+    assert try_in_child(str(tmp_path))[0].startswith("got" if wins else "fenced")
+    lease.release()

@@ -18,9 +18,10 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Fenced, Refused
+from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.log import logger
 from unbroken.core.os import boot_id, hostname, is_alive, process_facts, try_lock, unlock
-from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.ports import Clock, SystemClock, environment
 from unbroken.core.records import Writer
 from unbroken.store import paths
 
@@ -42,11 +43,13 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
         renewals: Grows with each renewal. None for a writer of a version that does not renew.
         renewed: UTC time of the last renewal on the holder's clock, for display only.
         status: The holder's progress, for readers on other hosts.
+        round: The start of a multi-node job in which the holder began; see `ROUND_VARIABLE`.
     """
 
     renewals: int | None = None
     renewed: str = ""
     status: dict[str, Any] = msgspec.field(default_factory=dict)
+    round: str = ""
 
 
 def own_writer(clock: Clock) -> Writer:
@@ -69,6 +72,7 @@ class WriterLease:
         self._fd = fd
         self._writer = writer
         self._pid = os.getpid()
+        self._round = environment(ROUND_VARIABLE)
         self._renewals = 0
         self._size_bytes = os.fstat(fd).st_size
         self._released = threading.Event()
@@ -103,6 +107,10 @@ class WriterLease:
                 elif is_locked and (left is None or left.host == writer.host):
                     _held[path] = cls(path, fd, writer, _who(left) if left is not None else took_over)
                     return _held[path]
+                elif left is not None and _is_superseded(left):
+                    took_over = f"{_who(left)}, whose node no longer has rank 0"
+                    with suppress(FileNotFoundError):
+                        os.unlink(path)
                 elif left is None or not (is_locked or _can_expire(left, writer)):
                     raise Fenced(_refusal(path, left, writer))
                 elif _has_expired(path, left, writer, clock or SystemClock()):
@@ -153,7 +161,7 @@ class WriterLease:
     def _renew(self) -> None:
         """Overwrite the record in one write, padded and never truncated: an empty file means that the lease is free."""
         fields = msgspec.structs.asdict(self._writer)
-        record = LeaseRecord(**fields, renewals=self._renewals, renewed=SystemClock().utc(), status=self.status)
+        record = LeaseRecord(**fields, renewals=self._renewals, renewed=SystemClock().utc(), status=self.status, round=self._round)
         raw = (msgspec.json.format(msgspec.json.encode(record)) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
         self._renewals, self._size_bytes = self._renewals + 1, len(raw)
         os.pwrite(self._fd, raw, 0)
@@ -194,6 +202,12 @@ def _lock(path: str, fd: int) -> bool:
         return try_lock(fd)
     except OSError:  # the file system has no locks, as Lustre without its flock option
         return not _lives_here(_read(fd))
+
+
+def _is_superseded(left: LeaseRecord) -> bool:
+    """Return True if the holder is from an earlier start of this job. The launchers have given it up, so there is no need to wait."""
+    own = environment(ROUND_VARIABLE)
+    return left.round < own and left.round.partition("/")[0] == own.partition("/")[0]
 
 
 def _can_expire(left: LeaseRecord, writer: Writer) -> bool:

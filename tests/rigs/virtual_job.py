@@ -1,0 +1,168 @@
+"""A job of several launchers on a virtual clock. The election, the membership, the launchers' rule and the lease are the real code."""
+
+import math
+import random
+
+from msgspec.structs import replace
+
+from unbroken.cluster.election import Election
+from unbroken.cluster.job_state import JobState, Leader, NodeState, action_for
+from unbroken.cluster.membership import Membership, Rules
+from unbroken.core.errors import Transient
+from unbroken.core.restart_policy import Failure, Options
+from unbroken.store.logs.register import TierRegister
+from unbroken.store.tiers.memory import MemoryTier
+
+CONFIG = {"unbroken version": "1", "--rdzv-id": "job"}
+STOPPED = Failure(at_s=0, codes=(), rank=-1, error="", step=7)
+STORAGE = "storage"
+
+
+class Unreachable:
+    def read(self):
+        raise Transient("no route to the storage")
+
+
+class Launcher:
+    def __init__(self, world, name, rate, **fields):
+        self.world, self.name, self.rate, self.offset_s = world, name, rate, random.Random(name).uniform(-1e5, 1e5)
+        self.node = NodeState(**{"id": name, "host": f"host-{name}", "address": name, "workers": 2, "config": CONFIG} | fields)
+        self.election = Election(name, Leader(id="a", host="a", job="a"), lambda: Leader(id=name, host=name), world.rules.timeouts)
+        self.last, self.started, self.stores = None, JobState(), 0
+        self.take_role()
+
+    @property
+    def now_s(self):
+        return self.offset_s + self.rate * self.world.now_s
+
+    def set(self, **fields):
+        self.node = replace(self.node, **fields)
+
+    def take_role(self):
+        self.leader, self.job, self.heard_s, self.inbox = self.election.leader, None, self.now_s, {}
+        self.membership = self.election.is_leader and Membership(self.node, self.world.rules, self.world.options, self.now_s, self.last)
+
+    def tick(self):
+        world, now_s = self.world, self.now_s
+        self.set(beat=self.node.beat + 1)
+        is_closed = self.lead() if self.membership else self.follow()
+        self.last = self.job or self.last
+        self.obey(None if is_closed or now_s - self.heard_s > world.rules.timeouts.node_s else self.job)
+        lease = world.lease if world.reaches(self.name, STORAGE) else Unreachable()
+        try:
+            if self.membership:
+                self.election.renew(now_s, lease, has_nodes=not self.job.absent)
+            elif self.election.leader == self.leader:
+                self.election.watch(now_s, lease, silent_s=now_s - self.heard_s, is_closed=is_closed)
+        except Transient:
+            pass
+        if self.election.leader != self.leader:
+            self.take_role()
+
+    def lead(self):
+        closed = [name for name in self.inbox if name in self.world.exited and self.world.reaches(name, self.name)]
+        job = self.membership.update(
+            self.now_s, [self.node, *self.inbox.values()], closed, may_start=self.election.is_confirmed(self.now_s)
+        )
+        self.job, self.heard_s = replace(job, leader=self.leader), self.now_s
+        return False
+
+    def follow(self):
+        world, other = self.world, self.world.launchers[self.leader.id]
+        if not world.reaches(self.name, other.name) or other.name in world.frozen:
+            return False
+        other.inbox[self.name] = self.node
+        if not world.reaches(other.name, self.name):
+            return False
+        if other.name in world.exited:
+            return True
+        if not other.membership and other.leader.id != self.name:
+            self.election.leader = other.leader
+        elif other.membership and other.job:
+            self.election.leader = self.leader = other.leader
+            self.job, self.heard_s = other.job, self.now_s
+        return False
+
+    def obey(self, job):
+        match action_for(self.node, job, self.started):
+            case "start":
+                self.started = job
+                self.set(status="running", round=job.round, index=job.index_of(self.name), failure=None, store_port=0)
+            case "skip":
+                self.set(status="waiting", round=job.round, failure=None, store_port=0)
+            case "pause":
+                self.set(status="finished", failure=STOPPED)
+            case "kill":
+                self.set(status="waiting", failure=STOPPED)
+            case _ if job and job.first == self.name and not self.node.store_port and self.node.status != "running":
+                self.stores += 1
+                self.set(store_port=self.stores)
+
+
+class VirtualJob:
+    """Launchers named by letters; "a" hosts the endpoint.
+
+    Attributes:
+        frozen: Launchers that do nothing and keep their connections open.
+        exited: Launchers whose host resets their connections.
+        cut: Directed pairs of names between which packets are lost.
+    """
+
+    def __init__(self, names="abc", *, tick_s=0.25, options=None, rates=None, **rules):
+        self.rules, self.options = Rules(**{"min_nodes": 3, "max_nodes": 3} | rules), options or Options()
+        self.now_s, self.tick_s, self.launchers, self.rates = 0.0, tick_s, {}, rates or {}
+        self.frozen, self.exited, self.cut = set(), set(), set()
+        self.lease = TierRegister(MemoryTier(), "leaders/job")
+        for name in names:
+            self.add(name, index=0 if name == "a" else None)
+        self.run(6 * tick_s)
+
+    def add(self, name, **fields):
+        self.launchers[name] = Launcher(self, name, self.rates.get(name, 1), **fields)
+
+    def set(self, name, **fields):
+        self.launchers[name].set(**fields)
+
+    def fail(self, name, code, error):
+        rank = 2 * self.launchers[name].node.index
+        self.set(name, status="waiting", failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error))
+
+    def reaches(self, source, target):
+        return (source, target) not in self.cut
+
+    def isolate(self, names, others):
+        self.cut |= {pair for name in names for other in others if other not in names for pair in ((name, other), (other, name))}
+
+    @property
+    def active(self):
+        return [one for name, one in self.launchers.items() if name not in self.frozen and name not in self.exited]
+
+    def run(self, seconds):
+        for _ in range(math.ceil(seconds / self.tick_s)):
+            self.now_s += self.tick_s
+            for launcher in self.active:
+                launcher.tick()
+        return self.state
+
+    @property
+    def state(self):
+        """As the newest leader has it."""
+        return max((one.last for one in self.launchers.values() if one.last), key=lambda job: (job.leader.term, self._is_current(job)))
+
+    def _is_current(self, job):
+        return job is self.launchers[job.leader.id].last
+
+    @property
+    def order(self):
+        return [member.id for member in self.state.members]
+
+    def training(self):
+        """The rounds whose workers all run and reach each other and the storage."""
+        running = {one.name: one.started for one in self.active if one.node.status == "running"}
+        found = []
+        for name, job in running.items():
+            names = [member.id for member in job.members]
+            is_whole = name == names[0] and all(other in running and running[other].store == job.store for other in names)
+            if is_whole and all(self.reaches(one, other) for one in names for other in (*names, STORAGE)):
+                found.append(job)
+        return found

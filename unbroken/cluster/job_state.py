@@ -1,0 +1,136 @@
+"""The records that the launchers of a job exchange. Each publishes a `NodeState`, and the leader publishes the `JobState`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct, field
+
+from unbroken.core.restart_policy import Failure
+
+
+class Leader(Struct, frozen=True, kw_only=True):
+    """The launcher that decides, and the address of its store. `id` is empty until it has answered.
+
+    Attributes:
+        job: The id of the job's first leader.
+        term: The number of leaders before this one.
+    """
+
+    id: str = ""
+    host: str = ""
+    port: int = 0
+    job: str = ""
+    term: int = 0
+
+
+class NodeState(Struct, frozen=True, kw_only=True):
+    """What one launcher publishes.
+
+    Attributes:
+        index: The node index that it has or asks for; None accepts any.
+        config: Settings that must be equal on all nodes, by the name that an error gives them.
+        address: Where other nodes reach it.
+        alive_port: Closes when the launcher exits.
+        store_port: Of an unused store for workers, or 0. Only the node of rank 0 needs one.
+        round: The last round in which it started workers. `status` and `failure` refer to that round.
+        failure: Why its workers failed. `codes` is empty if they were only stopped; the step is then still known.
+        signal: The signal that asked this launcher to end, or 0.
+        is_leaving: The job should continue without this node.
+        drain: Why this node should give up its ranks, if the job can do without it.
+        run: The location of the run that its workers opened.
+        beat: Changes for as long as the launcher lives.
+    """
+
+    id: str
+    host: str
+    workers: int
+    index: int | None = None
+    config: dict[str, str] = field(default_factory=dict)
+    address: str = ""
+    alive_port: int = 0
+    store_port: int = 0
+    round: int = -1
+    status: Literal["waiting", "running", "finished", "left"] = "waiting"
+    failure: Failure | None = None
+    signal: int = 0
+    is_leaving: bool = False
+    drain: str = ""
+    run: str = ""
+    beat: int = 0
+
+    def __str__(self) -> str:
+        return f"the node on {self.host}" if self.index is None else f"node {self.index} ({self.host})"
+
+
+class Member(Struct, frozen=True, array_like=True):
+    """A node that has ranks."""
+
+    id: str
+    host: str
+    workers: int
+
+
+class JobState(Struct, frozen=True, kw_only=True):
+    """What the leader publishes.
+
+    Attributes:
+        phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "moved" only points to another `leader`.
+        members: The nodes of `round`, by index.
+        first: The launcher that will have rank 0 in the next round, and must open a store for it.
+        store: The host and port at which the workers of `round` meet.
+        reason: Why the last round ended, or the job.
+        failure: What ended the last round. None if that was planned.
+        absent: The nodes that the next round waits for.
+        rejected: The launchers that must exit, with the reason.
+        run: The location of the first run that the job opened. The lease is there by default.
+    """
+
+    leader: Leader = field(default_factory=Leader)
+    round: int = -1
+    phase: Literal["gathering", "running", "resizing", "stopping", "ended", "moved"] = "gathering"
+    members: tuple[Member, ...] = ()
+    first: str = ""
+    store: tuple[str, int] = ("", 0)
+    reason: str = ""
+    failure: Failure | None = None
+    exit_code: int = 0
+    absent: str = ""
+    rejected: dict[str, str] = field(default_factory=dict)
+    run: str = ""
+
+    def index_of(self, launcher: str) -> int | None:
+        """Return a launcher's node index, or None if it has no ranks."""
+        return next((index for index, member in enumerate(self.members) if member.id == launcher), None)
+
+    def ranks_of(self, index: int) -> range:
+        """Return the global ranks of a node."""
+        first = sum(member.workers for member in self.members[:index])
+        return range(first, first + self.members[index].workers)
+
+
+Action = Literal["continue", "start", "skip", "pause", "kill", "exit"]
+
+
+def action_for(node: NodeState, job: JobState | None, started: JobState) -> Action:
+    """Decide what a launcher does next.
+
+    Args:
+        node: The launcher's own state.
+        job: The leader's state, or None if there is no contact.
+        started: The state under which the launcher last started workers.
+
+    Returns:
+        "pause" stops the workers at a step boundary. "skip" acknowledges a round that ended before this launcher saw it start.
+    """
+    if node.status == "running":
+        is_same = job is not None and (job.round, job.store) == (started.round, started.store)
+        phase = job.phase if job is not None and is_same else None
+        return "continue" if phase == "running" else "pause" if phase == "resizing" else "kill"
+    if job is None:
+        return "continue"
+    if job.phase == "ended" or node.id in job.rejected:
+        return "exit"
+    if job.round > node.round and job.index_of(node.id) is not None:
+        return "start" if job.phase == "running" and not node.signal else "skip"
+    return "continue"
