@@ -8,6 +8,8 @@ import pytest
 import unbroken
 from tests.rigs.ranks import run_ranks
 from tests.rigs.torture_runs import ROOT
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 RIG = str(ROOT / "tests/rigs/sharded_oracle.py")
 
@@ -26,6 +28,7 @@ def test_I13_I14_three_ranks_serve_any_units_and_an_older_run_keeps_its_bits(tmp
         "more ranks": {"units": 2},
     }
     roots(tmp_path, 3, cases)
+    assert [Repository.open(DiskTier(str(tmp_path / name))).facts.options.get("clip") for name in cases] == [None, None, 3]
 
 
 @pytest.mark.long
@@ -44,7 +47,7 @@ def test_I14_meshes_and_hosts_do_not_change_the_root(tmp_path):
 
 
 @pytest.mark.long
-def test_I13_other_data_and_several_passes(tmp_path):
+def test_I13_other_data_mixed_precision_and_several_passes(tmp_path):
     loader = {"units": 8, "data": "loader", "first_units": [0, 4]}
     cases = {
         "loader": loader,
@@ -52,6 +55,7 @@ def test_I13_other_data_and_several_passes(tmp_path):
         "moved#hsdp": loader | {"steps": 2, "replicas": 2},
         "moved#unsharded": loader | {"sharded": False},
         "stripes": {"units": 2, "data": "stripes", "replicas": 2},
+        "mixed precision": {"units": 6, "mixed": True, "replicas": 2, "grad_norm": "torch"},
         "passes": {"units": 6, "passes": 2, "grad_norm": "torch"},
     }
     found = roots(tmp_path, 4, cases)

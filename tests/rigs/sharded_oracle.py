@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.data import DataLoader, DistributedSampler
@@ -39,6 +39,7 @@ class Case:
     grad_norm: str | None = None
     data: str = "batches"
     lora: bool = False
+    mixed: bool = False
     passes: int = 1
     sharded: bool = True
     forgets_backward: bool = False
@@ -84,8 +85,9 @@ def shard(model: nn.Sequential, case: Case) -> None:
     mesh = init_device_mesh("cpu", (case.replicas, shards, case.tp), mesh_dim_names=("replicas", "shards", "tp"))
     if case.tp > 1:
         parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
-    for module in (model[0], model[2], model):
-        fully_shard(module, mesh=mesh["replicas", "shards"] if case.replicas > 1 else mesh["shards"], ignored_params={model[3].bias})
+    options = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)} if case.mixed else {"ignored_params": {model[3].bias}}
+    for module in (model[0], [model[2], model[3]] if case.mixed else model[2], model):
+        fully_shard(module, mesh=mesh["replicas", "shards"] if case.replicas > 1 else mesh["shards"], **options)
     assert model[0].weight.to_local().numel() <= 7 * -(-12 // (shards * case.tp))
 
 
@@ -93,14 +95,16 @@ def weights(model: nn.Module) -> dict[str, torch.Tensor]:
     return {name: value.full_tensor() if isinstance(value, DTensor) else value for name, value in model.state_dict().items()}
 
 
-def plain_step(model: nn.Module, inputs: dict[int, torch.Tensor], *, clip: bool) -> None:
+def plain_step(model: nn.Module, inputs: dict[int, torch.Tensor], *, clip: bool, dtype: torch.dtype = torch.float32) -> None:
     everyone: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(everyone, inputs)
     batches = [x for _, x in sorted({unit: x for found in everyone for unit, x in found.items()}.items())]
     trained, total = [p for p in model.parameters() if p.requires_grad], sum(map(len, batches))
-    gradients = [torch.autograd.grad(model(x).square().mean() * (len(x) / total), trained) for x in batches]
+    cast = copy.deepcopy(model).to(dtype)
+    losses = [cast(x.to(dtype)).square().mean() * (len(x) / total) for x in batches]
+    gradients = [torch.autograd.grad(loss, [p for p in cast.parameters() if p.requires_grad]) for loss in losses]
     for parameter, *values in zip(trained, *gradients, strict=True):
-        parameter.grad = tree_sum(values)
+        parameter.grad = tree_sum([value.float() for value in values])
     if clip:
         assert nn.utils.clip_grad_norm_(trained, MAX_NORM) > MAX_NORM
     torch.optim.SGD(trained, lr=0.5).step()
@@ -143,7 +147,7 @@ def train(folder: str, case: Case) -> None:
         if case.passes == 1:
             inputs = backward(model, batch)
             assert dist.get_rank() or case.first_units in (None, list(inputs))
-            plain_step(plain, inputs, clip=True)
+            plain_step(plain, inputs, clip=True, dtype=torch.bfloat16 if case.mixed else torch.float32)
             run.step(clip_grad_norm=MAX_NORM)
         else:
             with run.update() as update:

@@ -43,6 +43,7 @@ class Clipper:
     def __init__(self, exchange: Exchange | None = None, version: int = TORCH_NORM) -> None:
         self._exchange, self._version = exchange, version
         self._gatherers: dict[tuple[int, ...], ShardGatherer] = {}
+        self._is_counted: dict[int, bool] = {}
 
     @torch.no_grad()
     def clip(self, parameters: Sequence[torch.Tensor], max_norm: float) -> torch.Tensor:
@@ -57,7 +58,8 @@ class Clipper:
         elif self._version < INTEGER_NORM:
             norm = self._gathered_norm(exchange, parameters, gradients)
         else:
-            counted = [g if _is_first_copy(p, exchange.rank) else g.new_empty(0) for p, g in zip(parameters, gradients, strict=True)]
+            self._is_counted |= {id(p): _is_first_copy(p, exchange.rank) for p in parameters if id(p) not in self._is_counted}
+            counted = [g if self._is_counted[id(p)] else g.new_empty(0) for p, g in zip(parameters, gradients, strict=True)]
             norm = integer_norm(counted, exchange.all_reduce)
         torch._foreach_mul_(gradients, torch.clamp(max_norm / (norm + 1e-6), max=1.0))
         return norm

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -93,6 +93,11 @@ def uneven_gradients(names: Sequence[str]) -> RuntimeError:
         f"sharded parameters {', '.join(names[:3])} got gradients in some units of the step only, which FSDP2 cannot reduce: use them "
         "in every loss (add 0.0 * parameter.sum()), or exclude them with fully_shard(ignored_params=...)"
     )
+
+
+def distinct_modules(models: Mapping[str, torch.nn.Module]) -> list[tuple[str, Any]]:
+    """Return one named module for each `fully_shard` call, which may have been given a list of modules."""
+    return list({id(_group(module)): (name, module) for name, module in sharded.named_fsdp_modules(models)}.values())
 
 
 def num_shards(module: Any) -> int:

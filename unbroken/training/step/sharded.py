@@ -113,7 +113,7 @@ class ShardedUpdate(Update):
         self._blocks = blocks(num_units, roles.world_size, interleave)
         self._round = fsdp.Round()
         self._shifts, self._weights = [NO_SHIFT] * num_units, [0] * num_units
-        named = sharded.named_fsdp_modules(stack.parts.models)
+        named = fsdp.distinct_modules(stack.parts.models)
         self._modules = [module for _, module in named]
         self._sharded = {id(p): p for module in self._modules if fsdp.num_shards(module) > 1 for p in fsdp.own_parameters(module)}
         self._reducers: list[fsdp.OrderedReduceScatter] = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
@@ -13,6 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU
@@ -20,6 +22,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.order.schedule import Schedule
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
+from unbroken.training.step.clipping import scratch_bytes
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.fsdp import OrderedReduceScatter, Round
 from unbroken.training.step.roles import Roles, roles_of
@@ -122,6 +125,41 @@ def test_added_memory_is_the_same_before_and_after_sharding() -> None:
     with fake_world(3, 4):
         plain, sharded = (added_device_bytes([model.parameters()], Schedule(16, 4, 4)) for model in (Two(), split("fsdp")))
     assert plain == sharded > 0
+
+
+class PeakMemory(TorchDispatchMode):
+    """Tracks the peak size of all storages that operators have returned."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.storages, self.peak = weakref.WeakSet(), 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        if type(result) is torch.Tensor:
+            self.storages.add(result.untyped_storage())
+            self.peak = max(self.peak, sum(storage.nbytes() for storage in self.storages))
+        return result
+
+
+def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> None:
+    gather = mock.patch.object(Exchange, "gather", lambda _, part, out=None, aside=False: part.repeat(8))
+    with fake_world(0, 8), gather:
+        layers = [nn.Linear(256, 256, bias=False) for _ in range(16)]
+        model = fully_shard(nn.Sequential(*map(fully_shard, layers)))
+        with PeakMemory() as plain:
+            for _ in range(4):
+                model(torch.ones(256)).sum().backward()
+        made = ShardedUpdate(stack_of(model), 32, Exchange(CPU), roles=Roles(0, 8), interleave=8, per_host=4)
+        made.begin()
+        with PeakMemory() as ordered:
+            for unit in range(0, 32, 8):
+                made.start_unit()
+                made.backward(model(torch.ones(256)).sum(), 1)
+                made.finish_unit(unit, "", 1, None)
+        made.close()
+    unsharded = 16 * 256 * 256 * 4
+    assert 0 < ordered.peak - plain.peak <= made.added_bytes - scratch_bytes(unsharded // 4 // 8) < unsharded / 3
 
 
 # -- a step on one of two ranks -------------------------------------------------------------------------------------------------
