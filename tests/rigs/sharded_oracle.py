@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 import sys
 from dataclasses import dataclass
 from typing import Any
@@ -25,6 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import unbroken
 
 BATCH, MAX_NORM = 24, 0.05
+DEVICE = os.environ.get("SHARDED_DEVICE", "cpu")
 
 
 @dataclass
@@ -82,7 +84,7 @@ def make_data(case: Case) -> Any:
 
 def shard(model: nn.Sequential, case: Case) -> None:
     shards = dist.get_world_size() // case.replicas // case.tp
-    mesh = init_device_mesh("cpu", (case.replicas, shards, case.tp), mesh_dim_names=("replicas", "shards", "tp"))
+    mesh = init_device_mesh(DEVICE, (case.replicas, shards, case.tp), mesh_dim_names=("replicas", "shards", "tp"))
     if case.tp > 1:
         parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
     options = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)} if case.mixed else {"ignored_params": {model[3].bias}}
@@ -92,22 +94,22 @@ def shard(model: nn.Sequential, case: Case) -> None:
 
 
 def weights(model: nn.Module) -> dict[str, torch.Tensor]:
-    return {name: value.full_tensor() if isinstance(value, DTensor) else value for name, value in model.state_dict().items()}
+    return {name: (value.full_tensor() if isinstance(value, DTensor) else value).cpu() for name, value in model.state_dict().items()}
 
 
 def plain_step(model: nn.Module, inputs: dict[int, torch.Tensor], *, clip: bool, dtype: torch.dtype = torch.float32) -> None:
     everyone: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(everyone, inputs)
+    dist.all_gather_object(everyone, inputs, HOST_GROUP)
     batches = [x for _, x in sorted({unit: x for found in everyone for unit, x in found.items()}.items())]
     trained, total = [p for p in model.parameters() if p.requires_grad], sum(map(len, batches))
     cast = copy.deepcopy(model).to(dtype)
-    losses = [cast(x.to(dtype)).square().mean() * (len(x) / total) for x in batches]
+    losses = [cast(x.to(DEVICE, dtype)).square().mean() * (len(x) / total) for x in batches]
     gradients = [torch.autograd.grad(loss, [p for p in cast.parameters() if p.requires_grad]) for loss in losses]
     for parameter, *values in zip(trained, *gradients, strict=True):
         parameter.grad = tree_sum([value.float() for value in values])
     if clip:
         assert nn.utils.clip_grad_norm_(trained, MAX_NORM) > MAX_NORM
-    torch.optim.SGD(trained, lr=0.5).step()
+    torch.optim.SGD(trained, lr=0.5, foreach=False).step()
 
 
 def backward(model: nn.Module, batch: Any) -> dict[int, torch.Tensor]:
@@ -122,20 +124,20 @@ def backward(model: nn.Module, batch: Any) -> dict[int, torch.Tensor]:
                 micro.backward(None)
         else:
             inputs[micro.unit] = x
-        micro.backward(model(x).square().mean())
+        micro.backward(model(x.to(DEVICE)).square().mean())
     return inputs
 
 
 def train(folder: str, case: Case) -> None:
     torch.manual_seed(0)
-    plain = nn.Sequential(nn.Linear(7, 12), nn.Tanh(), nn.Linear(12, 5), nn.Linear(5, 2))
+    plain = nn.Sequential(nn.Linear(7, 12), nn.Tanh(), nn.Linear(12, 5), nn.Linear(5, 2)).to(DEVICE)
     for parameter in (*plain[0].parameters(), plain[2].weight):
         parameter.requires_grad = not case.lora
     model = copy.deepcopy(plain)
     if case.sharded:
         shard(model, case)
         model.set_requires_gradient_sync(False)  # as a ported accumulation loop would
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, foreach=False)
     options = {"units": case.units, "total_steps": case.steps, "grad_norm": case.grad_norm}
     with mock.patch("unbroken.training.stepper.ranks_per_host", return_value=case.per_host or 1):
         run = unbroken.Run(folder, model=model, optimizer=optimizer, data=make_data(case), **options)
@@ -161,8 +163,11 @@ def train(folder: str, case: Case) -> None:
 
 
 if __name__ == "__main__":
-    dist.init_process_group("gloo")
+    if DEVICE != "cpu":
+        torch.accelerator.set_device_index(int(os.environ["RANK"]))
+    dist.init_process_group(dist.get_default_backend_for_device(DEVICE))
+    HOST_GROUP = dist.new_group(backend="gloo")
     for name, fields in json.loads(sys.argv[2]).items():
         train(f"{sys.argv[1]}/{name.partition('#')[0]}", Case(**fields))
-    dist.barrier()
+    dist.barrier(HOST_GROUP)
     dist.destroy_process_group()

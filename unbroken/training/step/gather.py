@@ -48,6 +48,7 @@ class ShardGatherer:
         for owners in self._rounds:
             for index, tensor in self._round(owners, parts):
                 answers[index] = question(tensor)
+        self._exchange.confirm()
         told = self._exchange.share([answers.get(i) for i in range(len(self._places))], list[as_type | None])
         owner = {index: rank for owners in self._rounds for rank, owned in enumerate(owners) for index in owned}
         return [told[owner[i]][i] for i in range(len(self._places))]

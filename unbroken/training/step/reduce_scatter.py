@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from numpy.typing import NDArray
 
 from unbroken.core.order.schedule import Schedule, Stage
 from unbroken.core.order.tree import Node, merge, span
@@ -28,7 +29,7 @@ class ShardSums:
         shifts: The shift of each unit (see `partial`). The caller fills it in before each round.
     """
 
-    def __init__(self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: Sequence[int]) -> None:
+    def __init__(self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: NDArray[Any]) -> None:
         self._schedule, self._rank, self._groups, self._shifts = schedule, rank, groups, shifts
         self._held: dict[Node, Partial] = {}
 
@@ -39,7 +40,7 @@ class ShardSums:
     def add(self, number: int, flat: torch.Tensor) -> None:
         """Add the unsharded gradient of round `number`. Its values are ignored if this rank has no unit in that round."""
         schedule = self._schedule
-        nodes = {Node(0, unit): Partial(self._shifts[unit], [flat]) for unit in schedule.blocks[self._rank][number : number + 1]}
+        nodes = {Node(0, unit): Partial(int(self._shifts[unit]), [flat]) for unit in schedule.blocks[self._rank][number : number + 1]}
         for stage in schedule.shard_stages:
             shape = (schedule.shards // (stage.stride * stage.size), stage.size, flat.numel() // schedule.shards)
             nodes = self._exchange(stage, number, _values(nodes), shape, flat)
@@ -81,7 +82,7 @@ class ShardSums:
         arrived = like.new_empty(len(nodes), size)
         received, sent = [size * len(sender) for sender in senders], [size * len(values)] * stage.size
         self._groups[stage].alltoall_base(arrived.view(-1), outgoing.view(-1), received, sent).wait()
-        shifts = [max(self._shifts[units.start : units.stop]) for units in (span(node, num_units) for node in nodes)]
+        shifts = [int(self._shifts[units.start : units.stop].max()) for units in (span(node, num_units) for node in nodes)]
         return merge({node: Partial(shift, [part]) for node, shift, part in zip(nodes, shifts, arrived, strict=True)}, add, num_units)
 
 

@@ -110,14 +110,15 @@ class ShardedUpdate(Update):
     ) -> None:
         sharded.reshard(stack.parts.models)
         self._roles, self._world = roles, exchange
-        self._blocks = blocks(num_units, roles.world_size, interleave)
+        dealt = blocks(num_units, roles.world_size, interleave)
+        self._ranges = np.array([(block.start, block.stop, block.step) for block in dealt]).T
         self._round = fsdp.Round()
-        self._shifts, self._weights = [NO_SHIFT] * num_units, [0] * num_units
+        self._shifts, self._weights = np.full(num_units, NO_SHIFT), np.zeros(num_units, np.int64)
         named = fsdp.distinct_modules(stack.parts.models)
         self._modules = [module for _, module in named]
         self._sharded = {id(p): p for module in self._modules if fsdp.num_shards(module) > 1 for p in fsdp.own_parameters(module)}
         self._reducers: list[fsdp.OrderedReduceScatter] = []
-        self.num_rounds = len(self._blocks[0]) if self._sharded else 0
+        self.num_rounds = len(dealt[0]) if self._sharded else 0
         super().__init__(stack, num_units, exchange.part(roles.members(exchange.rank)), full_weight, interleave=interleave)
         self.added_bytes = 0
         for shards in sorted({fsdp.num_shards(module) for module in self._modules}):
@@ -180,12 +181,13 @@ class ShardedUpdate(Update):
 
     def _share_weights(self, shift: int, weight: int) -> None:
         """All-gather this round's shifts and weights, which depend on `micro.weight`."""
-        number, mine = self._round.number, np.array([shift, weight])
-        for block, pair in zip(self._blocks, self._exchange.gather_rows(mine, aside=True).tolist(), strict=True):
-            if number < len(block):
-                self._shifts[block[number]], self._weights[block[number]] = pair
+        rows = self._exchange.gather_rows(np.array([shift, weight]), aside=True)
+        starts, stops, steps = self._ranges
+        units = starts + self._round.number * steps
+        has_unit = units < stops
+        self._shifts[units[has_unit]], self._weights[units[has_unit]] = rows[has_unit].T
         if self._round.is_last:
-            self._round.divisor = share_of(sum(self._weights), max(self._shifts), self._full_weight)
+            self._round.divisor = share_of(int(self._weights.sum()), int(self._shifts.max()), self._full_weight)
 
     def take_over(self, weight: int, samples: int) -> None:
         """Raise RuntimeError, because FSDP2 would reduce the gradients before they are scaled."""

@@ -37,7 +37,7 @@ def check_step(schedule, shard_size):
     """Assert that each rank gets its shard of the tree sum within the planned memory. Returns the traffic."""
     torch.manual_seed(0)
     gradients = torch.randn(schedule.num_units, schedule.shards * shard_size)
-    shifts, ranks = torch.randint(3, (schedule.num_units,)).tolist(), range(schedule.world_size)
+    shifts, ranks = torch.randint(3, (schedule.num_units,)).numpy(), range(schedule.world_size)
     expected = tree_sum([gradient * 2.0 ** (shift - max(shifts)) for gradient, shift in zip(gradients, shifts, strict=True)]) / 3
     queues, traffic, held = {pair: SimpleQueue() for pair in product(ranks, ranks)}, Counter(), []
 

@@ -143,7 +143,7 @@ class PeakMemory(TorchDispatchMode):
 
 
 def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> None:
-    gather = mock.patch.object(Exchange, "gather", lambda _, part, out=None, aside=False: part.repeat(8))
+    gather = mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(8, 0))
     with fake_world(0, 8), gather:
         layers = [nn.Linear(256, 256, bias=False) for _ in range(16)]
         model = fully_shard(nn.Sequential(*map(fully_shard, layers)))
@@ -174,7 +174,7 @@ def update() -> Iterator[ShardedUpdate]:
             fully_shard(module)
         fully_shard(model)
         exchange = Exchange(CPU)
-        with mock.patch.object(Exchange, "gather", lambda _, part, out=None, aside=False: part.repeat(2)):
+        with mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)):
             made = ShardedUpdate(stack_of(model), 4, exchange, roles=Roles(0, 2))
             made.begin()
             yield made
@@ -211,7 +211,7 @@ def test_so_is_one_of_a_module_that_others_have_gradients_in(rows: int) -> None:
         fully_shard(model)
         made = ShardedUpdate(stack_of(model), 4, Exchange(CPU), roles=Roles(0, 2))
         made.begin()
-        told = mock.patch.object(Exchange, "gather", lambda _, part, out=None, aside=False: part.repeat(2))
+        told = mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0))
         with told, pytest.raises(RuntimeError, match="got gradients in some units of the step only"):
             for unit in range(2):
                 made.start_unit()
