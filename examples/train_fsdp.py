@@ -3,7 +3,7 @@
     unbroken run --nproc-per-node 4 examples/train_fsdp.py runs/fsdp
     python examples/train_fsdp.py runs/fsdp
 
-The number of ranks must divide the number of units, here 12.
+Any number of ranks works. None is idle if it divides the number of units, here 12.
 """
 
 import os

@@ -214,4 +214,6 @@ class ShardedUpdate(Update):
         super()._deliver(reduced)
         sharded.reshard(self._stack.parts.models)  # parameters left unsharded by a forward pass would miss the update
         for key, parameter in self._sharded.items():
-            parameter.grad = self._round.gradients.pop(key, None)
+            parameter.grad = gradient = self._round.gradients.pop(key, None)
+            if gradient is not None and gradient.device.type != "cpu":  # it was allocated on FSDP2's reduce-scatter stream
+                sharded.local(gradient).record_stream(torch.accelerator.current_stream(gradient.device))
