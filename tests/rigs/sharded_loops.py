@@ -43,11 +43,12 @@ class Block(nn.Module):
 
 
 class Net(nn.Sequential):
-    """Has uneven shards, tied weights, dropout, and buffers that differ between ranks."""
+    """Has uneven shards, tied and frozen weights, dropout, and buffers that differ between ranks."""
 
     def __init__(self):
         super().__init__(nn.Linear(5, 5), Block(), nn.BatchNorm1d(2), nn.Dropout(0.1), nn.Linear(5, 5))
         self[4].weight = self[0].weight
+        self[1].up.bias.requires_grad_(False)
 
 
 def features(ids):
@@ -88,9 +89,9 @@ def moments(optimizer):
     return [state[key] for state in getattr(optimizer, "optim", optimizer).state.values() for key in ("exp_avg", "exp_avg_sq") if state]
 
 
-def result(model, optimizer, num_parameters, *, buffers=True):
+def result(model, optimizer, num_parameters):
     """Return a digest of each rank's state, and the fraction of the optimizer's state that this rank holds."""
-    state = [*model.parameters(), *(model.buffers() if buffers else ())]
+    state = [*model.parameters(), *model.buffers()]
     digests = [own_loop.content_digest(state)] * int(os.environ["WORLD_SIZE"])
     if dist.is_initialized():
         dist.all_gather_object(digests, digests[0])
@@ -110,6 +111,8 @@ def wrap(layout, net):
     if layout == "hsdp":
         return shard(net, init_device_mesh("cpu", (2, world.size() // 2), mesh_dim_names=("replicate", "shard"))), world
     if layout.startswith("fsdp1"):
+        if layout == "fsdp1_flat":
+            net.requires_grad_()  # a flat parameter cannot be partly frozen
         policy = ModuleWrapPolicy([Block])
         return FullyShardedDataParallel(net, device_id=CPU, auto_wrap_policy=policy, use_orig_params=layout == "fsdp1"), world
     return shard(net, world) if layout == "fsdp2" else DistributedDataParallel(net, broadcast_buffers=False), world

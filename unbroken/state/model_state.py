@@ -121,7 +121,7 @@ class ModelState:
         """Return the pieces under /model, /caches and /rank_buffers."""
         items = self.tensor_items()
         if self.first_ranks_buffers:
-            own = {name: buffer for name, buffer in self.unique("buffers").items() if name in self.first_ranks_buffers}
+            own = {name: b for name, b in self.unique("buffers").items() if form_of(b) == form_of(self.first_ranks_buffers.get(name))}
             shared = {id(buffer): self.first_ranks_buffers[name] for name, buffer in own.items()}
             items = [Item(item.piece, shared[id(item.data)]) if id(item.data) in shared else item for item in items]
             items += flatten(own, _RANK_BUFFERS, kind="cache", scope="rank")

@@ -9,14 +9,14 @@ import torch
 from unbroken.state import sharded
 from unbroken.state.model_state import ModelState, form_of
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.live_buffers import REPLACED, LiveBuffers
+from unbroken.training.step.live_buffers import REPLACED, LiveBuffers, as_bytes, from_first_rank
 
 
 class BroadcastBuffers:
     """For DDP with `broadcast_buffers=True`: broadcasts rank 0's buffers at the end of a step, as DDP would at the next forward pass."""
 
     def __init__(self, models: ModelState, exchange: Exchange) -> None:
-        self._exchange, self._live = exchange, LiveBuffers(models)
+        self._models, self._exchange, self._live = models, exchange, LiveBuffers(models)
         self._written: list[bool] = []
 
     def were_written(self) -> bool:
@@ -29,6 +29,7 @@ class BroadcastBuffers:
         is_replaced, *written = _on_any_rank(self._exchange, self._written)
         self._live.broadcast(self._exchange, {index for index, flag in [(REPLACED, is_replaced), *enumerate(written)] if flag})
         self._live.remember()
+        self._models.first_ranks_buffers = {}  # the checkpoint may be from a job that did not broadcast them
 
 
 class OwnBuffers:
@@ -62,9 +63,7 @@ class OwnBuffers:
         self._models.first_ranks_buffers = {}
         if not names:
             return
-        own = [_bytes(live[name]).to(exchange.device) for name in names]
-        for name, data in zip(names, torch.split(exchange.broadcast(torch.cat(own)), list(map(len, own))), strict=True):
-            self._copies[name] = data.to(live[name].device, copy=True).view(live[name].dtype).view(live[name].shape)
+        self._copies.update(zip(names, from_first_rank(exchange, [live[name] for name in names]), strict=True))
         differ = _on_any_rank(exchange, [_differs(live[name], self._copies[name]) for name in names])
         self._models.first_ranks_buffers = {name: self._copies[name] for name, flag in zip(names, differ, strict=True) if flag}
 
@@ -76,18 +75,12 @@ class OwnBuffers:
 def _on_any_rank(exchange: Exchange, flags: list[bool]) -> list[bool]:
     counts = torch.tensor(flags, dtype=torch.int64, device=exchange.device)
     exchange.all_reduce(counts, torch.distributed.ReduceOp.SUM)
-    found = list(map(bool, counts.tolist()))
-    exchange.require_connected()
-    return found
+    return list(map(bool, counts.tolist()))
 
 
 def _forms(buffers: Mapping[str, torch.Tensor]) -> dict[str, str]:
     return {name: str(form_of(buffer)) for name, buffer in buffers.items()}
 
 
-def _bytes(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.resolve_conj().contiguous().view(-1).view(torch.uint8)
-
-
 def _differs(live: torch.Tensor | None, copy: torch.Tensor) -> bool:
-    return live is None or not torch.equal(_bytes(live), _bytes(copy).to(live.device))
+    return live is None or not torch.equal(as_bytes(live), as_bytes(copy).to(live.device))

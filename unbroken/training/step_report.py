@@ -72,7 +72,6 @@ def add_reports(exchange: Exchange, report: StepReport) -> StepTotal:
     sums = torch.tensor([value for section in sections for value in section], dtype=torch.int64, device=exchange.device)
     exchange.all_reduce(sums, torch.distributed.ReduceOp.SUM)
     counts, digest, limbs, non_finite = (part.tolist() for part in torch.split(sums.cpu(), list(map(len, sections))))
-    exchange.require_connected()
     mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)  # the sum itself could overflow the division
     loss_sum = mean * exchange.world_size + sum(float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count)
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from unbroken.training.step.reduce import bits
-from unbroken.training.step_report import Flags, StepReport, add_reports, gather_reports
+from unbroken.training.step.facts import Flags, bits
+from unbroken.training.step_report import StepReport, add_reports, gather_reports
 
 
 def added(reports):
@@ -14,7 +14,7 @@ def added(reports):
     sent = []
 
     def exchange(rank, act):
-        return SimpleNamespace(rank=rank, world_size=len(reports), device="cpu", all_reduce=act, require_connected=lambda: None)
+        return SimpleNamespace(rank=rank, world_size=len(reports), device="cpu", all_reduce=act)
 
     for rank, one in enumerate(reports):
         add_reports(exchange(rank, lambda tensor, _: sent.append(tensor)), one)

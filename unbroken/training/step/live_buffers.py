@@ -43,7 +43,19 @@ Replacements = dict[str, Packed | None]
 
 def tensor_bytes(tensor: torch.Tensor) -> bytes:
     """Return a tensor's elements as bytes, in logical order."""
-    return bytes(tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy())
+    return bytes(as_bytes(tensor.cpu()).numpy())
+
+
+def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's bytes as a flat tensor on the same device."""
+    return tensor.detach().resolve_conj().contiguous().flatten().view(torch.uint8)
+
+
+def from_first_rank(exchange: Exchange, values: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Return copies of rank 0's tensors, sent in one broadcast. Call on all ranks with the same shapes."""
+    own = [as_bytes(value).to(exchange.device) for value in values]
+    parts = torch.split(exchange.broadcast(torch.cat(own)), list(map(len, own))) if own else ()
+    return [part.to(like.device, copy=True).view(like.dtype).view(like.shape) for part, like in zip(parts, values, strict=True)]
 
 
 class LiveBuffers:
@@ -145,10 +157,9 @@ class LiveBuffers:
             live = {name: slot.tensor for name, slot in self._models.slots("buffers").items()}
             mine = _packed({name: live.get(name) for name in sorted(replaced)}) if exchange.rank == 0 else {}
             self.replace(exchange.share(mine, Replacements)[0])
-        for index, buffer in enumerate(self.all):
-            if index in indices and buffer.numel() and self.names[id(buffer)] not in replaced:
-                flat = buffer.detach().contiguous().flatten().view(torch.uint8)
-                buffer.copy_(exchange.broadcast(flat.clone()).view(buffer.dtype).view(buffer.shape))
+        written = [b for index, b in enumerate(self.all) if index in indices and b.numel() and self.names[id(b)] not in replaced]
+        for buffer, value in zip(written, from_first_rank(exchange, written), strict=True):
+            buffer.copy_(value)
 
     def _bind(self, values: Mapping[str, torch.Tensor | None]) -> None:
         modules = self._models.modules() if values else {}
