@@ -72,6 +72,9 @@ def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits(run, tmp_path, loo
     assert starts(tmp_path / "run") == ["fresh", "memory"]
     certificate = unbroken.open(tmp_path / "run").certify()
     assert certificate.grade == "sequence", certificate
+    if layout == "pipeline":
+        exported = unbroken.open(tmp_path / "run").export(tmp_path / "export")
+        assert {"model.stage0.safetensors", "model.stage1.safetensors"} <= set(exported.files)
     assert not any("rebuilds its buckets" in text for text in certificate.differences)
 
 

@@ -72,6 +72,10 @@ class ThreadExchange(Exchange):
     def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.copy_(self._swap(tensor, torch.Tensor.clone)[0])
 
+    def all_reduce(self, tensor: torch.Tensor, op: Any) -> None:
+        assert op == torch.distributed.ReduceOp.SUM
+        tensor.copy_(torch.stack(self._swap(tensor, torch.Tensor.clone)).sum(0))
+
     def scatter(
         self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None, *, skip_own: bool = False
     ) -> torch.Tensor:

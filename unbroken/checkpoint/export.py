@@ -40,7 +40,7 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
     from unbroken.state import portable
 
     def wanted(stored: StoredPiece) -> bool:
-        return reader.logical(stored) or stored.piece.pointer in portable.NAMES
+        return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
 
     def use(commit: CommitEntry) -> reader.Pieces:
         return reader.read_commit(repository, commit, wanted)

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from unbroken.core.errors import Refused
 from unbroken.state import local_shards, pointers, sharded
 from unbroken.state.flatten import flatten
-from unbroken.state.rebuild import Pieces, rebuild
+from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for
 
 _MAX_SPREAD = 4096
@@ -203,8 +203,11 @@ class OptimizerState:
         groups, top = self._members[path].param_groups, self._pointer(path, "state")
         step_on_device = {id(p) for group in groups if group.get("capturable") or group.get("fused") for p in group["params"]}
         found: dict[Any, Any] = {}
-        for name, values in rebuild(pieces, top).items():
+        builder = Builder(pieces)
+        for name in builder.keys(top):
             parameter = self._parameters[name]
+            builder.device = sharded.local(parameter).device  # the state must not pile up in host memory
+            values = builder.build(f"{top}/{pointers.token(name)}")
             for key, value in values.items():
                 if key != "step" or id(parameter) in step_on_device:
                     values[key] = _beside(sharded.local(parameter), value)

@@ -4,8 +4,10 @@ import pytest
 import torch
 from torch import nn
 
+from unbroken.checkpoint.importing.live import start_from
+from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.errors import LayoutMismatch
-from unbroken.state.portable import state_dicts
+from unbroken.state.portable import state_dicts, write_torch
 from unbroken.state.rng import Streams
 from unbroken.state.stages import Stages
 from unbroken.state.training_state import Parts, TrainingState
@@ -44,6 +46,14 @@ def test_each_rank_restores_its_own_stages():
 
 def test_an_export_has_the_whole_models_state_dict():
     torch.testing.assert_close(state_dicts(checkpoint(model(0)))[0]["model"], model(0).state_dict(), rtol=0, atol=0)
+
+
+def test_stages_start_from_the_whole_models_weights(tmp_path):
+    write_torch({"model": model(0).state_dict()}, source := str(tmp_path / "whole.pt"))
+    layers = model(1)
+    for indices in ((0,), (1, 2, 3)):
+        start_from(rank(layers, *indices), StartFrom(source=source, take=("model",), strict=False), 0)
+    torch.testing.assert_close(layers.state_dict(), model(0).state_dict(), rtol=0, atol=0)
 
 
 def test_another_grouping_of_stages_is_refused():

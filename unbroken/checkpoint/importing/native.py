@@ -45,7 +45,7 @@ def read_own(source: str, step: int | None, *, lossy: bool = False) -> Own | Non
 
 def _read(repository: Repository, step: int | None, lossy: bool) -> Own:
     def wanted(stored: StoredPiece) -> bool:
-        return reader.logical(stored) or stored.piece.pointer in portable.NAMES
+        return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
 
     def use(commit: CommitEntry) -> reader.Pieces:
         return reader.read_commit(repository, commit, wanted)

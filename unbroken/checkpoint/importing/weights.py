@@ -69,7 +69,7 @@ def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pair
     """Match the tensors, using the prefix stripping that leaves the fewest unmatched. Ties go to the simplest."""
     best: Pairing | None = None
     ours, theirs = {name: name for name in live.tensors}, {name: name for name in foreign}
-    for mine, mine_gone in peeled(ours):
+    for mine, mine_gone in (*peeled(ours), *_without_stages(ours)):
         for other, other_gone in peeled(theirs):
             found = _matched(live, mine, other)
             found.stripped = "; ".join(
@@ -84,6 +84,13 @@ def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pair
         best.mismatched += _misfit(name, live.tensors[name], foreign[source], cast=cast)
     best.mismatched += _drifted(live, best, foreign)
     return best
+
+
+def _without_stages(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
+    """Yield the names that the tensors of pipeline stages have in the whole model, unless they are ambiguous."""
+    bare = {re.sub(r"^stage\d+\.", "", name): value for name, value in given.items()}
+    if len(bare) == len(given) and bare != given:
+        yield bare, "their stage"
 
 
 def _rest(found: Pairing) -> int:
