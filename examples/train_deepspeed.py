@@ -1,6 +1,7 @@
 """Save and resume a DeepSpeed ZeRO-2 job with unbroken's `save_checkpoint` and `load_checkpoint`.
 
     torchrun --nproc-per-node 2 examples/train_deepspeed.py checkpoints
+    unbroken run --nproc-per-node 2 examples/train_deepspeed.py checkpoints --memory     # with memory snapshots
 
 On CPU, set DS_ACCELERATOR=cpu. `unbroken ls checkpoints` lists the checkpoints, and `unbroken verify` checks them.
 """
@@ -23,12 +24,12 @@ CONFIG = {
 }
 
 
-def main(folder: str, config: dict) -> deepspeed.DeepSpeedEngine:
+def main(folder: str, config: dict, memory: bool = False) -> deepspeed.DeepSpeedEngine:
     """Resume from `folder`, train up to STEPS and print the losses."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 63), nn.GELU(), nn.Linear(63, 1))
     engine, *_ = deepspeed.initialize(model=model, model_parameters=model.parameters(), config=config)
-    load_checkpoint(engine, folder)
+    load_checkpoint(engine, folder, memory=memory)
 
     while engine.global_steps < STEPS:
         data = torch.Generator().manual_seed(1000 * engine.global_steps + engine.global_rank)
@@ -39,9 +40,9 @@ def main(folder: str, config: dict) -> deepspeed.DeepSpeedEngine:
         if engine.global_rank == 0:
             print(f"step {engine.global_steps} loss {loss.item():.4f}", flush=True)
         if engine.global_steps % 2 == 0:
-            save_checkpoint(engine, folder)
+            save_checkpoint(engine, folder, memory=memory)
     return engine
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], CONFIG)
+    main(sys.argv[1], CONFIG, memory="--memory" in sys.argv)

@@ -2,6 +2,7 @@
 
 torchrun --nproc-per-node 2 examples/train_megatron.py checkpoints
 torchrun --nproc-per-node 4 examples/train_megatron.py checkpoints      # resumes with another degree of tensor parallelism
+unbroken run --nproc-per-node 2 examples/train_megatron.py checkpoints --memory     # with memory snapshots
 """
 
 import sys
@@ -13,7 +14,7 @@ from megatron.core.dist_checkpointing.optimizer import get_param_id_to_sharded_p
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 from torch import nn
 
-from unbroken.integrations.dcp import latest
+from unbroken.integrations import dcp, dcp_memory
 from unbroken.integrations.megatron import load, save
 
 STEPS = 12
@@ -41,7 +42,7 @@ def sharded(model: Block, optimizer: torch.optim.Optimizer, step: int) -> dict:
     return {"model": found, "optimizer": moments, "step": step}
 
 
-def main(folder: str) -> Block:
+def main(folder: str, memory: bool = False) -> Block:
     """Resume from `folder`, train up to STEPS and print the losses."""
     dist.init_process_group("gloo")
     parallel_state.initialize_model_parallel(tensor_model_parallel_size=dist.get_world_size())
@@ -50,8 +51,8 @@ def main(folder: str) -> Block:
     optimizer, step = torch.optim.SGD(model.parameters(), lr=1e-2, momentum=0.9), 0
     optimizer.state.update({param: {"momentum_buffer": torch.zeros_like(param)} for param in model.parameters()})
 
-    if latest(folder) is not None:
-        state = load(sharded(model, optimizer, step), folder)
+    if (dcp_memory if memory else dcp).latest(folder) is not None:
+        state = load(sharded(model, optimizer, step), folder, memory=memory)
         model.load_state_dict({name: value for layer in state["model"].values() for name, value in layer.items()})
         optimizer.load_state_dict(state["optimizer"])
         step = state["step"]
@@ -66,9 +67,9 @@ def main(folder: str) -> Block:
         if dist.get_rank() == 0:
             print(f"step {step} loss {loss.item():.4f}", flush=True)
         if step % 2 == 0:
-            save(sharded(model, optimizer, step), folder, step=step)
+            save(sharded(model, optimizer, step), folder, step=step, memory=memory)
     return model
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1], memory="--memory" in sys.argv)

@@ -61,3 +61,9 @@ def test_experts_come_back(jobs: Jobs, tmp_path: Path, stage: int) -> None:
 @pytest.mark.parametrize("stage", [2, 3])
 def test_reordered_parameters_are_refused_by_name(jobs: Jobs, tmp_path: Path, stage: int) -> None:
     assert "parameter 'b.weight' has another position" in (jobs.run(tmp_path, 1, stage=stage, then="reordered") or "")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stage", [2, 3])
+def test_I13_a_killed_job_resumes_from_memory_to_the_same_bits(jobs: Jobs, tmp_path: Path, stage: int) -> None:
+    jobs.check_memory_snapshots(tmp_path, stage=stage)

@@ -23,3 +23,8 @@ def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_degree_
     assert end and jobs.run_killed(broken, 3, seed=1, last=60) == end
     assert newest(broken) == newest(whole) and newest(whole)[0] == 12
     assert [jobs.run(broken, num_ranks) for num_ranks in (2, 4)] == [end, end]
+
+
+@pytest.mark.long
+def test_I13_a_killed_job_resumes_from_memory_to_the_same_bits(jobs: Jobs, tmp_path: Path) -> None:
+    jobs.check_memory_snapshots(tmp_path)

@@ -26,3 +26,8 @@ def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_however_it_save
     assert newest(broken / "checkpoint") == newest(whole / "checkpoint") and newest(whole / "checkpoint")[0] == 12
     repository = Repository.open(DiskTier(str(broken / "checkpoint")))
     assert [commit.step for commit in repository.visible()] == [8, 10, 12] and repository.verify().ok
+
+
+@pytest.mark.long
+def test_I13_a_killed_job_resumes_from_memory_to_the_same_bits(jobs: Jobs, tmp_path: Path) -> None:
+    jobs.check_memory_snapshots(tmp_path, "checkpoint")

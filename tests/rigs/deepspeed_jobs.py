@@ -98,13 +98,13 @@ def reordered(folder: str, stage: int) -> str:
     return error_of(load_checkpoint, second, folder)
 
 
-def train(folder: str, stage: int, then: str = "") -> str:
+def train(folder: str, stage: int, then: str = "", memory: bool = False) -> str:
     if then == "reordered":
         return reordered(folder, stage)
     if then == "experts":
         return with_experts(folder, stage)
     zero = {"stage": stage} | ({"sub_group_size": SUB_GROUP_SIZE} if stage == 3 else {})
-    engine = SCRIPT["main"](folder, SCRIPT["CONFIG"] | {"zero_optimization": zero})
+    engine = SCRIPT["main"](folder, SCRIPT["CONFIG"] | {"zero_optimization": zero}, memory)
     return json.dumps(save_more(engine, folder)) if then == "save more" else digest(engine)
 
 

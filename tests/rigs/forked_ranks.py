@@ -22,8 +22,10 @@ from typing import Any
 import pytest
 from torch.nn.modules.module import register_module_forward_hook
 
+from tests.rigs.launched import wait_until
 from tests.rigs.ranks import free_port
 from unbroken.core import ports
+from unbroken.integrations.dcp import latest
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -52,8 +54,11 @@ class Jobs:
             cwd=ROOT,
         )
 
-    def run(self, folder: Path, num_ranks: int, kill: tuple[int, int] | None = None, **options: Any) -> str | None:
-        """What rank 0 has returned, or None if a rank failed. kill: (rank, n) ends that rank at its n-th forward pass or failpoint."""
+    def run(self, folder: Path, num_ranks: int, kill: tuple[Any, ...] | None = None, **options: Any) -> str | None:
+        """Return the result of rank 0, or None if a rank failed.
+
+        `kill=(rank, n)` kills that rank at its n-th forward pass or failpoint. A third element counts only the failpoint of that name.
+        """
         assert self._process.stdin is not None and self._process.stdout is not None
         print(json.dumps([str(folder), num_ranks, kill, options]), file=self._process.stdin, flush=True)
         found: str | None = json.loads(self._process.stdout.readline())
@@ -66,6 +71,18 @@ class Jobs:
             assert self.run(folder, num_ranks, (chance.randrange(num_ranks), chance.randrange(1, last)), **options) is None
         return self.run(folder, num_ranks, **options)
 
+    def check_memory_snapshots(self, folder: Path, inside: str = "", **options: Any) -> None:
+        """Kill a job of 3 ranks twice, and compare it with one that saves directly. `inside` is the engine's subfolder."""
+        whole, broken = folder / "whole", folder / "broken"
+        end = self.run(whole, 3, **options)
+        for rank, point in enumerate(("capture.copied", "capture.begin")):
+            assert self.run(broken, 3, (rank, 3, point), memory=True, **options) is None
+        assert end and self.run(broken, 3, memory=True, **options) == end
+        wait_until(lambda: latest(broken / inside) == 12, "the last commit")
+        assert starts(broken / inside) == [(0, "fresh"), (4, "memory"), (8, "memory")]
+        assert newest(broken / inside) == newest(whole / inside)
+        assert self.run(broken, 3, **options) == end, "loaded by the plain reader"
+
     def close(self) -> None:
         self._process.kill()
         self._process.communicate(timeout=60)
@@ -75,6 +92,12 @@ def newest(folder: Path) -> tuple[int, str]:
     """Step and state root of a folder's newest checkpoint."""
     commit = Repository.open(DiskTier(str(folder))).visible()[-1]
     return commit.step, commit.state_root
+
+
+def starts(folder: Path) -> list[tuple[int, str]]:
+    """Return the step and source that each generation began with."""
+    first_lines = [json.loads(path.read_text().partition("\n")[0])["record"] for path in sorted(folder.glob("**/journal/*.jsonl"))]
+    return [(record["base_step"], record["source"]) for record in first_lines]
 
 
 class _Everywhere(dict[str, Callable[[], None]]):
@@ -88,23 +111,24 @@ class _Everywhere(dict[str, Callable[[], None]]):
         return self._strike
 
 
-def _kill_at(last: int) -> None:
+def _kill_at(last: int, point: str = "") -> None:
     moments = itertools.count(1)
 
     def pass_one(*_: object) -> None:
         if next(moments) == last:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    ports._armed = _Everywhere(pass_one)
-    register_module_forward_hook(pass_one)
+    ports._armed = {point: pass_one} if point else _Everywhere(pass_one)
+    if not point:
+        register_module_forward_hook(pass_one)
 
 
 def _be_rank(train: Callable[..., str], rank: int, port: int, told: int, job: list[Any]) -> None:
     folder, num_ranks, kill, options = job
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(num_ranks), "LOCAL_WORLD_SIZE": str(num_ranks)}
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "UNBROKEN_KEEPER_PID": str(os.getppid())}
     if kill is not None and kill[0] == rank:
-        _kill_at(kill[1])
+        _kill_at(*kill[1:])
     code = 1
     try:
         text = train(folder, **options)

@@ -13,9 +13,9 @@ from tests.rigs.forked_ranks import ROOT, serve
 SCRIPT = runpy.run_path(str(ROOT / "examples" / "train_megatron.py"))
 
 
-def train(folder: str) -> str:
+def train(folder: str, memory: bool = False) -> str:
     found = hashlib.sha256()
-    for param in SCRIPT["main"](folder).parameters():
+    for param in SCRIPT["main"](folder, memory).parameters():
         parts = [torch.empty_like(param) for _ in range(dist.get_world_size())]
         dist.all_gather(parts, param.detach())
         whole = torch.cat(parts, param.partition_dim) if getattr(param, "tensor_model_parallel", False) else parts[0]

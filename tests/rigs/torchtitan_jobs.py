@@ -11,8 +11,8 @@ from unbroken.integrations.torchtitan import Checkpointer
 SCRIPT = runpy.run_path(str(ROOT / "examples" / "train_torchtitan.py"))
 
 
-def train(folder: str, async_mode: str = "disabled") -> str:
-    config = Checkpointer.Config(enable=True, interval=2, keep_latest_k=3, last_save_model_only=False, async_mode=async_mode)
+def train(folder: str, **options: object) -> str:
+    config = Checkpointer.Config(enable=True, interval=2, keep_latest_k=3, last_save_model_only=False, **options)
     model = SCRIPT["main"](folder, config)
     whole = [param.full_tensor().detach().numpy().tobytes() for param in model.parameters()]
     return hashlib.sha256(b"".join(whole)).hexdigest()

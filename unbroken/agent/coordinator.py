@@ -72,6 +72,7 @@ class Coordinator(NodeAgent):
             m.Bad: self._bad,
             m.Listen: self._listen,
             m.Opened: self._opened,
+            m.Release: self._release,
             m.Ready: self._ready,
             m.Journal: self._journal,
             m.Refuse: self._refuse,
@@ -190,6 +191,12 @@ class Coordinator(NodeAgent):
         self._scrub.begin(self._folder.repository, self._directory, self._folder.rules.scrub_s)
         self._copier.begin()
         client.send(structs.replace(message, entry=journal.generation))
+
+    def _release(self, client: Client, message: m.Release) -> None:
+        only_rank_0(client)
+        self._registry.forget()
+        self._folder.release()
+        client.send(message)
 
     def _listen(self, client: Client, message: m.Listen) -> None:
         only_rank_0(client)

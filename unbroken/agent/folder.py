@@ -120,9 +120,17 @@ class RunFolder:
         if self._repository is None or (self._read_facts() == self._facts_raw and self._repository.is_there() and not self.is_taken_over):
             return False
         self._news.append("the folder was removed, replaced or put back to an earlier copy: what memory held of it is forgotten")
+        self._forget()
+        return True
+
+    def release(self) -> None:
+        """Leave the folder to another writer. The next `begin` opens it again."""
+        self._sync_journal()
+        self._forget()
+
+    def _forget(self) -> None:
         self._repository, self._facts_raw, self._start, self._live_journal = None, b"", None, None
         self.close()
-        return True
 
     def looks_at_copy(self, request: Begin) -> bool:
         """Return True if startup should check `copy_to`. If the run is already open here, the folder has its newest checkpoint."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from unbroken.checkpoint.dcp_state import INDEX, decode_index, describes, state_pointer
@@ -49,6 +49,7 @@ class Shared:
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self.loaded = Loaded()
+        self.release_agent: Callable[[], None] | None = None  # set while a node agent writes for this process
         self.alone = threading.Lock()
         self._saved: CommitEntry | None = None
         self.tier = tier
@@ -113,7 +114,26 @@ class Shared:
         self._saving = None
         self._under_way = None
 
+    def take_from_agent(self) -> None:
+        """If this process takes memory snapshots, have its agent finish them and release the folder."""
+        if self.release_agent is not None:
+            self.release_agent()
+
+    @property
+    def current(self) -> CommitEntry | None:
+        """The checkpoint that this process last loaded or saved."""
+        return self.loaded.commit or self._saved
+
+    def continue_from(self, commit: CommitEntry | None) -> None:
+        """Treat a checkpoint of this process's agent as its own."""
+        self._saved, self.loaded = commit, self.loaded._replace(commit=self.loaded.commit or commit)
+
+    def forget(self) -> None:
+        """Forget `current`, because the process has since loaded or saved through its agent."""
+        self._saved, self.loaded = None, Loaded()
+
     def _open(self) -> CheckpointWriter:
+        self.take_from_agent()
         if self._saving is not None and not (self._saving.is_held and self._saving.repository.is_there()):
             self.leave()  # the folder was taken over, removed, or put back to an earlier copy: what is known of it is of no use
         if self._saving is None:
@@ -135,15 +155,20 @@ class Shared:
             return again
         if self.loaded.commit is not None and self.loaded.commit.step <= step:
             return self.loaded.commit
-        raise Refused(
-            f"step {step} does not follow step {last.step}, the newest saved step. Nothing was changed. To roll back, first load "
-            "an earlier step in this process; for a new run, use another folder"
-        )
+        raise out_of_order(step, last.step)
 
     def _saved_before(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
         """The newest checkpoint, if it is one of `step` that this process has saved: at the end of a run, say. The new one replaces it."""
         last = saving.last
         return last if last is not None and last == self._saved and last.step == step else None
+
+
+def out_of_order(step: int, newest: int) -> Refused:
+    """Return the error for saving a step that is not after the newest one."""
+    return Refused(
+        f"step {step} does not follow step {newest}, the newest saved step. Nothing was changed. To roll back, first load "
+        "an earlier step in this process; for a new run, use another folder"
+    )
 
 
 def check_entries(index: Part, ticket: Ticket, receipts: Sequence[Receipt]) -> None:

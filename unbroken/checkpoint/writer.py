@@ -44,6 +44,18 @@ def _foreign(root: str, there: str, kind: str) -> str:
     return f"{root} holds a training run, whose history {_WRITERS[kind]} would fork: use another folder for it"
 
 
+def require_kind(repository: Repository, kind: str) -> None:
+    """Raise Refused if the folder belongs to another kind of writer."""
+    if (there := str(repository.facts.options.get("writer", ""))) != kind:
+        raise Refused(_foreign(name_of(repository.tier), there, kind))
+
+
+def refuse_trial() -> None:
+    """Raise Refused under `unbroken check`, whose trial runs must not write to the script's own folders."""
+    if trial_in_force() is not None:
+        raise Refused("unbroken check covers Run, follow and the callbacks. It does not let a script write a Store or a DCP checkpoint")
+
+
 class DiskSaveFailed(SaveFailed, OSError):
     """A save failed because the operating system said so; `errno` is what it said."""
 
@@ -112,8 +124,7 @@ class CheckpointWriter:
 
         Raises Fenced, ForeignFolder, NewerFormat or OSError, and NoCheckpoint if the log has lost its commits.
         """
-        if trial_in_force() is not None:
-            raise Refused("unbroken check covers Run, follow and the callbacks. It does not let a script write a Store or a DCP checkpoint")
+        refuse_trial()
         Repository.exists(tier)  # a foreign folder must not get so much as a lock file from us
         if lineage != paths.MAIN:
             Repository.open(tier, lineage)  # nor a lineage that was never begun
@@ -123,8 +134,7 @@ class CheckpointWriter:
         try:
             if Repository.exists(tier):
                 repository = Repository.open(tier, lineage)
-                if repository.facts.options.get("writer") != kind:
-                    raise Refused(_foreign(name_of(tier), str(repository.facts.options.get("writer", "")), kind))
+                require_kind(repository, kind)
                 require_log(repository.log)
             else:
                 options = {"writer": kind, **(facts or {})}

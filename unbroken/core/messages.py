@@ -370,6 +370,10 @@ class Dismiss(Struct, frozen=True, kw_only=True, tag="dismiss"):
     keeper_pid: int
 
 
+class Release(Struct, frozen=True, kw_only=True, tag="release"):
+    """Rank 0: drop the snapshots and the lease, because the workers will write to the folder themselves. Echoed."""
+
+
 Message = (
     Hello
     | Welcome
@@ -402,4 +406,5 @@ Message = (
     | FindSlots
     | Resumed
     | Dismiss
+    | Release
 )

@@ -69,7 +69,8 @@ def latest(url: Url, lineage: str = MAIN_LINEAGE) -> int | None:
     return commit.step if commit is not None else None
 
 
-def _warn(notes: Sequence[str]) -> None:
+def warn_all(notes: Sequence[str]) -> None:
+    """Issue a CheckpointWarning for each note."""
     for note in notes:
         warnings.warn(note, CheckpointWarning, stacklevel=3)
 
@@ -162,7 +163,7 @@ class StorageWriter(TorchStorageWriter):
             self._let_go(folder)
             if len(results) == 1:
                 folder.alone.release()
-        _warn(notes)
+        warn_all(notes)
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: Url) -> bool:
@@ -205,6 +206,7 @@ class StorageWriter(TorchStorageWriter):
         loaded = Loaded()
         if self._url is not None or self._place is not None:
             folder = self._folder()
+            folder.take_from_agent()
             folder.leave()
             loaded = folder.loaded
         return self.__dict__ | {"_travelled": loaded}
@@ -275,7 +277,7 @@ class StorageReader(TorchStorageReader):
             choice = agreed([plan.storage_data for plan in plans])
         if choice.passed_over and choice.key is not None:
             reasons = "; ".join(map(str, choice.passed_over))
-            _warn([f"loaded step {choice.key[0]} from {self._target().folder}; passed over: {reasons}"])
+            warn_all([f"loaded step {choice.key[0]} from {self._target().folder}; passed over: {reasons}"])
         return [dataclasses.replace(plan, storage_data=choice) for plan in plans]
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
@@ -284,7 +286,7 @@ class StorageReader(TorchStorageReader):
             raise TypeError("the plan has lost its storage_data: a planner must pass on what prepare_local_plan has put there")
         state = self._chosen().get(choice.key)
         plan, notes = match_by_name(state, plan, planner)
-        _warn([*told(state.commit, self._target().folder), *notes])
+        warn_all([*told(state.commit, self._target().folder), *notes])
         fill(state, plan, planner, cast=self._cast)
         shared(self._target().folder, self._lineage).loaded = Loaded(state.commit, choice.passed_over)
         self.loaded_step = state.commit.step

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
 from unbroken.integrations.dcp_location import Url
 from unbroken.integrations.deepspeed_reshard import Recut
@@ -60,8 +62,9 @@ def save_checkpoint(
     *,
     keep: int = KEEP_NEWEST,
     milestone: bool = False,
+    memory: bool = False,
 ) -> None:
-    """Replace `engine.save_checkpoint`. Call on all ranks; the checkpoint is durable on return.
+    """Replace `engine.save_checkpoint`. Call on all ranks; without `memory`, the checkpoint is durable on return.
 
     Args:
         engine: The engine. Its `global_steps` is the step, and a second save of a step replaces the first.
@@ -71,6 +74,7 @@ def save_checkpoint(
         exclude_frozen_parameters: As in DeepSpeed.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
+        memory: Return after a memory snapshot, and write in the background. See `unbroken.integrations.dcp_memory.save`.
 
     Raises:
         Refused: The engine offloads optimizer state to NVMe or has AutoEP layers.
@@ -84,17 +88,23 @@ def save_checkpoint(
     files = _Files({f"tag of {engine.world_size} ranks": tag, _client(engine.global_rank): _plain(dict(client_state or {}))})
     with _seam(engine, files) as folder:
         engine.save_checkpoint(folder, tag, {}, False, exclude_frozen_parameters)
-    writer = StorageWriter(save_dir, step=engine.global_steps, keep=keep, milestone=milestone)
-    save(files.states, storage_writer=writer, planner=DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False))
+    step, planner = engine.global_steps, DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+    if memory:
+        dcp_memory.save(files.states, save_dir, step=step, keep=keep, milestone=milestone, planner=planner)
+    else:
+        save(files.states, storage_writer=StorageWriter(save_dir, step=step, keep=keep, milestone=milestone), planner=planner)
 
 
-def load_checkpoint(engine: Any, load_dir: Url, step: int | None = None, **options: Any) -> tuple[str | None, dict[str, Any] | None]:
+def load_checkpoint(
+    engine: Any, load_dir: Url, step: int | None = None, *, memory: bool = False, **options: Any
+) -> tuple[str | None, dict[str, Any] | None]:
     """Replace `engine.load_checkpoint`. Call on all ranks; the engine changes only after every rank has verified its data.
 
     Args:
         engine: The engine to load into.
         load_dir: Folder or URL for all steps.
         step: Step to load. Default: the newest intact checkpoint.
+        memory: Prefer memory snapshots. Pass it if the job saves with `memory=True`.
         **options: Passed to `engine.load_checkpoint`.
 
     Returns:
@@ -107,15 +117,19 @@ def load_checkpoint(engine: Any, load_dir: Url, step: int | None = None, **optio
     """
     if (tag := options.pop("tag", None)) is not None:
         raise Refused(f"tag={tag!r}: checkpoints are found by their step here: give step=... in its place")
-    if step is None and latest(load_dir) is None:
+    if memory:
+        loaded = dcp_memory.load_with(partial(_read, engine), load_dir, step)
+    else:
+        loaded = None if step is None and latest(load_dir) is None else _read(engine, StorageReader(load_dir, step))
+    if loaded is None:
         return None, None
-    share, states = _read(engine, StorageReader(load_dir, step))
+    share, states = loaded
     if not options.get("load_module_only"):
         _check_parameter_order(engine, states)
     with _seam(engine, _Files(states)) as folder:
-        place = Path(folder, "checkpoint")  # no name out of a checkpoint becomes a path, but those of plain files
+        place = Path(folder, "checkpoint")  # the stored tag is never used as a path
         place.mkdir()
-        for name in share.looked_for:  # DeepSpeed looks whether files are there before it asks for those that it needs
+        for name in share.looked_for:  # DeepSpeed checks that the files exist before it loads any
             (place / name).touch()
         _, found = engine.load_checkpoint(folder, place.name, **options)
     return os.path.join(os.fspath(load_dir), states[share.tag]), {**found, **_live(states[share.client])}
@@ -137,7 +151,7 @@ def _check_parameter_order(engine: Any, states: Mapping[str, Any]) -> None:
 
 
 def _read(engine: Any, reader: StorageReader) -> tuple[_Share, dict[str, Any]]:
-    """The files that this rank needs, verified on all ranks."""
+    """Read the files that this rank needs. All ranks have verified theirs on return."""
     share = _Share(engine, reader.read_metadata().state_dict_metadata.keys())
     states: dict[str, Any] = dict.fromkeys(share.names)
     try:
@@ -223,7 +237,7 @@ class _Share:
 
 
 class _Asked(_Files):
-    """Notes what is asked for."""
+    """Records the names of the requested files."""
 
     def load(self, path: str, map_location: Any = None) -> Any:
         self.states[os.path.basename(path)] = None

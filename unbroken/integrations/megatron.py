@@ -16,9 +16,11 @@ from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.state_dict_loader import load as torch_load
 from torch.distributed.checkpoint.state_dict_saver import save as torch_save
 
+from unbroken.core.errors import NoCheckpoint
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter
-from unbroken.integrations.dcp_location import Url
+from unbroken.integrations.dcp_location import Url, checked_step
 from unbroken.integrations.versions import require
 
 VERSIONS = (0, 16), (0, 17)
@@ -40,8 +42,10 @@ _COMMON = "common state"
 """Key of the replicated state: everything that is neither a ShardedTensor nor a ShardedObject."""
 
 
-def save(sharded_state_dict: dict[str, Any], url: Url, *, step: int, keep: int = KEEP_NEWEST, milestone: bool = False) -> None:
-    """Replace `dist_checkpointing.save`. Call on all ranks; the checkpoint is durable on return.
+def save(
+    sharded_state_dict: dict[str, Any], url: Url, *, step: int, keep: int = KEEP_NEWEST, milestone: bool = False, memory: bool = False
+) -> None:
+    """Replace `dist_checkpointing.save`. Call on all ranks; without `memory`, the checkpoint is durable on return.
 
     Args:
         sharded_state_dict: The state. Megatron-Core raises its own errors for missing or overlapping shards.
@@ -49,32 +53,38 @@ def save(sharded_state_dict: dict[str, Any], url: Url, *, step: int, keep: int =
         step: Step of this checkpoint.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
+        memory: Return after a memory snapshot, and write in the background. See `unbroken.integrations.dcp_memory.save`.
 
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageWriter`.
     """
     sharded, common = save_preprocess(sharded_state_dict)
     shards, _, _ = by_torch._replace_state_dict_keys_with_sharded_keys(sharded, keep_only_main_replica=True)
-    writer = StorageWriter(url, step=step, keep=keep, milestone=milestone)
+    state = {_COMMON: common, **_for_torch(shards, is_loading=False)}
     planner = DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
-    torch_save({_COMMON: common, **_for_torch(shards, is_loading=False)}, storage_writer=writer, planner=planner)
+    if memory:
+        dcp_memory.save(state, url, step=step, keep=keep, milestone=milestone, planner=planner)
+    else:
+        torch_save(state, storage_writer=StorageWriter(url, step=step, keep=keep, milestone=milestone), planner=planner)
 
 
-def load(sharded_state_dict: dict[str, Any], url: Url, step: int | None = None) -> dict[str, Any]:
+def load(sharded_state_dict: dict[str, Any], url: Url, step: int | None = None, *, memory: bool = False) -> dict[str, Any]:
     """Replace `dist_checkpointing.load`. Call on all ranks, in any parallel layout.
 
     Args:
         sharded_state_dict: The shards to load.
         url: Folder or URL for all steps.
         step: Step to load. Default: the newest intact checkpoint.
+        memory: Prefer memory snapshots. Pass it if the job saves with `memory=True`.
 
     Returns:
         The loaded state dict.
 
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageReader`.
+        NoCheckpoint: With `memory`, there is nothing to load. Check with `dcp_memory.latest` first.
     """
-    strategy = _Load(StorageReader(url, step))
+    strategy = _Load(url, checked_step(step), memory=memory)
     with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:  # Megatron-Core reads from a folder which strategy made it
         save_config(CheckpointingConfig("unbroken"), folder)
         found: dict[str, Any] = dist_checkpointing.load(sharded_state_dict, folder, sharded_strategy=strategy, common_strategy=strategy)
@@ -84,8 +94,8 @@ def load(sharded_state_dict: dict[str, Any], url: Url, step: int | None = None) 
 class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
     """Loads everything at once, so that all of it comes from the same checkpoint."""
 
-    def __init__(self, reader: StorageReader) -> None:
-        self._reader = reader
+    def __init__(self, url: Url, step: int | None, *, memory: bool) -> None:
+        self._url, self._step, self._memory = url, step, memory
 
     can_handle_sharded_objects = True
 
@@ -114,7 +124,10 @@ class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
             shapes_validation_sharded_tensors=[one for one in tensors if not one.allow_shape_mismatch],
             allow_shape_mismatch_sharded_tensors={one.key: one for one in tensors if one.allow_shape_mismatch},
         )
-        torch_load(state, storage_reader=self._reader, planner=planner)
+        if not self._memory:
+            torch_load(state, storage_reader=StorageReader(self._url, self._step), planner=planner)
+        elif dcp_memory.load(state, self._url, self._step, planner=planner) is None:
+            raise NoCheckpoint(f"nothing was ever saved in {self._url}. Check with dcp_memory.latest() before loading")
         common: Any = state.pop(_COMMON)
         parts = {key: by_torch._unwrap_pyt_sharded_tensor(value) for key, value in state.items()}
         found = by_torch._replace_sharded_keys_with_state_dict_keys(parts, paths, names)

@@ -5,7 +5,7 @@ config.checkpoint = Checkpointer.Config(enable=True, interval=100)
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -13,7 +13,9 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save
 
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
+from unbroken.integrations.dcp_location import place_of
 from unbroken.integrations.versions import require
 
 VERSIONS = (0, 3), (0, 4)
@@ -38,11 +40,22 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
     class Config(TorchtitanManager.Config):  # type: ignore[misc]
         """torchtitan's options. A subclass is needed because a Config builds the class that declares it."""
 
+        memory: bool = False
+        """Take memory snapshots, which the node agent writes in the background and a restart loads. Replaces `async_mode`."""
+
+    def __init__(self, config: Any, **parts: Any) -> None:
+        self._memory = config.memory
+        super().__init__(replace(config, async_mode="disabled") if config.memory else config, **parts)
+
     def dcp_save(self, state_dict: dict[str, Any], checkpoint_id: str, async_mode: AsyncMode, *args: Any, **options: Any) -> Any:
-        """Commit a checkpoint from all ranks. In asynchronous mode, return a future that completes when it is durable."""
+        """Save a checkpoint from all ranks. In asynchronous mode, return a future that completes when it is durable."""
         if options.get("to_hf"):
             return super().dcp_save(state_dict, checkpoint_id, async_mode, *args, **options)
-        writer = StorageWriter(keep=self.keep_latest_k or KEEP_NEWEST, milestone=not self.keep_latest_k)
+        keep, milestone = self.keep_latest_k or KEEP_NEWEST, not self.keep_latest_k
+        if self._memory and (step := place_of(self.folder, checkpoint_id, None).step) is not None:
+            dcp_memory.save(state_dict, self.folder, step=step, keep=keep, milestone=milestone)
+            return None
+        writer = StorageWriter(keep=keep, milestone=milestone)
         if async_mode == AsyncMode.DISABLED:
             save(state_dict, checkpoint_id=checkpoint_id, storage_writer=writer)
             return None
@@ -51,13 +64,22 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
             pinned = {"async_checkpointer_type": AsyncCheckpointerType.PROCESS, "async_stager": self.stager}
         return async_save(state_dict, checkpoint_id=checkpoint_id, storage_writer=writer, process_group=self.pg, **pinned)
 
+    def _save_last_step(self, curr_step: int) -> None:
+        super()._save_last_step(curr_step)
+        if self._memory:
+            dcp_memory.wait(self.folder)
+
     @torch.no_grad()
     def _load(self, step: int = -1) -> bool:
-        newest = latest(self.folder)
+        newest = dcp_memory.latest(self.folder) if self._memory else latest(self.folder)
         if newest is None:
-            return bool(super()._load(step))  # what a first start begins with
+            return bool(super()._load(step))  # `initial_load_path`, if any
         states = self._states_to_load(model_only=(newest if step == -1 else step) == 0)
-        load(states, storage_reader=StorageReader(self.folder, None if step == -1 else step))
+        wanted = None if step == -1 else step
+        if not self._memory:
+            load(states, storage_reader=StorageReader(self.folder, wanted))
+        elif dcp_memory.load(states, self.folder, wanted) is None:  # the only snapshot was corrupt
+            return bool(super()._load(step))
         self.states[MODEL].load_state_dict(states)
         return True
 
