@@ -30,18 +30,20 @@ def free_port() -> int:
 
 
 @contextlib.contextmanager
-def namespaces() -> Iterator[list[str]]:
-    """Two network namespaces joined by a veth pair, with no route anywhere else."""
-    names = [f"unbroken-{os.getpid()}-{index}" for index in range(2)]
-    commands = [f"netns add {name}" for name in names] + [f"link add wire netns {names[0]} type veth peer name wire netns {names[1]}"]
+def namespaces(count: int = 2) -> Iterator[list[str]]:
+    """Network namespaces on a bridge in one more namespace, with no route anywhere else."""
+    switch, *names = [f"unbroken-{os.getpid()}-{index}" for index in range(count + 1)]
+    commands = [f"netns add {switch}", f"-n {switch} link add name hub up type bridge"]
     for index, name in enumerate(names, 1):
+        commands += [f"netns add {name}", f"-n {switch} link add port{index} type veth peer name wire netns {name}"]
+        commands += [f"-n {switch} link set port{index} master hub up"]
         commands += [f"-n {name} addr add 10.77.0.{index}/24 dev wire", f"-n {name} link set wire up", f"-n {name} link set lo up"]
     try:
         for command in commands:
             subprocess.run(["ip", *command.split()], check=True)
         yield names
     finally:
-        for name in names:
+        for name in (*names, switch):
             subprocess.run(["ip", "netns", "del", name], check=False)
 
 
@@ -56,6 +58,7 @@ class Node:
 
     def __init__(self, folder: Path, args: list[str], env: dict[str, str], command: list[str] | None = None) -> None:
         folder.mkdir()
+        self.index = 0
         self._err = folder / "err"
         self._runtime = tempfile.mkdtemp(prefix="ub", dir="/tmp")
         env = env | {"XDG_RUNTIME_DIR": self._runtime}
@@ -129,10 +132,11 @@ class Cluster(contextlib.ExitStack):
             enter = ["ip", "netns", "exec", self._spaces[index], "unshare", "--uts", "sh", "-c", f'hostname host{index}; exec "$@"', "sh"]
             command = [*enter, sys.executable, "-m", "unbroken", "run"]
         node = Node(self._folder / f"launch-{len(self._started)}", args, self._env, command)
+        node.index = index
         self._started.append(node)
         self.callback(node.close)
         if index == 0 and nodes != 1 and self._backend == "c10d" and not self._torchrun:
-            self.until(lambda: "waiting for other nodes" in node.stderr or ": ranks " in node.stderr, "node 0 listens")
+            self.until(lambda: any(text in node.stderr for text in ("waiting for other nodes", ": ranks ", "as a spare")), "node 0 listens")
         return node
 
     def until(self, condition, what: str) -> None:
