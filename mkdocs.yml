@@ -8,7 +8,7 @@ nav:
   - getting-started.md
   - support.md
   - Training: [porting.md, run.md, data.md, metrics.md]
-  - Frameworks: [huggingface.md, lightning.md, fsdp.md, dcp.md, engines.md]
+  - Frameworks: [huggingface.md, lightning.md, sharding.md, fsdp.md, dcp.md, engines.md]
   - Clusters: [clusters.md, nodes.md, devices.md, planning.md, health.md]
   - Storage: [storage.md, copies.md, importing.md, history.md]
   - troubleshooting.md

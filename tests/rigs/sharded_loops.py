@@ -122,6 +122,8 @@ def pipeline(layout):
     """Return this rank's stages, whose parameters all have the same names, a function for forward and backward, and the data mesh."""
     mesh = init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("pp", "dp"))
     nets, place = [Net() for _ in range(2 if layout == "pipeline" else 4)], mesh["pp"].get_local_rank()
+    for net in nets[1:]:
+        net[2] = nn.GroupNorm(1, 2)  # torch infers shapes on uninitialized inputs, which would end up in running statistics
     nets = {i: shard(net, mesh["dp"]) if mesh["dp"].size() > 1 else net for i, net in enumerate(nets) if i % 2 == place}
     stages = [PipelineStage(net, i, 2 * len(nets), CPU, group=mesh["pp"].get_group()) for i, net in nets.items()]
     kind = partial(Schedule1F1B, *stages) if layout == "pipeline" else partial(ScheduleInterleaved1F1B, stages)

@@ -31,6 +31,7 @@ def allow_fsdp_on_cpu():
             self.distributed_type = PartialState._shared_state["distributed_type"] = DistributedType.FSDP
             self.fsdp_plugin = fsdp_plugin
 
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # FSDP1 rejects "cpu:0"
     AcceleratorState.__init__ = choose_fsdp
     ParallelismConfig._validate_accelerator = lambda *_: None
 
