@@ -79,7 +79,9 @@ def report_page(title: str, ledger: Ledger, cost: Cost | None) -> str:
         shapes.append(f'<path {path} fill="{colour}"><title>{name}</title></path>')
     for one in ledger.incidents:
         hint = escape(f"step {one.step}: {one.kind}, {one.detail}")
-        shapes.append(f'<path d="M{_x(one.at_s / ledger.wall_s)},{_TOP - 3}l-5,-10h10z" fill="currentColor"><title>{hint}</title></path>')
+        shapes.append(
+            f'<path d="M{_x(one.at_s / (ledger.wall_s or 1))},{_TOP - 3}l-5,-10h10z" fill="currentColor"><title>{hint}</title></path>'
+        )
     chart = _chart("Share of the time by cause", shapes, {i / 4: duration(ledger.wall_s * i / 4) for i in range(5)}, 0, COLUMNS)
     lines = [f"{ledger.summary()}.", *(cost_lines(cost) if cost else []), *ledger.notes]
     return _page(title, lines, chart, cause_rows(ledger, cost), incident_rows(ledger))
