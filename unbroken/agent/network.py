@@ -20,7 +20,7 @@ from zmq.utils import z85
 
 from unbroken.agent.peer_messages import ToCoordinator, ToFollower
 from unbroken.core.errors import Refused
-from unbroken.core.hosts import NODE_TIMEOUT_S, is_loopback
+from unbroken.core.hosts import is_loopback, node_timeout_s
 from unbroken.core.limits import CONNECT_TIMEOUT_S
 from unbroken.core.messages import Join
 from unbroken.core.ports import Clock
@@ -38,7 +38,7 @@ def new_socket(context: zmq.Context[Any], kind: int) -> Any:
     socket.linger = 0
     socket.maxmsgsize = MAX_PEER_MESSAGE_BYTES
     socket.heartbeat_ivl = 1000
-    socket.heartbeat_timeout = int(NODE_TIMEOUT_S * 1000)
+    socket.heartbeat_timeout = int(node_timeout_s() * 1000)
     return socket
 
 

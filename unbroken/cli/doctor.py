@@ -12,6 +12,7 @@ from unbroken.core.ports import SystemClock, whole_environment
 
 if TYPE_CHECKING:
     from unbroken.health.doctor.examine import Report
+    from unbroken.health.doctor.findings import Finding
 
 STYLES = {"ok": "green", "warning": "yellow", "problem": "red"}
 
@@ -47,12 +48,27 @@ def command(
         if directory is not None and is_object(directory):
             report = examine_place(directory, SystemClock())
         else:
-            report = examine(local_path(directory) if directory is not None else None, preload_in_force(), SystemClock())
+            report = examine(local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts()])
         if as_json:
             print_json(report)
         else:
             _print(report)
     raise typer.Exit(0 if report.ok else 1)
+
+
+def _timeouts() -> Finding:
+    from unbroken.cluster.settings import LAUNCH
+    from unbroken.core.hosts import Timeouts
+    from unbroken.core.settings import find_file, gather, read_file
+    from unbroken.health.doctor import checks
+    from unbroken.health.doctor.findings import judged
+    from unbroken.training.config import RUN
+
+    try:
+        launch, run = (gather(table, {}, read_file(find_file())) for table in (LAUNCH, RUN))
+    except ValueError as error:
+        return judged("timeouts", "not checked", warning=str(error))
+    return checks.timeouts(Timeouts(launch["node_timeout_s"].value), run["collective_timeout"].value, run["hang_timeout"].value)
 
 
 def _print(report: Report) -> None:

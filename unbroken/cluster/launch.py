@@ -33,7 +33,7 @@ from unbroken.cluster.progress import ProgressMonitor, last_told
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import ROUND_VARIABLE, Timeouts
+from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE, Timeouts
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
@@ -350,6 +350,7 @@ def _make_agent(command: Command, around: Surroundings) -> ElasticAgent:
     config, endpoint = command.config, command.endpoint
     assert config.logs_specs is not None, "torchrun's config always has them"
     if endpoint is not None:
+        os.environ[NODE_TIMEOUT_VARIABLE] = str(endpoint.rules.timeouts.node_s)
         # TorchElastic asks a handler for the run id. This one is never asked to meet, so it opens no connection.
         idle = StaticTCPRendezvous(endpoint.host, endpoint.port, 0, config.max_nodes, config.run_id, 0)
         spec = _worker_spec(config, command.program, idle)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
-from unbroken.core.hosts import MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
+from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.intervals import to_seconds
 from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
 
@@ -30,8 +30,8 @@ def _seconds(value: Any) -> float:
 
 
 def _node_timeout(value: Any) -> float:
-    if not MIN_NODE_TIMEOUT_S <= (seconds := _seconds(value)) <= 3600:
-        raise ValueError(f"give {MIN_NODE_TIMEOUT_S:g} to 3600 seconds")
+    if not MIN_NODE_TIMEOUT_S <= (seconds := _seconds(value)) <= MAX_NODE_TIMEOUT_S:
+        raise ValueError(f"give {MIN_NODE_TIMEOUT_S:g} to {MAX_NODE_TIMEOUT_S:g} seconds")
     return seconds
 
 
@@ -76,7 +76,7 @@ LAUNCH = Table(
         Setting(
             name="node_timeout_s",
             default=NODE_TIMEOUT_S,
-            accepts=f"seconds, from {MIN_NODE_TIMEOUT_S:g} to 3600",
+            accepts=f"seconds, from {MIN_NODE_TIMEOUT_S:g} to {MAX_NODE_TIMEOUT_S:g}",
             help="A node that is silent for this long is lost. The other timeouts between launchers derive from it.",
             check=_node_timeout,
         ),

@@ -9,10 +9,13 @@ import socket
 import struct
 from dataclasses import dataclass
 
+from unbroken.core.ports import environment
+
 NODE_TIMEOUT_S = 30.0
 """A node that is silent for this long is lost. A node whose connections close is noticed sooner."""
 
-MIN_NODE_TIMEOUT_S = 4.0
+MIN_NODE_TIMEOUT_S, MAX_NODE_TIMEOUT_S = 4.0, 3600.0
+NODE_TIMEOUT_VARIABLE = "UNBROKEN_NODE_TIMEOUT_S"
 
 ROUND_VARIABLE = "UNBROKEN_ROUND"
 """Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
@@ -40,6 +43,14 @@ class Timeouts:
     def lease_s(self) -> float:
         """The time after which a lease that is not renewed expires."""
         return self.node_s / 2
+
+
+def node_timeout_s() -> float:
+    """Return the setting as the launcher exports it to workers and agents, or the default."""
+    try:
+        return max(MIN_NODE_TIMEOUT_S, min(MAX_NODE_TIMEOUT_S, float(environment(NODE_TIMEOUT_VARIABLE))))
+    except ValueError:
+        return NODE_TIMEOUT_S
 
 
 def listen(host: str, port: int) -> socket.socket:

@@ -98,3 +98,10 @@ def test_for_people_each_remedy_stands_below_what_was_seen(tmp_path: Path) -> No
     command = [sys.executable, "-m", "unbroken", "doctor", str(tmp_path / "new")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
     assert "does not exist yet: a run will create it" in done.stdout
+
+
+@pytest.mark.parametrize(("seconds", "remedy"), [("30", ""), ("20m", "raise collective_timeout and hang_timeout")])
+def test_I12_timeouts_in_the_wrong_order_get_a_warning(monkeypatch: pytest.MonkeyPatch, seconds: str, remedy: str) -> None:
+    monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", seconds)
+    (found,) = [one for one in doctor()["findings"] if one["name"] == "timeouts"]
+    assert found["remedy"].partition(" to ")[0] == remedy

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from unbroken.core.limits import PACK_BYTES
+from unbroken.core.hosts import Timeouts
+from unbroken.core.limits import HANG_FLOOR_S, PACK_BYTES
 from unbroken.health.doctor.findings import Finding, judged, size
 
 GIB: Final = 1 << 30
@@ -225,3 +226,12 @@ def writable(path: str, error: str) -> Finding:
     return judged(
         "disk promises", f"{path} cannot be written: {error}", problem="mount it writable, change its owner, or choose another folder"
     )
+
+
+def timeouts(nodes: Timeouts, collective_s: float, hang_s: float | str | None) -> Finding:
+    """Check that a lost node is recognised before the ranks that wait for it time out (I12)."""
+    seen = f"lease renewal {nodes.renew_s:g} s, lease expiry {nodes.lease_s:g} s, node {nodes.node_s:g} s, collective {collective_s:g} s"
+    limits = {"collective_timeout": collective_s, "hang_timeout": HANG_FLOOR_S if hang_s == "auto" else hang_s}
+    short = " and ".join(name for name, seconds in limits.items() if isinstance(seconds, float) and seconds < nodes.node_s)
+    remedy = f"raise {short} to node_timeout_s ({nodes.node_s:g} s), or a shorter network outage can restart the workers"
+    return judged("timeouts", seen, warning=remedy if short else "")

@@ -32,9 +32,9 @@ class Report(Struct, frozen=True, kw_only=True):
     findings: tuple[Finding, ...]
 
 
-def examine(directory: str | None, preload: Sequence[str], clock: Clock) -> Report:
+def examine(directory: str | None, preload: Sequence[str], clock: Clock, settings: Sequence[Finding] = ()) -> Report:
     """Check this host and, if given, a run folder's place. Takes as long as importing the `preload` modules and writing 64 MiB."""
-    findings = [*_software(preload), *_machine(), *_limits(), *_meeting(clock)]
+    findings = [*_software(preload), *_machine(), *_limits(), *_meeting(clock), *settings]
     if directory is not None:
         findings += _place(os.path.abspath(directory), clock)
     return Report(ok=all(one.status != "problem" for one in findings), directory=directory, findings=tuple(findings))
