@@ -92,9 +92,10 @@ campaign-exact: $(STAMP) ## The long form of the exactness tests.
 campaigns: campaign-exact $(ENGINES) servers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 -m slow
 
-campaign-crash: $(STAMP) servers ## A writer of checkpoints is ended in some 2,900 ways (kills, power losses, failing disks and servers): nothing may be lost.
+campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.
 	$(BIN)/python -W ignore -m bench.crash > bench/results/crash.json.new || (cat bench/results/crash.json.new; exit 1)
 	mv bench/results/crash.json.new bench/results/crash.json
+	$(BIN)/python -W ignore -m bench.crash --kinds nodes --points 10000 > bench/results/crash_nodes.json
 
 fuzz: $(STAMP) ## The long form of the parsers' fuzz tests, about 20 minutes.
 	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 tests/fuzz

@@ -384,7 +384,7 @@ class Repository:
         if base is not None:
             with suppress(Damaged):  # safe: then this one is stored whole; who reads that one is told
                 manifests = [load_manifest(self.tier, ref, base) for ref in manifests_of(base, node)]
-                if condemned_objects(self.log.state).isdisjoint(pack_ends(manifests)):
+                if (condemned_objects(self.log.state) | self._condemned_elsewhere()).isdisjoint(pack_ends(manifests)):
                     return Encoder(encoding, self.tier, key_of(base), manifests, remembered)
         return Encoder(encoding, self.tier, (-1, -1), [])
 

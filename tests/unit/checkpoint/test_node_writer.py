@@ -257,3 +257,11 @@ def test_a_copy_repairs_the_index_a_manifest_and_a_pack(tmp_path: Path) -> None:
         tier.delete(path)
     report = repair(tier, copy, "main", writer=WRITER, clock=StillClock())
     assert report.ok and {fault.path for fault in report.faults} == lost
+
+
+def test_no_delta_is_based_on_a_pack_that_another_lineage_condemned() -> None:
+    cluster, deltas = Cluster.start(tier := MemoryTier(), 3), FullEvery(100)
+    first = cluster.save(1, spread(training(1), 1, (3,), 3), full_every=deltas)
+    pack = cluster.repository.manifests(first)[1].chunks[0].pack
+    Repository(tier, cluster.repository.facts, Log.open(tier, "other")).condemn(1, 0, [pack], "bad", writer=WRITER, clock=StillClock())
+    assert pack not in objects_of(cluster.repository, [cluster.save(2, spread(training(2), 2, (3,), 3), full_every=deltas)])
