@@ -23,12 +23,20 @@ CONFIG = Checkpointer.Config(enable=True, interval=2, keep_latest_k=3, last_save
 
 
 class Samples(torch.utils.data.IterableDataset):
-    """An endless stream. torchtitan's loader saves each rank's position."""
+    """An endless stream. torchtitan's loader saves each rank's position through `state_dict`."""
+
+    position = 0
 
     def __iter__(self) -> Iterator[torch.Tensor]:
-        data = torch.Generator().manual_seed(dist.get_rank())
         while True:
-            yield torch.randn(8, generator=data)
+            self.position += 1
+            yield torch.randn(8, generator=torch.Generator().manual_seed(self.position * dist.get_world_size() + dist.get_rank()))
+
+    def state_dict(self) -> dict:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict) -> None:
+        self.position = state["position"]
 
 
 class TrainState:

@@ -96,8 +96,9 @@ def newest(folder: Path) -> tuple[int, str]:
 
 def starts(folder: Path) -> list[tuple[int, str]]:
     """Return the step and source that each generation began with."""
-    first_lines = [json.loads(path.read_text().partition("\n")[0])["record"] for path in sorted(folder.glob("**/journal/*.jsonl"))]
-    return [(record["base_step"], record["source"]) for record in first_lines]
+    lines = [line for path in sorted(folder.glob("**/journal/*.jsonl")) for line in path.read_text().splitlines()]
+    records = [json.loads(line).get("record", {}) for line in lines]
+    return [(record["base_step"], record["source"]) for record in records if record.get("type") == "begin"]
 
 
 class _Everywhere(dict[str, Callable[[], None]]):
