@@ -23,11 +23,16 @@ from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core import messages as m
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
+from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.disk import DiskTier
 
 
 class Follower(NodeAgent):
-    """Decides nothing. If it loses the coordinator, it disconnects its workers, which then attach again as after any agent failure."""
+    """Decides nothing. If it loses the coordinator, it disconnects its workers, which then attach again as after any agent failure.
+
+    If its node is given other ranks, as when a job shrinks, it is retired: it has no workers, but offers its snapshots until the job has
+    resumed and no longer needs them.
+    """
 
     def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
         super().__init__(folder, lock, listener, first_rank)
@@ -40,7 +45,7 @@ class Follower(NodeAgent):
         self._reported: Inventory | None = None
         self._held: set[MemoryCut] = set()
         self._world_size = 0
-        self._is_training = False
+        self._is_training = self._is_retired = self._has_resumed = False
         self._memory = NodeMemory(self._clock, self._server.wake)
         self._persister = ThreadPoolExecutor(1, "persist", initializer=yield_to_others)
         self._writer = NodeWriter(DiskTier(self._directory), folder.lineage)
@@ -59,6 +64,8 @@ class Follower(NodeAgent):
         self._send(m.Journal(generation=self.generation, records=tuple(events)))
 
     def _turn(self) -> None:
+        if self._is_retired and self._has_resumed and not self._held:
+            self._end()
         if self._socket is None:
             return
         for message in self._socket.receive():
@@ -69,7 +76,7 @@ class Follower(NodeAgent):
                 self._tasks.append(self._persister.submit(self._run, message))
                 self._tasks[-1].add_done_callback(lambda _: self._server.wake())
             elif isinstance(message, CopyPart):
-                self._memory.start_copy(message)
+                self._memory.start_copy(message, Routes.load(self._directory, self._folder.lineage, self._first_rank))
             else:
                 self._server.tell(message.message, message.rank)
         while self._tasks and self._tasks[0].done():
@@ -124,6 +131,13 @@ class Follower(NodeAgent):
     def _is_persisting(self) -> bool:
         return self._directive.phase != "idle" and bool(self._held)
 
+    def _retire(self) -> None:
+        self._is_retired, self._has_resumed = True, False
+
+    def _require_member(self, client: Client) -> None:
+        if not self._is_retired:
+            only_workers(client)
+
     def _close(self) -> int:
         self._disconnect()
         self._memory.close()
@@ -134,9 +148,10 @@ class Follower(NodeAgent):
     # Answers
 
     def _join(self, client: Client, message: m.Join) -> None:
-        only_workers(client)
+        self._require_member(client)
         assert client.hello is not None
-        self._world_size, self._is_training = client.hello.world_size, True
+        if client.rank >= 0:
+            self._world_size, self._is_training, self._is_retired = client.hello.world_size, True, False
         if self._socket is None or self._socket.invitation != message or not self._socket.is_connected:
             self._disconnect()
             self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
@@ -148,8 +163,8 @@ class Follower(NodeAgent):
         client.send(message)
 
     def _resumed(self, client: Client, message: m.Resumed) -> None:
-        only_workers(client)
-        self.generation = message.generation
+        self._require_member(client)
+        self.generation, self._has_resumed = message.generation, True
         self._table.discard_after(message.keep_step)
         self._hold(self._directive.hold)
         client.send(message)

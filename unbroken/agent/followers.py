@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from unbroken.agent.cluster_table import LOCAL
@@ -14,6 +15,7 @@ from unbroken.agent.server import Server
 from unbroken.core import messages as m
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import Clock
+from unbroken.health.network.routes import Routes
 
 if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
@@ -29,6 +31,7 @@ class Followers:
         self._inventories = registry.table.inventories
         self._socket: CoordinatorSocket | None = None
         self._unreachable: set[str] = set()
+        self._routes: Callable[[], Routes] = Routes
         self._published: object = None
         self._published_s = 0.0
 
@@ -59,6 +62,7 @@ class Followers:
             self._socket = CoordinatorSocket(directory, lineage, host)
             self._server.wake_on(self._socket.fd)
             self._registry.table.memory.serve(self._socket.invitation, self._socket.secret)
+        self._routes = partial(Routes.load, directory, lineage, 0)
         return self._socket.invitation
 
     def retain(self, agents: Collection[str]) -> None:
@@ -97,7 +101,7 @@ class Followers:
             self._send(agent, request)
         for agent, order in registry.copy_orders():
             if agent == LOCAL:
-                registry.table.memory.start_copy(order)
+                registry.table.memory.start_copy(order, self._routes())
             else:
                 self._send(agent, order)
         state = (registry.table.to_hold, registry.phase, registry.generation, set(self._inventories))

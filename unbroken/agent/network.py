@@ -25,7 +25,9 @@ from unbroken.core.limits import CONNECT_TIMEOUT_S
 from unbroken.core.messages import Join
 from unbroken.core.ports import Clock
 
-MAX_PEER_MESSAGE_BYTES = 256 << 20
+MAX_PEER_MESSAGE_BYTES = 80 << 20
+"""Room for the receipt of a node with 2 TB of shards, or for the largest range read."""
+
 SECRET_BYTES = 32
 
 SECRET_WAIT_S = 10.0
@@ -39,6 +41,7 @@ def new_socket(context: zmq.Context[Any], kind: int) -> Any:
     socket.maxmsgsize = MAX_PEER_MESSAGE_BYTES
     socket.heartbeat_ivl = 1000
     socket.heartbeat_timeout = int(node_timeout_s() * 1000)
+    socket.handshake_ivl = socket.connect_timeout = socket.heartbeat_timeout
     return socket
 
 
@@ -57,7 +60,6 @@ def connect(socket: Any, host: str, port: int, secret: bytes) -> None:
     socket.curve_serverkey = zmq.curve_public(z85.encode(secret))
     socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
     socket.reconnect_ivl = -1
-    socket.connect_timeout = int(CONNECT_TIMEOUT_S * 1000)
     socket.ipv6 = not is_loopback(host)
     socket.connect(f"tcp://{host}:{port}")
 

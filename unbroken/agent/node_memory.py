@@ -23,6 +23,7 @@ from unbroken.core.ports import Clock, environment
 from unbroken.core.records import EventRecord
 from unbroken.core.slots import Slot
 from unbroken.core.snapshot import NodeSnapshot
+from unbroken.health.network.routes import Routes
 
 if TYPE_CHECKING:  # a single node does not load ZeroMQ
     from unbroken.agent.transfer import PeerSource, SnapshotServer
@@ -105,9 +106,10 @@ class NodeMemory:
         with peer_sources(self._secret, snapshot, parts) as sources:
             yield sources
 
-    def start_copy(self, order: CopyPart) -> None:
+    def start_copy(self, order: CopyPart, routes: Routes) -> None:
         """Copy another node's part of a snapshot in the background."""
-        self._copier.submit(self._copy, order)
+        parts = tuple(replace(part, faster_host=routes.address(part.ranks[0], "")) for part in order.parts)
+        self._copier.submit(self._copy, replace(order, parts=parts))
 
     def is_copy_done(self, snapshot: SnapshotId) -> bool:
         """Return True if the copy has succeeded or failed."""

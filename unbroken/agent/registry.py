@@ -53,6 +53,7 @@ class SnapshotRegistry:
         self._announced: set[Stamp] = set()
         self._fates: dict[Stamp, str] = {}
         self._draining: MemoryCut | None = None
+        self._submitted_in = -1  # the generation in which `_draining` was submitted
         self._forgotten: MemoryCut | None = None
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
@@ -169,7 +170,7 @@ class SnapshotRegistry:
         self._tell_overtaken()
         waiting = self._next()
         if self._draining is None and waiting is not None:
-            self._draining = waiting
+            self._draining, self._submitted_in = waiting, self.generation
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
             self.persister.submit(PersistJob(waiting, self._folder.repository, journal, self.table.memory, parts, self.receipts))
 
@@ -182,6 +183,8 @@ class SnapshotRegistry:
         """Record and broadcast the outcome of a persist job."""
         step, generation, milestone = _stamp(outcome.cut)
         left_behind = outcome.cut is self._forgotten or (generation < self.generation and step > self._base_step)
+        # a save that spanned a restart may have failed with a lost node, whose share can now be written from its copy
+        is_retried = self._submitted_in < self.generation and self._is_base(_stamp(outcome.cut)) and not outcome.is_poisoned
         self._draining = self._forgotten = None
         if not outcome.error:
             self._set_fate(_stamp(outcome.cut), "committed")
@@ -189,7 +192,7 @@ class SnapshotRegistry:
             self._last_milestone = step if milestone else self._last_milestone
             root, seconds = outcome.state_root, outcome.seconds
             self._tell(Committed(step=step, generation=generation, milestone=milestone, state_root=root, seconds=seconds))
-        elif not left_behind:  # else nobody waits for it any more
+        elif not left_behind and not is_retried:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
                 self.table.drop(outcome.cut)

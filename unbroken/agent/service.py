@@ -229,7 +229,7 @@ class NodeAgent(ABC):
         client.send(m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
 
     def _find_slots(self, client: Client, message: m.FindSlots) -> None:
-        only_workers(client)
+        self._require_member(client)
         self._memory.update(self._table)
         for cut in self._table.partial_cuts():
             if (cut.generation, cut.step, cut.milestone) == (message.generation, message.step, message.milestone):
@@ -246,8 +246,16 @@ class NodeAgent(ABC):
     def _dismiss(self, client: Client, message: m.Dismiss) -> None:
         if message.keeper_pid not in self._server.keepers or self._server.ranks:
             raise Refused("this agent serves another launcher")
-        self._end()
+        self._retire()
         client.send(message)
+
+    def _retire(self) -> None:
+        """Make way for the agent that serves this node under its new ranks."""
+        self._end()
+
+    def _require_member(self, client: Client) -> None:
+        """Raise UnbrokenError unless the client may speak for this node."""
+        only_workers(client)
 
 
 def only_workers(client: Client) -> None:

@@ -32,7 +32,7 @@ BLOCK_BYTES = 4 << 20
 """Larger pieces are read in several requests."""
 
 MAX_REQUEST_BYTES = 16 << 20
-MAX_READ_BYTES = 128 << 20
+MAX_READ_BYTES = 72 << 20
 MAX_READERS = 256
 """The server remembers which pieces it has verified for this many connections."""
 

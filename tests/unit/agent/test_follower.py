@@ -4,14 +4,18 @@ import math
 import os
 import random
 import signal
+import socket
 import struct
 
 import pytest
+import zmq
 from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import FakeJob, FakeRank, kill, lives, open_run, run_folder, status, until
+from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket, read_secret
 from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
+from unbroken.core.ports import SystemClock
 from unbroken.store.packs.stored_state import StoredState
 
 SHARD, SHARD_BYTES = "/model/parameters/shard", 700_000
@@ -49,7 +53,7 @@ class ThreeNodes(FakeJob):
             rank.state |= {SHARD: shard_of(rank.rank), f"/stage{rank.rank}": b"s"}
         self.agents = [rank.hello(keeper_pid=os.getpid()) for rank in self.ranks]
         plan = self.ranks[0].begin(followers={self.agents[rank].agent_id: (rank,) for rank in (1, 2)}, **begin)
-        invitation = self.ranks[0].ask(m.Listen(host="localhost"), m.Join)
+        self.invitation = invitation = self.ranks[0].ask(m.Listen(host="localhost"), m.Join)
         for rank in self.ranks[1:]:
             rank.ask(invitation, m.Join)
             rank.ask(m.Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1), m.Resumed)
@@ -102,6 +106,31 @@ def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     job.ranks[2].state["/b"] = b"x"
     job.snapshot()
     assert all("diverged" in (text := rank.expect(m.Failed).text) and "/b (ranks 2)" in text for rank in job.ranks)
+
+
+def test_each_port_drops_bad_clients_and_saves_continue(job):
+    secret = read_secret(job.directory, job.invitation.secret_file, SystemClock())
+    question = m.FindSlots(generation=0, step=1)
+    for port in (job.invitation.port, *(rank.ask(question, m.FindSlots).parts[0].port for rank in job.ranks[:2])):
+        with socket.create_connection(("127.0.0.1", port)) as raw:
+            raw.sendall(b"garbage" * 100)
+        for key in (None, b"x" * 32, secret):
+            with (
+                zmq.Context() as context,
+                new_socket(context, zmq.DEALER) as client,
+                client.get_monitor_socket(zmq.EVENT_DISCONNECTED) as dropped,
+            ):
+                if key is None:
+                    client.connect(f"tcp://127.0.0.1:{port}")
+                else:
+                    connect(client, "127.0.0.1", port, key)
+                if key == secret:
+                    client.send(b"malformed")
+                    client.send(bytes(MAX_PEER_MESSAGE_BYTES + 1), copy=False)
+                assert dropped.poll(60_000), "the connection was not closed"
+                client.disable_monitor()
+    job.train(1)
+    assert job.save().step == 2
 
 
 def test_I3_nan_or_corruption_in_a_followers_shard_is_not_committed(job):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TypeVar
 
 from msgspec import Struct
@@ -18,6 +18,7 @@ from unbroken.agent.channel import local_agents
 from unbroken.agent.peer_copy import complete_set
 from unbroken.core import os as host
 from unbroken.core.errors import NoCheckpoint, Refused, UnbrokenError
+from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
@@ -29,6 +30,7 @@ from unbroken.training.recovery.sources import InMemory
 from unbroken.training.step.exchange import Exchange
 
 T = TypeVar("T")
+Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)
 
 RELATIVE = "A relative path means another folder in each working directory (Hydra makes one per start): give an absolute path"
 
@@ -50,7 +52,7 @@ class Nodes:
 
     Attributes:
         groups: The ranks of each node, rank 0's node first.
-        followers: The ranks of the other nodes, by the id of their agent.
+        followers: The ranks of the other nodes, by the id of their agent. A retired agent (see `Follower`) has none.
     """
 
     def __init__(self, exchange: Exchange, directory: str, lineage: str, clock: Clock) -> None:
@@ -59,6 +61,7 @@ class Nodes:
         self._lineage = lineage
         self._clock = clock
         self._hosts: list[str] = []
+        self._retired: list[AgentClient] = []
         self.groups = [tuple(range(exchange.world_size))]
         self.followers: dict[str, tuple[int, ...]] = {}
 
@@ -98,13 +101,17 @@ class Nodes:
             start = exchange.rank == first_rank
             return AgentClient.open(self._directory, hello, self._clock, start=start, lineage=self._lineage, first_rank=first_rank)
 
-        if len(self.groups) > 1:
+        is_cluster = len(self.groups) > 1 or bool(environment(ROUND_VARIABLE))  # it may have shrunk to one node
+        if is_cluster:
             self._on_each_node(lambda: self._dismiss_stale_agents(hello.keeper_pid))
         opened = self._on_each_node(open_link)
         link = together(exchange, lambda: opened or open_link())
-        if len(self.groups) > 1:
-            ids = exchange.share(link.agent_id, str)
-            self.followers = {ids[ranks[0]]: ranks for ranks in self.groups[1:]}
+        if is_cluster:
+            ids = exchange.share([one.agent_id for one in (link, *self._retired)], list[str])
+            active = {ids[ranks[0]][0]: ranks for ranks in self.groups[1:]}
+            self.followers = {retired: () for of_rank in ids for retired in of_rank[1:]}
+            self.followers |= active
+            self._close_retired(active)  # another node on this machine has taken over their ranks
         return link
 
     def request_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
@@ -129,6 +136,7 @@ class Nodes:
             listen = Listen(host=environment("MASTER_ADDR") or host.hostname())
             answer = self._on_each_node(lambda: None if self.first_rank else link.ask(listen, Join)[0])
             invitation = self._exchange.share(answer, Join | None)[0]
+            self._ask_retired(invitation)
             self._on_each_node(lambda: link.ask(invitation, Join) if self.first_rank else None)
 
     def locate(self, link: AgentClient, plan: Plan) -> InMemory:
@@ -137,25 +145,42 @@ class Nodes:
             return InMemory(plan.slots)
         from unbroken.agent.network import read_secret  # a single node does not load ZeroMQ
 
+        question = FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone)
+
         def ask() -> tuple[FindSlots, bytes]:
-            found = link.ask(FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone), FindSlots)[0]
+            found = link.ask(question, FindSlots)[0]
             return found, read_secret(self._directory, found.secret_file, self._clock)
 
         found, secret = together(self._exchange, ask)
         first = self.first_rank
-        parts = self._exchange.share(found.parts if self._exchange.rank == first else (), tuple[SnapshotPart, ...])
+        here = [part for answer in (found, *self._ask_retired(question)) for part in answer.parts]
+        parts = self._exchange.share(here if self._exchange.rank == first else (), tuple[SnapshotPart, ...])
         routes = Routes.load(self._directory, self._lineage, first)
         order = routes.prefer([*range(first + 1, len(parts)), *range(first)])  # each node starts with another peer
         others = [replace(part, faster_host=routes.address(node, "")) for node in order for part in parts[node]]
         if plan.source == "memory" and not complete_set([*parts[first], *others], plan.stored_world_size):
             return InMemory()
-        return InMemory(found.slots, [*found.parts[1:], *others], secret)
+        return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret)
 
     def resumed(self, link: AgentClient, plan: Plan) -> None:
         """Tell the followers that the plan's generation is open."""
         if self.followers:
             message = Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1)
+            self._ask_retired(replace(message, keep_step=-1) if plan.state_root else message)  # free their memory if the step is durable
+            self._close_retired(self.followers)
             self._on_each_node(lambda: link.ask(message, Resumed) if self.first_rank else None)
+
+    def _ask_retired(self, message: Echoed) -> list[Echoed]:
+        answers = []
+        for link in self._retired:
+            with contextlib.suppress(UnbrokenError, OSError):  # its parts are then read from a copy or from storage
+                answers.append(link.ask(message, type(message))[0])
+        return answers
+
+    def _close_retired(self, agents: Container[str]) -> None:
+        for link in [link for link in self._retired if link.agent_id in agents]:
+            self._retired.remove(link)
+            link.close()
 
     def _ask_for_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
         try:
@@ -202,13 +227,18 @@ class Nodes:
         return together(self._exchange, act)
 
     def _dismiss_stale_agents(self, keeper_pid: int) -> None:
-        """End the agent that served this launcher under other ranks. torchrun may reorder nodes, and an old coordinator holds the lease."""
+        """Retire the agents that served this launcher under other ranks. A former coordinator must exit, because it holds the lease."""
         hello = Hello(role="observer", pid=host.current_pid())
         for first_rank in set(local_agents(self._directory, self._lineage)) - {self.first_rank}:
             with contextlib.suppress(UnbrokenError, OSError):  # it is gone already, or belongs to another node on this machine
                 link = AgentClient.open(self._directory, hello, self._clock, start=False, lineage=self._lineage, first_rank=first_rank)
-                with contextlib.closing(link):
+                with contextlib.ExitStack() as stack:
+                    stack.callback(link.close)
                     link.ask(Dismiss(keeper_pid=keeper_pid), Dismiss)
+                    if first_rank:
+                        self._retired.append(link)
+                        stack.pop_all()
+                        continue
                     deadline_s = self._clock.monotonic() + REPLY_TIMEOUT_S
                     while link.lost is None and self._clock.monotonic() < deadline_s:
                         self._clock.sleep(0.01)
