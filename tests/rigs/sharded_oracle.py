@@ -1,4 +1,4 @@
-"""Train sharded models with `Run`, and assert after each step that the weights are those of plain, unsharded PyTorch.
+"""Train sharded models with `Run`, and assert after each step that the gradients and weights are those of plain, unsharded PyTorch.
 
 argv: a folder, and a JSON object of `Case` fields by run name.
 """
@@ -24,6 +24,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader, DistributedSampler
 
 import unbroken
+from unbroken.training.step import clipping
 
 BATCH, MAX_NORM = 24, 0.05
 DEVICE = os.environ.get("SHARDED_DEVICE", "cpu")
@@ -93,8 +94,16 @@ def shard(model: nn.Sequential, case: Case) -> None:
     assert model[0].weight.to_local().numel() <= 7 * -(-12 // (shards * case.tp))
 
 
+def whole(value: torch.Tensor) -> torch.Tensor:
+    return (value.full_tensor() if isinstance(value, DTensor) else value).cpu()
+
+
 def weights(model: nn.Module) -> dict[str, torch.Tensor]:
-    return {name: (value.full_tensor() if isinstance(value, DTensor) else value).cpu() for name, value in model.state_dict().items()}
+    return {name: whole(value) for name, value in model.state_dict().items()}
+
+
+def gradients_of(model: nn.Module) -> dict[str, torch.Tensor]:
+    return {name: whole(p.grad) for name, p in model.named_parameters() if p.grad is not None}
 
 
 def plain_step(model: nn.Module, inputs: dict[int, torch.Tensor], *, clip: bool, dtype: torch.dtype = torch.float32) -> None:
@@ -143,6 +152,8 @@ def train(folder: str, case: Case) -> None:
         run = unbroken.Run(folder, model=model, optimizer=optimizer, data=make_data(case), **options)
     plain.load_state_dict(weights(model))
     assert run.completed < case.steps
+    tolerance = {"rtol": 0, "atol": 0 if case.grad_norm == "torch" and case.tp == 1 else 1e-6}
+    optimizer.register_step_pre_hook(lambda *_: torch.testing.assert_close(gradients_of(model), gradients_of(plain), **tolerance))
     for batch in run:
         for micro in batch if case.forgets_backward else ():
             micro.weight = 0
@@ -150,15 +161,16 @@ def train(folder: str, case: Case) -> None:
             inputs = backward(model, batch)
             assert dist.get_rank() or case.first_units in (None, list(inputs))
             plain_step(plain, inputs, clip=True, dtype=torch.bfloat16 if case.mixed else torch.float32)
-            run.step(clip_grad_norm=MAX_NORM)
+            with mock.patch.object(clipping, "integer_norm", wraps=clipping.integer_norm) as integer_norm:
+                run.step(clip_grad_norm=MAX_NORM)
+            assert integer_norm.called == (case.grad_norm != "torch")  # the two norms often round alike
         else:
             with run.update() as update:
                 for _ in range(case.passes):
                     plain_step(plain, backward(model, batch), clip=False)
                     update.reduce()
                     optimizer.step()
-        is_exact = case.grad_norm == "torch" and case.tp == 1
-        torch.testing.assert_close(weights(model), weights(plain), rtol=0, atol=0 if is_exact else 1e-6)
+        torch.testing.assert_close(weights(model), weights(plain), **tolerance)
     assert run.completed == case.steps
 
 
