@@ -115,6 +115,8 @@ class ModelState:
 
     def structure(self) -> dict[str, str]:
         """Return the class and options of each module. A lazy module keeps the description that it started with."""
+        if len(self._with_state_dict) < len(self.models):  # under FSDP1, extra_repr() may show the size of this rank's shard
+            return {name: sharded.class_name(module) for name, module in self.modules().items()}
         return {name: self._lazy[module][1] if module in self._lazy else _describe(module) for name, module in self.modules().items()}
 
     def items(self) -> list[Item]:

@@ -183,7 +183,7 @@ class TrainingState:
             items = [item for item in items if item.piece.pointer not in self._elsewhere]
         items = self.as_stored(self._flat.to_stored(items, self._owners()) if self._flat else items)
         for item in items if any(optimizer.is_partitioned for optimizer in optimizers.values()) else ():
-            item.is_partial = item.piece.kind == "optimizer_state"
+            item.is_partial = "/optimizer/" in item.piece.pointer
         return items
 
     def as_stored(self, items: list[Item]) -> list[Item]:
