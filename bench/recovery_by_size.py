@@ -31,6 +31,7 @@ import unbroken
 
 LAUNCHERS = {"torchrun": ["torch.distributed.run"], "unbroken": ["unbroken", "run"]}
 WIDTH = 1024
+PHASES = ("recovery", "start")
 
 
 @dataclass(frozen=True)
@@ -108,6 +109,7 @@ def repository(folder: Path) -> Any:
 def run_job(arm: str, job: Job) -> tuple[list[list[float]], dict[str, float]]:
     """Run one job. Returns each step's start and end in seconds after the kill, and other measurements."""
     from unbroken.cli.demo.story import read_accounts
+    from unbroken.core.limits import LINGER_S
 
     env = os.environ | {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     launcher = [sys.executable, "-m", *LAUNCHERS[arm], "--standalone", "--nproc-per-node=2", "--max-restarts=2"]
@@ -119,8 +121,9 @@ def run_job(arm: str, job: Job) -> tuple[list[list[float]], dict[str, float]]:
         steps = [[at - killed for at in json.loads(line)] for line in Path(folder, "steps").read_text().splitlines()]
         if arm == "unbroken":
             events = read_accounts(repository(Path(folder)))[1].events
-            found = {f"{name}_at_s": at - killed for event in events if event.name == "start" for name, at in event.at.items()}
+            found = {f"{name}_at_s": at - killed for event in events if event.name in PHASES for name, at in event.at.items()}
             found["memory_over_state"] = (shared - shared_before) / job.state_bytes
+            time.sleep(LINGER_S + 1)  # the agent frees its slots, which must not disturb the next job
     return steps, found
 
 

@@ -5,6 +5,7 @@ Ranks of a node that hold the same tensors each copy a share. Every rank fingerp
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -198,7 +199,7 @@ def _in_threads(read: Callable[[Item], bytes], items: Sequence[Item]) -> dict[Pi
     large = [item for item in items if item.nbytes > _BLOCK_BYTES]
     threads = min(torch.get_num_threads(), _MAX_THREADS, sum(item.nbytes for item in large) // _THREAD_BYTES)
     found = {}
-    if threads > 1:
+    if threads > 1 and threading.main_thread().is_alive():  # a pool takes no work in an exit handler
         with ThreadPoolExecutor(threads, "unbroken-capture") as pool:
             found = {item.piece: value for item, value in zip(large, pool.map(read, large), strict=True)}
     return found | {item.piece: read(item) for item in items if item.piece not in found}

@@ -45,6 +45,8 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
         ranks = f"{idle} of {startup.exchange.world_size} ranks"
         logger.info(f"{ranks} have nothing to compute: units={startup.num_units} was fixed when the run was created")
     logger.info(f"{config.interval}; {describe_memory(memory)}")
+    if startup.stack.is_sharded and config.peer_mb_per_s and len(startup.start.nodes.groups) > 1:
+        logger.info(f"copies of another node's shards add up to {size(memory.snapshot_bytes + memory.disk_bytes)}, if that much is free")
     if plan.source == "fresh":
         warn_of_unsaved_plateau(startup.stack.parts)
     if config.origins:

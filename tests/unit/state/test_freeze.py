@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -52,6 +54,21 @@ def test_I4_a_frozen_slot_is_ready_and_holds_what_was_frozen(slot: Slot) -> None
     assert found.keys() == STATE.keys()
     assert all(torch.equal(found[key], STATE[key]) for key in ("w", "t", "half", "none"))
     assert (found["text"], found["list"]) == (STATE["text"], STATE["list"])
+
+
+@pytest.mark.long
+def test_a_large_state_can_be_captured_while_the_interpreter_exits() -> None:
+    script = """
+import atexit, torch
+from unbroken.state.freeze import fingerprints
+from unbroken.state.tree import flatten
+torch.set_num_threads(2)
+items = flatten([torch.zeros(5 << 20), torch.ones(5 << 20)])
+in_threads = fingerprints(items)
+atexit.register(lambda: print(fingerprints(items) == in_threads))
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
+    assert done.stdout == "True\n", done.stderr
 
 
 def test_large_pieces_start_a_page() -> None:
