@@ -145,8 +145,9 @@ class OptimizerState:
 
     def strides(self) -> dict[str, tuple[int, ...]]:
         """Return the strides of non-contiguous state, such as the factors of an SVD. They decide how a matrix product rounds."""
-        tensors = {} if self.is_partitioned else self._tensors()  # the record must be equal on all ranks
-        return {pointer: tensor.stride() for pointer, tensor in tensors.items() if not tensor.is_contiguous()}
+        if self.is_partitioned or all(_is_contiguous(_state_of(member)) for member in self._members.values()):
+            return {}  # the record must be equal on all ranks, and usually no tensor has to be named
+        return {pointer: tensor.stride() for pointer, tensor in self._tensors().items() if not tensor.is_contiguous()}
 
     def restore_strides(self, strides: Mapping[str, tuple[int, ...]]) -> None:
         """Give restored tensors the memory layout that `strides()` recorded."""
@@ -253,6 +254,13 @@ class OptimizerState:
 
 def _local(optimizer: Optimizer) -> Any:
     return vars(optimizer)["optim"] if is_zero(optimizer) else optimizer
+
+
+def _is_contiguous(value: Any) -> bool:
+    """Return True if `value` is known to hold only contiguous tensors."""
+    if isinstance(value, dict):
+        return all(map(_is_contiguous, value.values()))
+    return type(value) is torch.Tensor and value.layout is torch.strided and value.is_contiguous()
 
 
 def _state_of(optimizer: Optimizer) -> dict[Any, Any]:
