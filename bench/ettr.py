@@ -5,6 +5,8 @@
 A short calibration run measures each arm. From it come the fault rate that should leave the baseline 65 %, each arm's best interval,
 and the simulator's prediction. Both arms run at the same time, each on its own half of the cores with one rank per core.
 
+unbroken takes memory snapshots at that interval, and writes checkpoints at its default one. Every fault kills a worker, none a node.
+
 ETTR is measured from outside: steps gained, times the arm's median step, over the wall time from its first step on.
 """
 
@@ -70,7 +72,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 OURS = """
 import unbroken
 data = unbroken.Batches(dataset, global_batch=8 * ranks)
-run = unbroken.Run(folder / "run", model=model, optimizer=optimizer, data=data, units=ranks, lose_at_most=f"{every} steps")
+run = unbroken.Run(folder / "run", model=model, optimizer=optimizer, data=data, units=ranks, snapshot_every=f"{every} steps")
 for batch in run:
     for micro in batch:
         micro.backward(model(micro.x, micro.y))

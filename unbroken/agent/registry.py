@@ -57,6 +57,7 @@ class SnapshotRegistry:
         self._forgotten: MemoryCut | None = None
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
+        self._has_lost_rank = False
         self._unsynced = 0
 
     @property
@@ -107,7 +108,7 @@ class SnapshotRegistry:
         self.table.discard_after(journal.generation.base_step)
         if self._current is not None:
             self.persister.sync(self._current)
-        self._current = journal
+        self._current, self._has_lost_rank = journal, False
         self._bases &= {stamp[:2] for stamp in self._held}
         self._bases.add((journal.generation.base_step, journal.generation.parent))
         self._journals[journal.generation.number] = journal
@@ -138,6 +139,8 @@ class SnapshotRegistry:
 
     def announce(self, ready: Ready) -> None:
         """Record that a rank's slot is READY, so that the snapshot's outcome is reported."""
+        if ready.memory_only:
+            return
         self._announced.add((ready.step, ready.generation, ready.milestone))
         if len(self._announced) > MAX_FATES:
             self._announced.discard(min(self._announced))
@@ -164,6 +167,7 @@ class SnapshotRegistry:
     def settle(self, gone: tuple[int, str] | None = None) -> None:
         """Update holds, the persist queue and reported outcomes from the slots. `gone` is a rank that has left, with the reason."""
         if gone is not None:
+            self._has_lost_rank = True
             self._tell_gone(*gone)
         cuts = self.cuts()
         self._hold(cuts)
@@ -246,6 +250,8 @@ class SnapshotRegistry:
         urgent = [cut for cut in waiting if cut.milestone or self._is_base(_stamp(cut))]
         if urgent:
             return min(urgent, key=_stamp)
+        if not self._folder.rules.persists_all and not self._has_lost_rank:
+            waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
         return max(waiting, key=_stamp, default=None)
 
     def _is_base(self, stamp: Stamp) -> bool:

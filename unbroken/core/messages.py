@@ -57,6 +57,7 @@ class Rules(Struct, frozen=True, kw_only=True):
         copy_keep: How many copies to keep, besides milestones.
         allow_lossy: Allow resuming from a quantised checkpoint.
         peer_bytes_per_s: The rate at which each node copies another node's snapshots. 0 turns peer copies off.
+        persists_all: Every snapshot is meant for storage, so one may be written before its `Ready` arrives.
     """
 
     allow_nonfinite: bool = False
@@ -70,6 +71,7 @@ class Rules(Struct, frozen=True, kw_only=True):
     copy_keep: int = KEEP_NEWEST
     allow_lossy: bool = False
     peer_bytes_per_s: float = 0.0
+    persists_all: bool = True
 
 
 class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
@@ -197,13 +199,14 @@ class Watched(Struct, frozen=True, kw_only=True, tag="watched"):
 
 
 class Ready(Struct, frozen=True, kw_only=True, tag="ready"):
-    """This rank has finished writing a snapshot to its slot."""
+    """This rank has finished writing a snapshot to its slot. One that is `memory_only` is persisted only after a failure."""
 
     generation: int
     step: int
     rank: int
     slot: int
     milestone: bool = False
+    memory_only: bool = False
 
 
 class Journal(Struct, frozen=True, kw_only=True, tag="journal"):

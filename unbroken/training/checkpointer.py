@@ -133,6 +133,7 @@ class Checkpointer:
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not startup.config.allow_lossy
         recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
         self._recomputed = RecomputedSteps(DiskTier(startup.directory), startup.config.lineage, plan) if recomputes else None
+        self._memory_step = -1
         self._wanted: tuple[bool, bool] | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step
         self._unconfirmed = (plan.step, False) if plan.source == "memory" else None  # the newest snapshot: (step, milestone)
@@ -226,6 +227,8 @@ class Checkpointer:
         elif first or urgent or (self._pace.due and not put_off):
             periodic_s = SLOT_WAIT_S if self._pace.is_behind else LEAVE_WAIT_S
             self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s, overlap=not (first or urgent))
+        elif (every := self._startup.config.snapshot_every) and self._counters.step % every == 0 and not (put_off or is_lost):
+            self._snapshot_in_memory()
         if (stop or last) and not is_lost:
             self._look_again(milestone, wait=not stop)
         if not first:
@@ -373,6 +376,21 @@ class Checkpointer:
         self._journal.captured(replace(taken, stall_s=stall_s))
         self._retune(stall_s)
         return True
+
+    def _snapshot_in_memory(self) -> None:
+        """Take a snapshot that is not persisted, unless it would have to wait for a slot."""
+        self._settle(wait=True)
+        step, began_s = self._counters.step, self._clock.monotonic()
+        if step in (self._saved_step, self._memory_step) or not self._snapshots.has_spare_slot():
+            return
+        self.reporter.send(self._journal, step, wait=True)
+        try:
+            pieces = self._pieces()
+        except TypeError:  # the next checkpoint reports what cannot be stored
+            return
+        if taken := self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=True, memory_only=True):
+            self._memory_step = step
+            self._journal.captured(replace(taken, stall_s=self._clock.monotonic() - began_s))
 
     def _retune(self, stall_s: float) -> None:
         if self._tuner is None:

@@ -67,6 +67,8 @@ class Options(TypedDict, total=False):
         keep_every: Also keep the first checkpoint at or after each multiple of this step count.
         keep_hours: Also keep one checkpoint per hour for this many hours.
         keep_best: Also keep the best checkpoints by a metric passed to `run.log`: "val_loss" or "accuracy max 3".
+        snapshot_every: Also take a snapshot that stays in memory this often, such as "5 steps". A failed worker then loses less work than
+            `lose_at_most`, without more writes to storage. Default: none.
         milestone_every: Step count between milestones, which are never removed. Default: none.
         full_every: Store lossless deltas, with a full checkpoint at least this often ("1000 steps" or "6h"), counted across restarts.
             Default: every checkpoint is full, although unchanged data is stored only once.
@@ -102,6 +104,7 @@ class Options(TypedDict, total=False):
     keep_every: str | None
     keep_hours: int | None
     keep_best: str | None
+    snapshot_every: str | None
     milestone_every: str | None
     peer_mb_per_s: int
     scrub_every: str | timedelta | None
@@ -138,6 +141,7 @@ class RunConfig:
     keep_best: Best | None = None
     hang_timeout: float | Literal["auto"] | None = "auto"
     log_to: tuple[Target, ...] = (Target(JSON_LINES),)
+    snapshot_every: int | None = None
     milestone_every: int | None = None
     full_every: Interval | None = None
     peer_mb_per_s: int = 1000
@@ -311,6 +315,13 @@ RUN = Table(
             check=retention.best,
         ),
         Setting(
+            name="snapshot_every",
+            default=None,
+            accepts='steps, such as "5 steps"',
+            help="Also take a snapshot that stays in memory at each multiple of this many steps.",
+            check=to_steps,
+        ),
+        Setting(
             name="milestone_every",
             default=None,
             accepts='steps, such as "1000 steps"',
@@ -452,7 +463,7 @@ def _of_replay(replay: Replay | None) -> dict[str, Any]:
     """Return the overrides for a replay: stop at its step, write to its lineage and log to no sink."""
     if replay is None:
         return {}
-    ends = {"total_steps": replay.step, "milestone_every": replay.step, "keep": 1}
+    ends = {"total_steps": replay.step, "milestone_every": replay.step, "snapshot_every": None, "keep": 1}
     return {"replay": replay, "lineage": replay.lineage, "resume": "must", "log_to": (), **ends}
 
 
@@ -460,7 +471,7 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
     """Return the overrides for `unbroken check`: write nowhere but in the scratch folder, and save only the trial's steps."""
     if trial is None:
         return {}
-    private = {"lineage": MAIN_LINEAGE, "resume": "auto", "log_to": (), "copy_to": None}
+    private = {"lineage": MAIN_LINEAGE, "resume": "auto", "log_to": (), "copy_to": None, "snapshot_every": None}
     return {"trial": trial, "lose_at_most": Interval(steps=trial.last_step), **private}
 
 

@@ -59,6 +59,7 @@ class Snapshots:
         self._frozen = FrozenSlot(rank, self._request_frozen)
         self._background: BackgroundCopy | None = None
         self._may_overlap = True
+        self._newest: Ready | None = None
         self.slot_bytes = 0
 
     def move(self, link: AgentClient, generation: int) -> None:
@@ -85,7 +86,14 @@ class Snapshots:
         free = (slot for slot in self._slots if not slot.held and not (slot.is_ready and (ready == 1 or self._is_awaited(slot))))
         return not self._slots or next(free, None) is not None
 
-    def take(self, items: list[Item], step: int, *, milestone: bool, wait_s: float, overlap: bool = False) -> Taken | None:
+    def has_spare_slot(self) -> bool:
+        """Return True if a slot is free without giving up the newest snapshot, which the agent may not have held yet."""
+        others = [slot for number, slot in enumerate(self._slots) if self._newest is None or number != self._newest.slot]
+        return self.has_room() and any(not slot.held for slot in others)
+
+    def take(
+        self, items: list[Item], step: int, *, milestone: bool, wait_s: float, overlap: bool = False, memory_only: bool = False
+    ) -> Taken | None:
         """Take a snapshot. A failure is a warning and never ends training (I9).
 
         Args:
@@ -94,6 +102,7 @@ class Snapshots:
             milestone: Keep its checkpoint forever.
             wait_s: How long to wait for a free slot.
             overlap: Return while an accelerator's tensors are still being copied. `settle` reports the outcome.
+            memory_only: Do not have it persisted. Taking the same step again without this flag needs no second copy.
 
         Returns:
             The timings, or None if there is no snapshot.
@@ -102,6 +111,8 @@ class Snapshots:
         self.settle()
         failpoint("capture.begin")
         try:
+            if self._newest is not None and self._newest.memory_only and self._newest.step == step and not milestone:
+                return self._persist_newest(self._newest)
             others = left_to_others(items, self._rank, self.replicas)
             frozen = list(filter(is_frozen, items))
             staged = self._frozen.stage([item for item in frozen if item.piece not in others]) if frozen or self._frozen.id else {}
@@ -122,7 +133,8 @@ class Snapshots:
                 warnings.warn(f"no snapshot at step {step}: the one before is still being written", SaveWarning, stacklevel=3)
                 return None
             copying = self._clock.monotonic()
-            self._fill(slot, index, items, staged, overlap=self._prepare(slot, items) and overlap and self._may_overlap)
+            overlap = self._prepare(slot, items) and overlap and self._may_overlap
+            self._fill(slot, index, items, staged, overlap=overlap, memory_only=memory_only)
             copied = self._clock.monotonic()
             self._milestone = (step, copied + MILESTONE_WAIT_S) if milestone else self._milestone
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
@@ -150,16 +162,29 @@ class Snapshots:
         self._close_slots()
         self._frozen.close()
 
-    def _fill(self, slot: Slot, index: SlotIndex, items: Sequence[Item], staged: Mapping[Piece, Hashes], *, overlap: bool) -> None:
+    def _persist_newest(self, newest: Ready) -> Taken:
+        self._newest = structs.replace(newest, memory_only=False)
+        self._link.send(self._newest)
+        return Taken(newest.step, 0.0, 0.0, 0)
+
+    def _fill(
+        self, slot: Slot, index: SlotIndex, items: Sequence[Item], staged: Mapping[Piece, Hashes], *, overlap: bool, memory_only: bool
+    ) -> None:
         copied, targets = threading.Event(), begin_slot(slot, index, self._frozen.id)
         capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
         ready = Ready(
-            generation=index.generation, step=index.step, rank=index.rank, slot=self._slots.index(slot), milestone=index.milestone
+            generation=index.generation,
+            step=index.step,
+            rank=index.rank,
+            slot=self._slots.index(slot),
+            milestone=index.milestone,
+            memory_only=memory_only,
         )
 
         def finish() -> None:
             finish_slot(slot, index, {**staged, **capture.finish()})
             self._link.send(ready)
+            self._newest = ready
 
         if overlap:
             self._background = BackgroundCopy(index.step, finish, copied)
@@ -180,7 +205,7 @@ class Snapshots:
             if unpin := self._unpin.pop(slot, None):
                 unpin()
             slot.close()
-        self._slots = []
+        self._slots, self._newest = [], None
 
     def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
         return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
