@@ -13,7 +13,7 @@ import pytest
 from tests.rigs.forked_ranks import newest
 from tests.rigs.launched import gone
 from tests.rigs.ranks import environments, run_ranks
-from tests.rigs.warm import WarmProcess, unbroken_run
+from tests.rigs.warm import WarmProcess, start_python
 from unbroken.agent.channel import connect
 from unbroken.core.messages import Hello
 from unbroken.store.repository import Repository
@@ -52,10 +52,12 @@ def job(tmp_path: Path) -> Iterator[Callable[..., list[str]]]:
         keeper.wait()
 
 
-def test_I13_the_launcher_resumes_three_ranks_from_memory(tmp_path: Path, reference) -> None:
-    out, err = unbroken_run("--nproc-per-node", "3", *RIG, tmp_path, "memory", "1:3", env={}).communicate(120)
+@pytest.mark.parametrize("launcher", ["unbroken run", pytest.param("torch.distributed.run", marks=pytest.mark.long)])
+def test_I13_a_launcher_resumes_three_ranks_from_memory(tmp_path: Path, reference, launcher: str) -> None:
+    command = ["-m", *launcher.split(), "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", "--max-restarts=1"]
+    out, err = start_python(*command, *RIG, tmp_path, "memory", "1:3", env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}).communicate(120)
     assert out.split() == ["2", reference[0]], err
-    assert "loaded step 2 from memory" in err and "Warning" not in err, err
+    assert "loaded step 2 from memory" in err and "SaveWarning" not in err and "CheckpointWarning" not in err, err
     assert newest(tmp_path) == reference[1] and Repository.open(DiskTier(str(tmp_path))).verify().ok
 
 

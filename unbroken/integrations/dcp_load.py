@@ -40,12 +40,11 @@ def fill(source: DcpSource, plan: LoadPlan, planner: LoadPlanner, *, cast: bool)
 
 def _copy(data: Buffer, box: Box, entry: TensorEntry, item: ReadItem, target: torch.Tensor) -> None:
     try:
-        source = tensors.read(entry.dtype, box.shape, memoryview(data))
+        tensors.check(entry.dtype, box.shape, memoryview(data))
     except ValueError as error:
         raise Damaged(state_pointer(entry.name), str(error)) from error
     place = box.slices(region_of(item))
-    with torch.no_grad():
-        (target[place] if place else target).copy_(source)
+    tensors.fill(target[place] if place else target, entry.dtype, box.shape, memoryview(data))
 
 
 def _require_fit(source: DcpSource, item: ReadItem, target: torch.Tensor, cast: bool) -> TensorEntry:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import unbroken
-from tests.rigs.launched import gone
+from tests.rigs.launched import wait_until
 from tests.rigs.tiny_run import commits, flip, place_of
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint, Refused, SaveFailed
 from unbroken.core.messages import Status, StatusReply
@@ -133,8 +133,9 @@ def test_a_plain_save_between_snapshots_is_durable(tmp_path: Path) -> None:
 
 def test_a_dead_agent_is_replaced(tmp_path: Path) -> None:
     save(tmp_path, 1)
-    os.kill(pid := agent_pid(tmp_path), signal.SIGKILL)
-    gone([pid])
+    os.kill(agent_pid(tmp_path), signal.SIGKILL)
+    link = dcp_session.session_of(tmp_path, "main")._link
+    wait_until(lambda: link.poll() or link.lost, "the end of the agent")
     save(tmp_path, 2)
     assert steps(tmp_path) == [1, 2]
 
