@@ -23,6 +23,7 @@ def listed(directory: Path, units: int, steps: int) -> list[int]:
     return [len(record["units"]) for record in journal(directory) if record["type"] == "step"]
 
 
+@pytest.mark.long
 def test_a_step_may_have_more_digests_than_fit_a_message(directory: Path) -> None:
     assert listed(directory, 4096, 1) == [1]
     certificate = unbroken.open(directory).certify()
