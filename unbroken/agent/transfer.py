@@ -26,7 +26,7 @@ from unbroken.core.errors import Damaged, Unreadable, describe
 from unbroken.core.limits import REPLY_TIMEOUT_S
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.ownership import Layout
-from unbroken.core.ports import Buffer, failpoint
+from unbroken.core.ports import Buffer
 
 BLOCK_BYTES = 4 << 20
 """Larger pieces are read in several requests."""
@@ -94,7 +94,6 @@ class SnapshotServer:
             return msgspec.msgpack.encode(layout._replace(names=()) if layout.names_digest == question.names_digest else layout)
         if isinstance(question, _GetEntries):
             return msgspec.msgpack.encode(source.entries(question.rank))
-        failpoint("transfer.read")
         data = bytearray()
         for key in question.keys:
             view = source.read(key, question.start, question.end, self._verified(reader, snapshot, rank))

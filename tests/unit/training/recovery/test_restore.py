@@ -29,6 +29,7 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.recovery.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found, fact_items
+from unbroken.training.recovery.sources import InMemory
 from unbroken.training.step.exchange import Exchange
 
 FRESH = Plan(generation=0, step=0, source="fresh")
@@ -274,6 +275,21 @@ def saved_run(directory: Path) -> tuple[StackRun, CommitEntry]:
 
 
 WEIGHT = "/model/parameters/layer.weight"
+
+
+@pytest.mark.parametrize("fault", ["flipped bit", "another history"])
+def test_I3_a_checkpoint_wins_over_memory_that_differs_from_it(tmp_path: Path, agents: Callable[..., AgentEnd], fault: str) -> None:
+    run, commit = saved_run(tmp_path)
+    agent, model, disk = agents(), Job(), plan_for(commit)
+    if fault == "another history":
+        run.stack = stack_of(Job(4.0))
+    memory = frozen(agent, run)
+    if fault == "flipped bit":
+        flip(agent, memory, 0, WEIGHT)
+    start = starting(Exchange(CPU), stack_of(model), tmp_path)
+    start.nodes.locate = lambda link, plan: InMemory(memory.slots)  # as on a node that has outlived the coordinator
+    assert start.load(agent.link, disk, accept) == disk
+    assert start.root == commit.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
 def test_I3_a_bit_that_flips_in_memory_is_found_and_the_disk_taken(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
