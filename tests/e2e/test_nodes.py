@@ -12,6 +12,9 @@ import pytest
 import unbroken
 from tests.rigs.nodes import Cluster, namespaces, signal_all
 from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference
+from unbroken.planner.ledger import read_ledger
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 STEPS = 24
 pytestmark = pytest.mark.timeout(600)
@@ -70,6 +73,8 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
     found = starts(tmp_path)
     assert found.pop(2) in (("memory", 4), ("disk", 4)), "it depends on whether the peer's copy was complete"
     assert found == [("fresh", 4), ("memory", 4), ("disk", 4), ("disk", 2)]
+    incidents = read_ledger(Repository.open(DiskTier(str(tmp_path / "run")))).incidents
+    assert [one.detail for one in incidents[:2]] == ["rank 3: SIGKILL", "rank 2: its node was lost"]
     assert_exact(tmp_path, whole)
     return alone.stderr
 

@@ -13,7 +13,7 @@ from torch.distributed.elastic.multiprocessing import LogsSpecs
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint
 from unbroken.cluster.job_state import JobState, action_for
-from unbroken.cluster.membership import MAX_HISTORY
+from unbroken.cluster.membership import MAX_HISTORY, NODE_LOST
 from unbroken.cluster.rendezvous import Rendezvous
 from unbroken.cluster.replacement import Attempt
 from unbroken.cluster.roles import serve
@@ -57,7 +57,8 @@ class MultiNodeAgent(ElasticAgent):
                 self._initialize_workers(self._worker_group)
                 if detected_s is not None:
                     self.num_restarts += 1
-                    self._tell_recovery(job.failure, detected_s, {"nodes": len(job.members)})
+                    is_node_lost = job.failure is not None and job.failure.error == NODE_LOST
+                    self._tell_recovery(job.failure, detected_s, {"nodes": len(job.members), "node_lost": is_node_lost})
                 detected_s = self._run_round()
             return self._end(job)
         finally:

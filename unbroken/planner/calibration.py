@@ -32,7 +32,7 @@ def calibrate(repository: Repository, gpus: int | None = None) -> dict[str, floa
     if ledger.snapshots:
         measured["stall_s"] = ledger.lost_s["snapshot"] / ledger.snapshots
     if failures := ledger.failures:
-        # The journal does not say whether a node was lost, so all failures count as crashes with the mean measured recovery.
+        # The journal does not always say whether a node was lost, so all failures count as crashes with the mean measured recovery.
         measured |= {"failure_rate": 0, "crashes_per_day": len(failures) * DAY_S / (ledger.wall_s - ledger.lost_s["queueing"])}
         for name, causes in {"detect_s": ["detection"], "restart_s": ["restart", "startup"], "restore_s": ["restore"]}.items():
             measured[name] = fmean(sum(failure.lost_s.get(cause, 0.0) for cause in causes) for failure in failures)

@@ -248,6 +248,8 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
         return "stop", str(stopped.facts.get("signal", ""))
     if recovery := after.events.get("recovery"):
         rank = str(recovery.facts.get("rank"))
+        if recovery.facts.get("node_lost"):
+            return "failure", f"rank {rank}: its node was lost"
         for name, label in (("signals", ""), ("exit_codes", "exit code ")):
             if isinstance(by_rank := recovery.facts.get(name), dict) and rank in by_rank:
                 return "failure", f"rank {rank}: {label}{by_rank[rank]}"
