@@ -232,7 +232,7 @@ def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: 
     code = (
         "import os,sys,subprocess;"
         "p=subprocess.Popen(sys.argv[2:],stdin=subprocess.DEVNULL,stdout=open(sys.argv[1],'ab'),"
-        "stderr=subprocess.STDOUT,start_new_session=True,close_fds=True);print(p.pid);os._exit(0)"
+        "stderr=subprocess.STDOUT,start_new_session=True,close_fds=True);print(p.pid,flush=True);os._exit(0)"
     )
     command = [sys.executable, "-S", "-c", code, log, sys.executable, "-m", module, *args]
     done = subprocess.run(command, env=dict(env), stdout=subprocess.PIPE, check=True, timeout=30)
