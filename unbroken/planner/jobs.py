@@ -121,6 +121,7 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
     for job in sorted((job for job in starts if starts[job] == 0), key=lambda job: -job.value / job.hours):
         assigned[job], safest = safest[: job.nodes], safest[job.nodes :]
 
+    unsafe = ",".join(sorted(node for node in risks if risks[node] > MAX_RISK))
     placements = []
     for rank, job in enumerate([*starts, *(job for job in jobs if job not in starts)], start=1):
         nodes, reasons = sorted(assigned.get(job, [])), [f"value {job.density:,.2f} per node-hour"]
@@ -134,7 +135,11 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
             reasons.append(f"{1 - math.prod(1 - risks[node] for node in nodes):.1%} risk of a node failure within a day")
         key = "JobId" if re.fullmatch(r"[0-9]+([_+][0-9]+)?", job.name) else "JobName"
         words = ["scontrol", "update", f"{key}={job.name}", f"Nice={(rank - 1) * _NICE_PER_RANK}"]
-        command = shlex.join([*words, f"ReqNodeList={','.join(nodes)}"] if nodes else words)
+        if nodes:
+            words.append(f"ReqNodeList={','.join(nodes)}")
+        elif unsafe and job in starts:
+            words.append(f"ExcNodeList={unsafe}")
+        command = shlex.join(words)
         placements.append(
             Placement(rank=rank, job=job.name, start_s=starts.get(job), nodes=nodes, reason="; ".join(reasons), command=command)
         )
