@@ -11,6 +11,8 @@ STREAMING := mosaicml-streaming brotli catalogue cramjam python-snappy zstd
 OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
 SERVERS := $(VENV)/servers
+KUBERNETES := $(VENV)/kubernetes
+SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
 # Tests often wait for other processes, so three workers suit two cores. A file stays on one worker and shares its fixtures.
 WORKERS ?= 3
 PYTEST_ARGS ?= -n $(WORKERS) --dist loadfile --no-loadscope-reorder
@@ -27,7 +29,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaigns fuzz bench-ettr bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaigns fuzz bench-ettr bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -56,6 +58,19 @@ else
 	micromamba create --quiet --yes --prefix $(abspath $(SERVERS)) --override-channels --channel conda-forge seaweedfs=4.18 etcd=3.4.16
 endif
 
+schedulers: $(KUBERNETES)/bin/kube-apiserver ## Install Kubernetes (needs micromamba) and Slurm (needs root and apt) for the long tests.
+	@if command -v slurmctld >/dev/null; then :; \
+	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(SLURM); \
+	else echo "The Slurm tests need root and these packages: $(SLURM)"; fi
+
+$(KUBERNETES)/bin/kube-apiserver: | $(BASE)
+ifeq ($(shell command -v micromamba),)
+	@echo "micromamba was not found, so Kubernetes is not installed. The tests of the manifests need it."
+else
+	micromamba create --quiet --yes --prefix $(abspath $(KUBERNETES)) --override-channels --channel conda-forge \
+		kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4.16
+endif
+
 demo: $(BASE) ## Train, kill, continue, prove: the main job, at most 3 minutes on 2 cores.
 	rm -rf $(DEMO_DIR)
 	$(BIN)/unbroken demo --dir $(DEMO_DIR) $(DEMO_ARGS)
@@ -65,7 +80,7 @@ test: $(STAMP) $(ENGINES) servers ## Run the quick tests. COVERAGE=1 also report
 	$(PYTEST) -m "not long and not slow"
 	$(REPORT)
 
-test-all: test ## Run the quick tests, then the long matrices and heavy rigs.
+test-all: test schedulers ## Run the quick tests, then the long matrices and heavy rigs.
 	$(PYTEST) -m "long and not slow"
 	$(REPORT)
 
