@@ -62,7 +62,7 @@ def warm_agents() -> Iterator[None]:
 def no_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests may run under a launcher; what they start must not believe that it does."""
     for name in list(os.environ):
-        if name.startswith(LAUNCHERS_TRACES):
+        if name.startswith((*LAUNCHERS_TRACES, "SLURM", "KUBERNETES_")):
             monkeypatch.delenv(name)
 
 

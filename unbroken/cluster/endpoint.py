@@ -77,8 +77,7 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
         raise ValueError(f"--node-rank {index}: must be from 0 to {most - 1} with --nnodes {most}")
     if has_spares and index == 0:  # torchrun's default, which all nodes have unless --node-rank is given
         index = None
-    if (on_signal := conf.get("on_signal", "leave" if has_spares else "stop")) not in ("leave", "stop"):
-        raise ValueError(f"--rdzv-conf on_signal={on_signal}: give stop to end the job, or leave to let it continue without this node")
+    is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))  # one that exits with 0 counts as completed, and is not replaced
     same = {"unbroken version": unbroken.__version__, "--rdzv-id": config.run_id}
     same |= {"--nnodes": f"{least}:{most}" if has_spares else str(most), "node_timeout_s": f"{timeouts.node_s:g}"}
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
@@ -99,8 +98,16 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
         connect_timeout_s=conf.get_as_int("read_timeout") or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
         node=node,
         lease=lease_at(conf.get("lease"), f"{config.run_id}@{host}:{port}", timeouts) if conf.get("lease") else None,
-        leaves_on_signal=on_signal == "leave",
+        leaves_on_signal=leaves_on_signal(config, default=has_spares or is_pod),
     )
+
+
+def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
+    """Return True if a signalled launcher leaves the job unfinished, with exit code 128 + n. Raises ValueError for a bad `on_signal`."""
+    on_signal: str = config.rdzv_configs.get("on_signal", "leave" if default else "stop")
+    if on_signal not in ("leave", "stop"):
+        raise ValueError(f"--rdzv-conf on_signal={on_signal}: give stop to end the job, or leave to let it continue without this node")
+    return on_signal == "leave"
 
 
 def lease_at(location: str, job: str, timeouts: Timeouts) -> Register:

@@ -8,7 +8,7 @@ import signal
 import sys
 import tempfile
 import uuid
-from argparse import ArgumentParser
+from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -24,7 +24,7 @@ from torch.distributed.run import config_from_args, determine_local_world_size, 
 
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
-from unbroken.cluster.endpoint import Endpoint, endpoint_of
+from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
 from unbroken.cluster.forked import ForkServer
 from unbroken.cluster.health.options import HealthOptions, Placement, health_options
 from unbroken.cluster.health.supervisor import HealthSupervisor
@@ -32,6 +32,7 @@ from unbroken.cluster.multinode import MultiNodeAgent
 from unbroken.cluster.progress import ProgressMonitor, last_told
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
+from unbroken.cluster.slurm import LocalTasks, Step, fill_flags
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE, Timeouts
 from unbroken.core.os import hostname
@@ -55,6 +56,8 @@ class Command(Struct, frozen=True, kw_only=True):
 
     config: LaunchConfig
     endpoint: Endpoint | None
+    slurm_step: Step | None
+    leaves_on_signal: bool
     program: tuple[str, ...]
     options: Options
     end_signals: str
@@ -157,8 +160,9 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
     log_dir = args.log_dir
     args.log_dir = log_dir or os.path.join(scratch, "logs")
     end_signals = args.signals_to_handle
-    least, args.nproc_per_node = _split_range(args.nproc_per_node)
     try:
+        step = fill_flags(args, _given_flags(made, argv), whole_environment())
+        least, args.nproc_per_node = _split_range(args.nproc_per_node)
         if parse_min_max_nnodes(args.nnodes)[1] == 1 and not args.rdzv_endpoint and args.master_port is None:
             args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = "c10d", "localhost:0", str(uuid.uuid4())
             args.local_addr = args.local_addr or "127.0.0.1"  # torch would wait for minutes on a host name that does not resolve
@@ -177,6 +181,7 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
         config, _, _ = config_from_args(args)
         script, timeouts = [args.training_script, *args.training_script_args], Timeouts(settings["node_timeout_s"].value)
         endpoint = endpoint_of(config, script, timeouts, has_spares=":" in args.nnodes)
+        leaves = endpoint.leaves_on_signal if endpoint else leaves_on_signal(config, default=False)
     except UsageError:
         raise
     except (ValueError, AssertionError, RuntimeError) as error:
@@ -187,6 +192,8 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
     return Command(
         config=config,
         endpoint=endpoint,
+        slurm_step=step,
+        leaves_on_signal=leaves,
         program=(*python, *how, args.training_script, *args.training_script_args),
         options=Options(
             max_restarts=args.max_restarts,
@@ -206,6 +213,12 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
         wants_json=args.json,
         log_dir=log_dir,
     )
+
+
+def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
+    """Return the names of the flags that the command line or a PET_* variable sets, even to their default."""
+    args = made.parse_args(list(argv), Namespace(**{action.dest: None for action in made._actions}))
+    return {name for name, value in vars(args).items() if value is not None or f"PET_{name.upper()}" in os.environ}
 
 
 def _split_range(workers: str) -> tuple[str | None, str]:
@@ -230,7 +243,12 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
     keep = False
     try:
         command = parse(argv, scratch)
+        tasks = LocalTasks(command.slurm_step, argv)
+        if not tasks.is_launcher:
+            raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
+        tasks.gather()
         outcome = _run(command, os.path.join(scratch, "launch.jsonl"), say)
+        tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
             _write_failures(outcome, os.path.join(command.log_dir or os.path.join(scratch, "logs"), command.config.run_id), say)
@@ -300,6 +318,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
         reason = agent.reason or "another node closed the meeting"
         if agent.end_signal is not None and not failed and command.endpoint is None:
             reason = f"{agent.end_signal.name}: {reason}"
+            code = 128 + agent.end_signal if command.leaves_on_signal else 0
     end_signal = agent.end_signal.name if agent.end_signal is not None else None
     around.launches.ended(code, end_signal)
     return Outcome(

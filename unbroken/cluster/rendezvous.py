@@ -59,7 +59,8 @@ class Rendezvous:
         endpoint = self.endpoint
         self._alive = listen(endpoint.host, 0)  # never accepts: the leader only waits for its connection to be reset
         self.publish(alive_port=self._alive.getsockname()[1])
-        if endpoint.is_host or (endpoint.is_host is None and own_addresses(endpoint.host)):
+        has_own_name = endpoint.host.startswith(f"{hostname()}.")  # DNS learns a pod's name only after the pod has started
+        if endpoint.is_host or (endpoint.is_host is None and (has_own_name or own_addresses(endpoint.host))):
             try:
                 self._store = serve(endpoint.host, endpoint.port, self._timeouts)
             except OSError as error:  # usually another launcher has the port, and will accept or reject this one

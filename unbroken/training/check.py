@@ -79,7 +79,7 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
 def _train(command: Sequence[str], trial: Trial) -> int:
     """Run the script and return its last committed step."""
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
-    launch = [sys.executable, "-m", "unbroken", "run", "--max-restarts", "0", *command]
+    launch = [sys.executable, "-m", "unbroken", "run", "--standalone", "--max-restarts", "0", *command]
     done = subprocess.run(launch, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise CheckFailed(f"the script failed {'without' if trial.copies else 'after'} a restart:\n{done.stderr[-OUTPUT_TAIL_CHARS:]}")

@@ -95,7 +95,7 @@ def materialize(
             return _judged(source, Repository.open(tier, name), base[0], there, "there")
         if not script:
             raise ValueError("give the training script of the run after --, such as -- train.py")
-        check(script)
+        check(["--standalone", *script])
         if base is None:
             base = _begin(source, tier, name, step)
         else:
@@ -193,7 +193,7 @@ def _run(replay: Replay, script: Sequence[str], num_ranks: int, say: Callable[[s
     path = os.path.join(folder, "parted.json")
     try:
         with _told(msgspec.structs.replace(replay, report=path)):
-            outcome, _ = start(["--nproc-per-node", str(num_ranks), *script], say)
+            outcome, _ = start(["--standalone", "--nproc-per-node", str(num_ranks), *script], say)
         report = None
         with suppress(FileNotFoundError), open(path, "rb") as file:
             report = msgspec.json.decode(file.read(MAX_REPORT_BYTES), type=Parted)

@@ -55,9 +55,9 @@ class Job:
             port = probe.getsockname()[1]
         self._launchers = []
         for node in range(nodes):
-            flags = ["--nproc-per-node", str(len(range(node, ranks, nodes)))]
+            flags = ["--nnodes", str(nodes), "--nproc-per-node", str(len(range(node, ranks, nodes)))]
             if nodes > 1:
-                flags += ["--nnodes", str(nodes), "--node-rank", str(node), "--master-addr", "127.0.0.1", "--master-port", str(port)]
+                flags += ["--node-rank", str(node), "--master-addr", "127.0.0.1", "--master-port", str(port)]
             command = [sys.executable, "-m", "unbroken", "run", *flags, "-m", "unbroken.cli.demo.train", str(self.directory), *self._script]
             with open(self.output, "ab") as output:
                 self._launchers.append(
