@@ -349,7 +349,7 @@ def test_I3_a_slot_whose_index_is_too_deep_is_damage() -> None:
 
     raw = f'{{"x":{DEEP}}}'.encode()
     head = bytearray(HEADER_BYTES)
-    head[:20] = MAGIC + struct.pack("<I", 1)
+    head[:20] = MAGIC + struct.pack("<I", FORMAT)
     head[20:24] = struct.pack("<I", 2)
     offset = HEADER_BYTES + -(-len(raw) // 4096) * 4096
     head[32 : 32 + 88] = struct.pack("<QQQQQQQ32s", 0, 0, 0, 1, len(raw), offset, 0, blake3(raw).digest())

@@ -124,7 +124,7 @@ def _pending_copies() -> list[threading.Event]:
         while pending:
             pending.pop().wait(DRAIN_TIMEOUT_S)
 
-    register_optimizer_step_pre_hook(torch.compiler.disable(wait))
+    register_optimizer_step_pre_hook(torch.compiler.disable(wait))  # type: ignore[no-untyped-call]
     return pending
 
 
