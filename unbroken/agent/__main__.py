@@ -14,6 +14,7 @@ from unbroken.agent.service import say
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.paths import check_lineage
+from unbroken.store.tiers.choose import identity_of
 
 LOCK_WAIT_S = 10.0
 """How long to wait for an agent that is shutting down."""
@@ -25,7 +26,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not 1 <= len(args) <= 3 or not all(map(str.isdecimal, args[2:])):
         print("usage: python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]", file=sys.stderr)
         return 2
-    directory, lineage = os.path.realpath(args[0]), check_lineage(args[1] if args[1:] else MAIN_LINEAGE)
+    directory, lineage = identity_of(args[0]), check_lineage(args[1] if args[1:] else MAIN_LINEAGE)
     first_rank = int(args[2]) if args[2:] else 0
     path, lock, clock = address(directory, lineage, first_rank), AgentLock(), SystemClock()
     if not lock.take(path, clock, LOCK_WAIT_S):

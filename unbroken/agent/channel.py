@@ -25,6 +25,7 @@ from unbroken.core.os import is_alive, peer_credentials, start_module, try_lock,
 from unbroken.core.ports import SystemClock, whole_environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.runtime import runtime_directory
+from unbroken.store.tiers.choose import identity_of
 
 MAX_DESCRIPTORS = 128
 """Descriptors beside one message; the kernel allows 253."""
@@ -38,6 +39,12 @@ LOG_TAIL_BYTES = 2000
 _clock = SystemClock()
 
 AGENT_MODULE = "unbroken.agent"
+_CREDENTIAL_FILES = (
+    "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AZURE_FEDERATED_TOKEN_FILE",
+    "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "SSL_CERT_FILE",
+)  # fmt: skip
+"""Variables that may hold a relative path. The agent has another working directory."""
+
 _FOREIGN_PREFIXES = (
     "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCH", "PYTORCH", "NCCL_", "GLOO_", "OMP_", "MKL_", "OPENBLAS_",
     "KMP_", "CUDA_", "UNBROKEN_LAUNCH_FILE", "UNBROKEN_REPLAY",
@@ -47,7 +54,7 @@ _FOREIGN_PREFIXES = (
 def address(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> str:
     """Return the socket path of the agent for a lineage, on the node whose lowest rank is `first_rank`. The folder need not exist."""
     more = () if lineage == MAIN_LINEAGE else (lineage,)
-    name = text_digest(str(os.geteuid()), os.path.realpath(directory), *more)[:24]
+    name = text_digest(str(os.geteuid()), identity_of(directory), *more)[:24]
     return os.path.join(runtime_directory(), f"{name[:16]}-{first_rank}.sock" if first_rank else f"{name}.sock")
 
 
@@ -261,7 +268,7 @@ def _start(directory: str, lineage: str, first_rank: int, path: str, deadline_s:
         if os.path.getsize(log) > MAX_LOG_BYTES:
             os.unlink(log)
     try:
-        pid = start_module(AGENT_MODULE, [os.path.realpath(directory), lineage, str(first_rank)], agent_environment(), log)
+        pid = start_module(AGENT_MODULE, [identity_of(directory), lineage, str(first_rank)], agent_environment(), log)
     except subprocess.SubprocessError as error:
         raise ConnectionRefusedError(f"the agent of {directory} could not be started; its log would be {log}: {error}") from error
     while _clock.monotonic() < deadline_s:
@@ -283,6 +290,7 @@ def agent_environment() -> dict[str, str]:
     package = str(Path(unbroken.__file__).resolve().parent.parent)
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (package, env.get("PYTHONPATH", ""))))
     env["PYTHONSAFEPATH"] = "1"
+    env |= {name: os.path.abspath(env[name]) for name in _CREDENTIAL_FILES if os.path.isfile(env.get(name, ""))}
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     return env
 

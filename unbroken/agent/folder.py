@@ -18,7 +18,7 @@ from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, Transient, UnbrokenError
 from unbroken.core.limits import MAX_HANG_FILES
 from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
-from unbroken.core.ports import Clock, Nonces
+from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.core.records import (
     CommitEntry,
     JournalLine,
@@ -32,11 +32,14 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
-from unbroken.store.logs.lease import WriterLease, own_writer
+from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
 from unbroken.store.logs.log import is_exact, visible
 from unbroken.store.packs.deltas import Encoding, FullEvery
 from unbroken.store.repository import Repository, naming
+from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.single_writer import settled
+from unbroken.store.tiers.wrapper import WrappedTier
 
 TAIL_BYTES = 1 << 20
 MAX_NOTES = 16
@@ -55,6 +58,22 @@ class _GivingWay(DiskTier):
         if self.is_starting:
             raise Transient(f"{path}: removed later, a start is in progress")
         super().delete(path)
+
+
+class _BucketGivingWay(WrappedTier):
+    """The same for a run in an object store."""
+
+    is_starting = False
+
+    def delete(self, path: str) -> None:
+        if self.is_starting:
+            raise Transient(f"{path}: removed later, a start is in progress")
+        super().delete(path)
+
+    def probe(self) -> tuple[Tier, str]:
+        """Check that the store can hold a run, as `settled` does. The returned tier always deletes."""
+        self._tier, warning = settled(self._tier)
+        return self._tier, warning
 
 
 def not_used(commits: Sequence[CommitEntry]) -> str:
@@ -92,8 +111,8 @@ class RunFolder:
         self.clock = clock
         self.writer = own_writer(clock)
         self._nonces = nonces
-        self._tier = _GivingWay(directory)
-        self._lease: WriterLease | None = None
+        self._tier = _BucketGivingWay(tier_at(directory)) if is_object(directory) else _GivingWay(directory)
+        self._lease: WriterLease | BucketLease | None = None
         self._repository: Repository | None = None
         self._facts_raw = b""
         self._start: _Start | None = None
@@ -289,7 +308,12 @@ class RunFolder:
     def take_lease(self) -> None:
         """Take the lease, if it is not held. Fenced names the holder."""
         if self._lease is None:
-            self._lease = WriterLease.acquire(self.directory, self.writer, self.lineage)
+            if isinstance(self._tier, _BucketGivingWay):
+                tier, warning = self._tier.probe()
+                self._notes += [warning] if warning else []
+                self._lease = BucketLease.acquire(tier, self.writer, self.lineage)
+            else:
+                self._lease = WriterLease.acquire(self.directory, self.writer, self.lineage)
             if self._lease.took_over:
                 self._notes.append(f"took the run over from {self._lease.took_over}")
 

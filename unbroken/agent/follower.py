@@ -24,7 +24,7 @@ from unbroken.core import messages as m
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
 from unbroken.health.network.routes import Routes
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.choose import tier_at
 
 
 class Follower(NodeAgent):
@@ -48,7 +48,7 @@ class Follower(NodeAgent):
         self._is_training = self._is_retired = self._has_resumed = False
         self._memory = NodeMemory(self._clock, self._server.wake)
         self._persister = ThreadPoolExecutor(1, "persist", initializer=yield_to_others)
-        self._writer = NodeWriter(DiskTier(self._directory), folder.lineage)
+        self._writer = NodeWriter(tier_at(self._directory), folder.lineage)
         self._tasks: deque[Future[Done]] = deque()
         self._answers |= {
             m.Join: self._join,
@@ -157,7 +157,7 @@ class Follower(NodeAgent):
             self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
             self._server.wake_on(self._socket.fd)
             self._memory.serve(message, self._socket.secret)
-        self._writer = NodeWriter(DiskTier(self._directory), self._folder.lineage)  # the folder may have been replaced
+        self._writer = NodeWriter(tier_at(self._directory), self._folder.lineage)  # the folder may have been replaced
         self._reported = None
         self._report()
         client.send(message)

@@ -2,7 +2,7 @@
 
 The coordinator writes a random secret into the run folder, readable only by its user, and both sides derive the server's key pair from
 it. The public key never travels, and the handshake fails without it. So only a process that can read the file can connect, or pose as the
-coordinator. Reading the file also proves that a node sees the same folder.
+coordinator. Reading the file also proves that a node sees the same folder. In a bucket, its access policy protects the secret.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ import zmq
 from zmq.utils import z85
 
 from unbroken.agent.peer_messages import ToCoordinator, ToFollower
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Permanent, Refused, StoreError, describe
 from unbroken.core.hosts import is_loopback, node_timeout_s
 from unbroken.core.limits import CONNECT_TIMEOUT_S
 from unbroken.core.messages import Join
 from unbroken.core.ports import Clock
+from unbroken.store.tiers.choose import is_object, tier_at
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards, or for the largest range read."""
@@ -99,16 +100,39 @@ class _Endpoint:
             yield frames[0], message
 
 
+def _write_secret(directory: str, lineage: str, secret: bytes) -> Path:
+    """Replace the lineage's secret in a run folder."""
+    for stale in Path(directory).glob(f".secret-{lineage}@*"):
+        stale.unlink(missing_ok=True)
+    path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")  # a new name is in no host's cache
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(secret)
+    return path
+
+
+class _SecretObject:
+    """Replaces the lineage's secret in a bucket, and stands in for its `Path`."""
+
+    def __init__(self, url: str, lineage: str, secret: bytes) -> None:
+        self._tier, self._prefix = tier_at(url), f".secret-{lineage}"
+        for stale in self._tier.list(self._prefix):
+            self._tier.delete(stale)
+        self.name = f"{self._prefix}/{secrets.token_hex(8)}"
+        self._tier.create(self.name, [secret])
+
+    def exists(self) -> bool:
+        return self.name in self._tier.list(self._prefix)
+
+    def unlink(self) -> None:
+        self._tier.delete(self.name)
+
+
 class CoordinatorSocket(_Endpoint):
     """Creates the secret and listens on a free port. Requires the writer's lease."""
 
     def __init__(self, directory: str, lineage: str, host: str) -> None:
-        for stale in Path(directory).glob(f".secret-{lineage}@*"):
-            stale.unlink(missing_ok=True)
         self.secret = secret = secrets.token_bytes(SECRET_BYTES)
-        self.secret_path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")  # a new name is in no host's cache
-        with open(os.open(self.secret_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(secret)
+        self.secret_path = (_SecretObject if is_object(directory) else _write_secret)(directory, lineage, secret)
         super().__init__(zmq.ROUTER)
         self._socket.router_mandatory = self._socket.router_handover = True
         self.host = host
@@ -125,7 +149,7 @@ class CoordinatorSocket(_Endpoint):
 
     def close(self) -> None:
         super().close()
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, StoreError):
             self.secret_path.unlink()
 
 
@@ -166,6 +190,14 @@ class FollowerSocket(_Endpoint):
 
 def read_secret(directory: str, name: str, clock: Clock) -> bytes:
     """Read the coordinator's secret from the run folder. Raises Refused if it does not appear."""
+    if is_object(directory):
+        try:
+            return tier_at(directory).read(name, 0, SECRET_BYTES)
+        except (FileNotFoundError, Permanent) as error:
+            raise Refused(
+                f"cannot read {directory}/{name}, which node 0 has written ({describe(error)}). Give all nodes the same endpoint, and "
+                "credentials for this bucket"
+            ) from error
     path = Path(directory, os.path.basename(name))
     deadline_s, cause = clock.monotonic() + SECRET_WAIT_S, "it is incomplete"
     while clock.monotonic() < deadline_s:

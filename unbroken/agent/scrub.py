@@ -16,12 +16,13 @@ from dataclasses import dataclass
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError, describe
 from unbroken.core.os import yield_to_others
-from unbroken.core.ports import Clock, Nonces
+from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.core.records import CommitEntry, EventRecord
 from unbroken.store import paths
 from unbroken.store.logs.log import key_of
 from unbroken.store.packs.packs import audit_pack
 from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.limit import LimitTier
 
@@ -70,9 +71,7 @@ class Scrub:
         self.stop()
         if every_s is not None:
             self._ending = ending = threading.Event()
-            self._thread = threading.Thread(
-                target=self._work, args=(repository, DiskTier(root), every_s, ending), name="scrub", daemon=True
-            )
+            self._thread = threading.Thread(target=self._work, args=(repository, tier_at(root), every_s, ending), name="scrub", daemon=True)
             self._thread.start()
 
     def take(self) -> list[Finding]:
@@ -86,7 +85,7 @@ class Scrub:
         """Stop scrubbing. The thread is not joined, because it writes nothing."""
         self._ending.set()
 
-    def _work(self, repository: Repository, tier: DiskTier, every_s: float, ending: threading.Event) -> None:
+    def _work(self, repository: Repository, tier: Tier, every_s: float, ending: threading.Event) -> None:
         yield_to_others()
         pause_s = min(FIRST_S, every_s)
         while not ending.wait(pause_s):
@@ -97,7 +96,7 @@ class Scrub:
             self.num_passes += 1
             pause_s = every_s
 
-    def _read_all(self, repository: Repository, tier: DiskTier, ending: threading.Event) -> None:
+    def _read_all(self, repository: Repository, tier: Tier, ending: threading.Event) -> None:
         limited, order = LimitTier(tier, BYTES_PER_S, clock=self._clock), self._nonces.nonce()
         needed: dict[str, list[CommitEntry]] = {}
         for commit in repository.visible(lossy=True):
@@ -111,14 +110,12 @@ class Scrub:
         for pack in sorted(needed, key=lambda path: text_digest(order, path)):
             if ending.is_set():
                 return
-            with contextlib.suppress(OSError, StoreError):  # safe: then what is read may come from the cache
-                tier.forget(pack)
+            _drop_from_cache(tier, pack)
             try:
                 audit_pack(limited, pack)
             except Damaged as damaged:
                 self._judge(repository, damaged, needed[pack])
-            with contextlib.suppress(OSError, StoreError):
-                tier.forget(pack)
+            _drop_from_cache(tier, pack)
 
     def _judge(self, repository: Repository, damaged: Damaged, commits: list[CommitEntry]) -> None:
         """Report damage only if the run and a checkpoint that needs the object still exist: either may have been removed meanwhile."""
@@ -128,3 +125,9 @@ class Scrub:
             self._known.append(damaged.path)
             self._found.append(Finding(damaged.path, damaged.reason, steps))
             self._wake()
+
+
+def _drop_from_cache(tier: Tier, pack: str) -> None:
+    if isinstance(tier, DiskTier):
+        with contextlib.suppress(OSError, StoreError):  # safe: then what is read may come from the cache
+            tier.forget(pack)

@@ -22,10 +22,12 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import OtherLineages, is_begun, require_log
 from unbroken.store.commits.quantise import why_not
 from unbroken.store.logs.log import is_exact
+from unbroken.store.logs.register import TierRegister
 from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_sealed, unreadable
+from unbroken.store.tiers.choose import is_object, name_of
 from unbroken.store.tiers.disk import DiskTier
 
 Pieces = dict[str, tuple[Piece, Buffer]]
@@ -295,7 +297,11 @@ def _uncommitted(repository: Repository, newer_than: int) -> Iterator[PassedOver
 def _is_being_written(tier: Tier, lineage: str) -> bool:
     """True if another process may be between a manifest and its log entry right now."""
     try:
-        writer = msgspec.json.decode(tier.read(paths.writer(lineage), 0, MAX_MESSAGE_BYTES), type=Writer)
+        if is_object(name_of(tier)):
+            raw = TierRegister(tier, paths.writer_register(lineage)).read().value
+        else:
+            raw = tier.read(paths.writer(lineage), 0, MAX_MESSAGE_BYTES)
+        writer = msgspec.json.decode(raw, type=Writer)
     except (FileNotFoundError, Permanent, msgspec.MsgspecError, ValueError, RecursionError):
         return False
     if writer.host != hostname():

@@ -23,11 +23,11 @@ def command(directory: DirArgument, to: SinkOption = "jsonl", lineage: LineageOp
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.loggers.choose import targets
         from unbroken.loggers.feed import complete
-        from unbroken.store.tiers.disk import local_path
+        from unbroken.store.tiers.choose import named
 
         directory, lineage = chosen_lineage(directory, lineage)
         (target,) = targets(to)
-        before, now = complete(target, local_path(directory), lineage)
+        before, now = complete(target, named(directory), lineage)
         if as_json:
             print_json({"sink": str(target), "held": before, "written": now - before, "holds": now})
         else:

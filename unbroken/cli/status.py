@@ -36,10 +36,11 @@ def command(
         from unbroken.planner.status import read_status
         from unbroken.planner.timeline import to_unix
         from unbroken.store.logs.lease import RENEW_S, read_lease
-        from unbroken.store.tiers.choose import name_of
+        from unbroken.store.paths import writer_register
+        from unbroken.store.tiers.choose import is_object, name_of
 
         clock, folder = SystemClock(), name_of(repository.tier)
-        if "://" in folder:
+        if is_object(folder) and not repository.tier.list(writer_register(repository.lineage)):
             say("a copy in a bucket does not show whether the run is alive; give the run folder for that")
         while True:
             now_s = to_unix(clock.utc())

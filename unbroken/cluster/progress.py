@@ -19,7 +19,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import Bye, Error, Hello, Message, Note, Replace, Status, StatusReply, Welcome
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.choose import tier_at
 
 MAX_LAUNCH_FILE_BYTES = 1 << 20
 """The workers write one line per Run; a longer file is not ours."""
@@ -120,7 +120,7 @@ class ProgressMonitor:
         if committed is not None or directory is None:
             return committed
         try:
-            return max((commit.step for commit in Repository.open(DiskTier(directory)).visible()), default=None)
+            return max((commit.step for commit in Repository.open(tier_at(directory)).visible()), default=None)
         except WORLDS_FAULT:
             return None
 

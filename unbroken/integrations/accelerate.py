@@ -43,7 +43,7 @@ def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) ->
     """Open a run for an Accelerate loop, and restore its newest state. Call on all ranks, after `accelerator.prepare`.
 
     Args:
-        directory: The run folder. It is created if necessary.
+        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
         accelerator: The `Accelerator`.
         **given: The prepared `model`, `optimizer` and `loader`. Optionally `scheduler`, `extras`, and the options of `unbroken.Run` except
             `total_steps`, `units` and `reduce`. See `AcceleratedRun`.

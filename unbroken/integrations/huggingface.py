@@ -49,7 +49,7 @@ class UnbrokenCallback(TrainerCallback):  # type: ignore[misc]
     `metric_for_best_model`, the best checkpoint is kept. A restart with another batch split or process count is marked as inexact.
 
     Args:
-        directory: The run directory.
+        directory: The run directory, or a URL such as "s3://bucket/run".
         extras: Further objects to save and restore, by name.
         milestones: Keep a milestone for each checkpoint that the Trainer itself saves.
         lose_at_most: How much work a failure may cost, such as "30s" or "100 steps".

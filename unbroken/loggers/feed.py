@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -20,7 +19,7 @@ from unbroken.loggers.rows import Rows
 from unbroken.loggers.sink import RunInfo, Sink
 from unbroken.store.logs.lease import holder
 from unbroken.store.repository import naming
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.choose import absolute, tier_at
 
 _BATCH_ROWS = 1000
 """Rows read and written together: some 300 KiB, and a sink that fails has not taken in more than these."""
@@ -44,13 +43,13 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
     Raises Refused while the run is active, except for file sinks, which have their own lock.
     """
     with naming(directory):
-        rows = Rows(DiskTier(directory), lineage)
+        rows = Rows(tier_at(directory), lineage)
     alive = holder(directory, lineage) if target.kind not in (JSON_LINES, "tensorboard") else None
     if alive is not None:
         raise Refused(f"{directory}: process {alive.pid} keeps this run alive, which feeds its sinks itself: wait until it has ended")
     sink = make(target)
     try:
-        held = sink.open(RunInfo(rows.run_id, os.path.abspath(directory), rows.committed(), lineage))
+        held = sink.open(RunInfo(rows.run_id, absolute(directory), rows.committed(), lineage))
         now = catch_up(sink, rows, held)
     except BaseException:  # raised again: whatever it was, the sink must let go
         with contextlib.suppress(Exception):  # safe: the error before it is the one that matters
@@ -126,7 +125,7 @@ class Feed:
 
     def _feed(self) -> None:
         if self._rows is None:
-            rows = Rows(DiskTier(self._start.directory), self._start.lineage)
+            rows = Rows(tier_at(self._start.directory), self._start.lineage)
             if rows.run_id != self._start.run_id:
                 raise SaveFailed("the run folder has been replaced by another run's")
             self._rows = rows

@@ -12,6 +12,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import Clock
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.loggers.rows import Row
+from unbroken.store.tiers.choose import local_folder
 
 
 @dataclass(frozen=True)
@@ -20,7 +21,7 @@ class RunInfo:
 
     Attributes:
         run_id: 32 hex digits, the same across restarts.
-        directory: The absolute path of the run folder.
+        directory: The absolute path of the run folder, or the URL of a run in a bucket.
         step: The newest valid step. Later steps in the sink were lost with a checkpoint and will be recomputed.
         lineage: The branch. Trackers show each branch as a separate run, from its branch point on.
     """
@@ -42,10 +43,15 @@ class RunInfo:
         return name if self.lineage == MAIN_LINEAGE else f"{name}, {self.lineage}"
 
     @property
+    def folder(self) -> str:
+        """The local folder for a sink's files."""
+        return local_folder(self.directory, self.run_id)
+
+    @property
     def file(self) -> str:
         """The default sink's file."""
         name = "metrics.jsonl" if self.lineage == MAIN_LINEAGE else f"metrics.{self.lineage}.jsonl"
-        return os.path.join(self.directory, name)
+        return os.path.join(self.folder, name)
 
 
 class Sink(Protocol):

@@ -31,7 +31,7 @@ class SwanLab:
         self._there: set[tuple[str, int]] = set()
 
     def open(self, run: RunInfo) -> int:
-        folder = environment("SWANLAB_LOG_DIR") or os.path.join(run.directory, "swanlog")
+        folder = environment("SWANLAB_LOG_DIR") or os.path.join(run.folder, "swanlog")
         settings = swanlab.Settings(terminal=swanlab.Settings.Terminal(proxy_type="none"))
         held = self._look(os.path.join(folder, f"run-*-{run.tracker_id}", "*.swanlab")) if settings.mode != "online" else 0
         self._run = swanlab.init(

@@ -40,7 +40,7 @@ class Wandb:
             id=run.tracker_id,
             resume="allow",
             name=run.title,
-            dir=environment("WANDB_DIR") or run.directory,
+            dir=environment("WANDB_DIR") or run.folder,
             reinit="create_new",
             settings=wandb.Settings(console="off"),
         )

@@ -66,6 +66,11 @@ def writer(lineage: str) -> str:
     return WRITER if lineage == MAIN else f"{RUNS}/{check_lineage(lineage)}/{WRITER}"
 
 
+def writer_register(lineage: str) -> str:
+    """Return the prefix of a lineage's lease in a bucket."""
+    return f".writer/{check_lineage(lineage)}"
+
+
 def log_folder(lineage: str) -> str:
     return f"runs/{lineage}/log"
 

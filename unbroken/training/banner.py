@@ -13,6 +13,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.health.doctor.findings import size
 from unbroken.health.doctor.requirements import Needs, judge_disk
+from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
 from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.schedulers import warn_of_unsaved_plateau
@@ -27,11 +28,12 @@ GRADES = {
 
 def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
     """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
+    local = local_folder(startup.directory, plan.run_id)
     if memory.disk_bytes and startup.exchange.rank == startup.start.nodes.first_rank:
         logger.warning(
             f"{hostname()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
             f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
-            f"{startup.directory}. This is slower. To avoid it, raise the job's memory limit"
+            f"{local}. This is slower. To avoid it, raise the job's memory limit"
         )
     if startup.exchange.rank != 0:
         return
@@ -55,6 +57,8 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
         logger.warning(strange)
     if config.copy_to:
         logger.info(told_copies(config, memory.state_bytes))
+    if local != startup.directory:
+        logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if startup.room is not None:
         report_disk(startup.room, config, memory.state_bytes)
     if startup.source.grade == "equal-world-size" and getattr(startup.source, "is_followed", False):

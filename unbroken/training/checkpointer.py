@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -24,7 +23,7 @@ from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import AutoInterval
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.state.tree import Item
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.choose import absolute, local_folder, tier_at
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.journal_client import JournalClient
@@ -120,7 +119,7 @@ class Checkpointer:
         self._pace = SnapshotSchedule(startup.config.interval, clock, counters.step)
         self._journal = JournalClient(startup.link, plan, self._rank, world_size)
         self._snapshots = Snapshots(
-            startup.link, clock, self._rank, world_size, plan.generation, directory=os.path.abspath(startup.directory)
+            startup.link, clock, self._rank, world_size, plan.generation, directory=local_folder(absolute(startup.directory), plan.run_id)
         )
         self.reporter = Reporter(startup, plan, self._rank)
         self.evaluations = LongEvaluations()
@@ -132,7 +131,7 @@ class Checkpointer:
         self._again = None if startup.config.replay is None else ReplayChecker(startup, startup.config.replay, plan.step)
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not startup.config.allow_lossy
         recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
-        self._recomputed = RecomputedSteps(DiskTier(startup.directory), startup.config.lineage, plan) if recomputes else None
+        self._recomputed = RecomputedSteps(tier_at(startup.directory), startup.config.lineage, plan) if recomputes else None
         self._memory_step = -1
         self._wanted: tuple[bool, bool] | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step

@@ -54,7 +54,7 @@ def follow(
     """Open a run for your own training loop, and restore its newest state. Call on all ranks, right before the loop.
 
     Args:
-        directory: The run folder. It is created if necessary.
+        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
         model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP wrapper if there is one. For a pipeline,
             pass this rank's `PipelineStage`, or a list of them.
         optimizer: An optimizer, or a list or dict of them.

@@ -45,7 +45,7 @@ from unbroken.state.rebuild import rebuild
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
-from unbroken.store.tiers.disk import local_path
+from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers
 from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
@@ -217,7 +217,7 @@ class OwnLoop:
         self._clock = SystemClock()
         moments = {"process": self._clock.monotonic()}
         use_exit_codes()
-        directory = os.path.abspath(local_path(directory))
+        directory = absolute(directory)
         self._config = _config_of(lose_at_most, resume, options, goes_on=goes_on)
         device = device_of(parts.models)
         device = sharded.compute_device(parts.models) or device

@@ -35,7 +35,7 @@ from unbroken.data.loader import OrderedSource, as_source
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
-from unbroken.store.tiers.disk import local_path
+from unbroken.store.tiers.choose import absolute
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.config import Options, configure
 from unbroken.training.manual_update import ManualStepper, OwnUpdate
@@ -56,7 +56,7 @@ class Run:
     The same script runs under python, torchrun and `unbroken run`. Options can also come from UNBROKEN_* variables and unbroken.toml.
 
     Args:
-        directory: The run folder. It is created if necessary.
+        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
         model: A module, or a list or dict of modules. Wrap, move and compile it first.
         optimizer: An optimizer, or a list or dict of them.
         data: `Batches`, `Stripes` or a DataLoader.
@@ -101,7 +101,7 @@ class Run:
         )
         self.loss = float("nan")
         self._clock = SystemClock()
-        self._directory = os.path.abspath(local_path(directory))
+        self._directory = absolute(directory)
         self._config = config = configure(lose_at_most, resume, options)
         device = device_of(parts.models)
         refuse_sync_batch_norm(parts.models)

@@ -23,6 +23,7 @@ from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import position
+from unbroken.store.tiers.choose import identity_of
 from unbroken.training.banner import announce
 from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.recovery.restore import Counters
@@ -77,7 +78,7 @@ class Session:
 
     def open(self) -> None:
         """Meet the other ranks and the agent, restore the newest verified state, and open a new generation."""
-        key = f"{os.path.realpath(self.startup.directory)}@{self.startup.config.lineage}"
+        key = f"{identity_of(self.startup.directory)}@{self.startup.config.lineage}"
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:

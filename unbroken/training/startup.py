@@ -29,8 +29,7 @@ from unbroken.state.finite import first_poison
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import require_apart
-from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
@@ -109,7 +108,7 @@ class Startup:
         together(self.exchange, lambda: require_sound_parts(self.stack, self.exchange, self.config, is_followed))  # before anything is made
         self.start = Restorer(
             directory=self.directory,
-            tier=DiskTier(self.directory),
+            tier=tier_at(self.directory),
             exchange=self.exchange,
             stack=self.stack,
             clock=self.clock,
@@ -178,14 +177,14 @@ class Startup:
     def _load(self, asked: Plan) -> Plan:
         plan = self.start.load(self.link, asked, self._adopt)
         if self.config.start_from is not None:
-            plan = take_over(self.start, plan, self.config.start_from, is_first=self.room is None)
+            plan = take_over(self.start, plan, self.config.start_from, is_first=not self.run_id)
         self._scale_batch(plan)
         self._sheet = self._fact_sheet(plan)
         if plan.source != "fresh":
             self._compare(plan)
         elif self.config.anomalies.nan != "ignore":
             together(self.exchange, self._require_finite)  # of a sharded state each rank sees its own part
-        if self.room is None:
+        if not self.run_id:
             self.room = self._look_around()
             self.start.notes += facts.nondeterminism(self.device)
         pieces = together(self.exchange, lambda: [*self.pieces(self.start.counters), *self.facts()])
@@ -284,8 +283,8 @@ class Startup:
         return {name: max(moments[name] for moments in told) for name in self.moments}
 
     def _look_around(self) -> Capacity | None:
-        """Measure the free disk space on rank 0."""
-        return None if self.exchange.rank else look_around(self.directory, 0)
+        """Measure the free disk space on rank 0. A bucket has no limit."""
+        return None if self.exchange.rank or is_object(self.directory) else look_around(self.directory, 0)
 
     def _roles(self) -> Roles:
         return roles_of(self.stack, self.exchange)

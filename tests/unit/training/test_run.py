@@ -171,10 +171,10 @@ def test_a_norm_that_gradients_cannot_have_is_refused(directory: Path, clip: flo
     run.close()
 
 
-def test_only_a_folders_path_or_a_file_url_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_url_is_taken_and_an_unknown_scheme_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ValueError, match="only a folder's path and file:///path exist yet"):
-        open_run("s3://bucket/run")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="file:///path, s3://, gs:// or az://"):
+        open_run("nothing://bucket/run")  # type: ignore[arg-type]
     assert list(tmp_path.iterdir()) == []
     open_run(f"file://{tmp_path}/run", total_steps=1).close()  # type: ignore[arg-type]
     assert (tmp_path / "run" / "run.json").exists()

@@ -34,6 +34,7 @@ from unbroken.health.network.routes import Routes, routes_path
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import MIB, Device, worst
+from unbroken.store.tiers.choose import is_object
 
 PROBES_PER_SAMPLE = 12
 MIN_TICK_S = 0.1
@@ -71,7 +72,7 @@ class NodeMonitor:
 
     def tick(self, placement: Placement, failures: Sequence[Failure] = ()) -> None:
         """Probe one link, and take a sample if one is due or the job has failed. Raises OSError if a result cannot be stored."""
-        if placement.run is not None and not Path(placement.run[0], "run.json").exists():  # not yet created, refused or deleted
+        if (run := _run_in_folder(placement)) and not Path(run[0], "run.json").exists():  # not yet created, refused or deleted
             placement = replace(placement, run=None)
         if placement != self._placement:
             self.close()
@@ -97,7 +98,7 @@ class NodeMonitor:
                 path.unlink()
 
     def _join(self, placement: Placement) -> None:
-        self._placement, options, run = placement, self._options, placement.run
+        self._placement, options, run = placement, self._options, _run_in_folder(placement)
         self._nodes = Path(options.dir or Path(run[0] if run else placement.scratch, NODES))
         self._directory = job_directory(*run[:2]) if run else self._nodes / ".jobs" / placement.job
         is_shared = placement.num_nodes > 1 and bool(run or options.dir)  # otherwise each node reviews itself
@@ -180,6 +181,11 @@ class NodeMonitor:
 
 def _link_faults(links: list[Link]) -> set[tuple[str, str, str]]:
     return {(link.interface, link.address, link.state) for link in links if link.is_degraded}
+
+
+def _run_in_folder(placement: Placement) -> tuple[str, str, int] | None:
+    """Return the job's run, unless it is in a bucket. Monitors only exchange files through a file system."""
+    return None if placement.run is None or is_object(placement.run[0]) else placement.run
 
 
 def _job_devices(report: NodeReport) -> list[Device]:

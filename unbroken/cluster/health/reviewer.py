@@ -99,7 +99,7 @@ class Reviewer:
     def _act(self, alert: Alert | None) -> None:
         run = self._placement.run
         if alert is not None:
-            facts = asdict(alert) | {"snapshot": alert.snapshot and run is not None}
+            facts = asdict(alert) | {"snapshot": alert.snapshot and run is not None and self._placement.index == 0}
             logger.warning("WARNING: health: %s%s", alert.text, " Requesting a snapshot." if facts["snapshot"] else "")
             self._undelivered.append(Note(name="health", at={"alert": self._clock.monotonic()}, facts=facts))
         if self._undelivered and ask_agent(run, self._undelivered) is not None:

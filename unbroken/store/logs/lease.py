@@ -2,6 +2,7 @@
 
 On one host the kernel's file lock decides, and it ends with the process. Across hosts the lease expires: the holder rewrites the file
 every RENEW_S, and a contender that sees no change for EXPIRY_S on its own clock replaces the file. No clocks are compared.
+A bucket has neither locks nor overwrites, so `BucketLease` keeps the same record in a compare-and-swap register.
 
 The lease only keeps writers from disturbing each other. Safety comes from the commit log, which fences older generations (I6).
 """
@@ -12,18 +13,21 @@ import errno
 import os
 import stat
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from unbroken.core.errors import Fenced, Refused
+from unbroken.core.errors import Fenced, Refused, StoreError
 from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.log import logger
 from unbroken.core.os import boot_id, hostname, is_alive, process_facts, try_lock, unlock
-from unbroken.core.ports import Clock, SystemClock, environment
+from unbroken.core.ports import Clock, SystemClock, Tier, environment
 from unbroken.core.records import Writer
 from unbroken.store import paths
+from unbroken.store.logs.register import TierRegister
+from unbroken.store.tiers.choose import is_object, name_of, tier_at
 
 RENEW_S = 3.0
 EXPIRY_S = 15.0
@@ -113,7 +117,7 @@ class WriterLease:
                         os.unlink(path)
                 elif left is None or not (is_locked or _can_expire(left, writer)):
                     raise Fenced(_refusal(path, left, writer))
-                elif _has_expired(path, left, writer, clock or SystemClock()):
+                elif _has_expired(path, left, writer, clock or SystemClock(), lambda: _read_path(path)):
                     took_over = f"{_who(left)}, whose lease expired"
                     with suppress(FileNotFoundError):
                         os.unlink(path)  # the holder may keep its lock on the old file
@@ -133,8 +137,7 @@ class WriterLease:
             return
         now = _read_path(self.path)
         if now is None or _who(now) != _who(self._writer):  # a copy of our own file means that the folder was restored
-            successor = "another writer" if now is None else _who(now)
-            raise Fenced(f"{self.path}: {successor} has taken over this run, so this process can commit nothing more. Restart it")
+            raise _taken_over(self.path, now)
 
     def release(self) -> None:
         """Release the lease. Idempotent. A forked child only closes its copy of the descriptor."""
@@ -160,12 +163,87 @@ class WriterLease:
 
     def _renew(self) -> None:
         """Overwrite the record in one write, padded and never truncated: an empty file means that the lease is free."""
-        fields = msgspec.structs.asdict(self._writer)
-        record = LeaseRecord(**fields, renewals=self._renewals, renewed=SystemClock().utc(), status=self.status, round=self._round)
-        raw = (msgspec.json.format(msgspec.json.encode(record)) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
+        record = _encode(self._writer, self._renewals, self.status, self._round)
+        raw = (msgspec.json.format(record) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
         self._renewals, self._size_bytes = self._renewals + 1, len(raw)
         os.pwrite(self._fd, raw, 0)
         os.fsync(self._fd)
+
+
+class BucketLease:
+    """The lease of a run in an object store. It is used like `WriterLease`."""
+
+    def __init__(self, tier: Tier, writer: Writer, lineage: str) -> None:
+        self.path = name_of(tier)
+        self.took_over: str | None = None
+        self.status: dict[str, Any] = {}
+        self._register = TierRegister(tier, paths.writer_register(lineage))
+        self._writer = writer
+        self._round = environment(ROUND_VARIABLE)
+        self._released = threading.Event()
+        self._writing = threading.Lock()
+
+    @classmethod
+    def acquire(cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None) -> BucketLease:
+        """Become the writer of a lineage. Waits up to EXPIRY_S, unless the holder is known to be dead or superseded.
+
+        Raises:
+            Fenced: A live process holds the lease.
+            StoreError: The bucket cannot be read or written.
+        """
+        lease = cls(tier, writer, lineage)
+        while not lease._try_acquire(clock or SystemClock()):
+            pass  # it changed hands meanwhile
+        threading.Thread(target=lease._keep_renewing, name="unbroken-lease", daemon=True).start()
+        return lease
+
+    def check(self) -> None:
+        """Raise Fenced if another writer has taken the lease over. An outage does not count, because the commit log decides."""
+        with suppress(OSError, StoreError):
+            version, now = self._read()
+            if version and not self._is_own(now) and not self._released.is_set():
+                raise _taken_over(self.path, now)
+
+    def release(self) -> None:
+        """Release the lease. Idempotent. If the bucket cannot be reached, the lease expires instead."""
+        if not self._released.is_set():
+            self._released.set()
+            self._update()
+
+    def _try_acquire(self, clock: Clock) -> bool:
+        version, left = self._read()
+        if left is None or self._is_own(left):
+            self.took_over = None
+        elif (left.host, left.boot_id) == (self._writer.host, boot_id()) and not is_alive(left.pid):
+            self.took_over = _who(left)
+        elif _is_superseded(left):
+            self.took_over = f"{_who(left)}, whose node no longer has rank 0"
+        elif _has_expired(self.path, left, self._writer, clock, lambda: self._read()[1]):
+            self.took_over = f"{_who(left)}, whose lease expired"
+        else:
+            return False
+        return self._register.swap(version, self._record(version))
+
+    def _keep_renewing(self) -> None:
+        while not self._released.wait(RENEW_S):
+            self._update()
+
+    def _update(self) -> None:
+        """Renew or release the lease if it is still ours. It is read first, because a write whose answer was lost may have arrived."""
+        with self._writing, suppress(OSError, StoreError):
+            version, now = self._read()
+            if self._is_own(now):
+                self._register.swap(version, b"null" if self._released.is_set() else self._record(version))
+
+    def _read(self) -> tuple[int, LeaseRecord | None]:
+        version, raw = self._register.read()
+        return version, _decode(raw)
+
+    def _is_own(self, record: LeaseRecord | None) -> bool:
+        return record is not None and _who(record) == _who(self._writer)
+
+    def _record(self, renewals: int) -> bytes:
+        return _encode(self._writer, renewals, self.status, self._round)
 
 
 def is_held_here(root: str, lineage: str = paths.MAIN) -> bool:
@@ -176,6 +254,8 @@ def is_held_here(root: str, lineage: str = paths.MAIN) -> bool:
 
 def read_lease(root: str, lineage: str = paths.MAIN) -> LeaseRecord | None:
     """Return the record of the last holder, alive or not. None if the lease was released."""
+    if is_object(root):
+        return _decode(TierRegister(tier_at(root), paths.writer_register(lineage)).read().value)
     return _read_path(_path(root, lineage))
 
 
@@ -215,13 +295,13 @@ def _can_expire(left: LeaseRecord, writer: Writer) -> bool:
     return left.renewals is not None and (left.host != writer.host or process_facts(left.pid).state == "T")
 
 
-def _has_expired(path: str, left: LeaseRecord, writer: Writer, clock: Clock) -> bool:
+def _has_expired(path: str, left: LeaseRecord, writer: Writer, clock: Clock, read: Callable[[], LeaseRecord | None]) -> bool:
     """Watch the lease for EXPIRY_S. Returns False if it is released meanwhile, and raises Fenced if it is renewed."""
     logger.info(f"{path}: waiting up to {EXPIRY_S:g} s to see whether {_who(left)} is still alive")
     deadline_s = clock.monotonic() + EXPIRY_S
     while clock.monotonic() < deadline_s:
         clock.sleep(POLL_S)
-        now = _read_path(path)  # opened each time, which makes NFS revalidate its cache
+        now = read()  # a file is opened each time, which makes NFS revalidate its cache
         if now is None:
             return False
         if now != left:
@@ -251,9 +331,18 @@ def _is_same_file(path: str, fd: int) -> bool:
 
 
 def _read(fd: int) -> LeaseRecord | None:
-    """Return the record, or None for an empty or torn file."""
+    return _decode(os.pread(fd, _MAX_BYTES, 0))
+
+
+def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
+    fields = msgspec.structs.asdict(writer)
+    return msgspec.json.encode(LeaseRecord(**fields, renewals=renewals, renewed=SystemClock().utc(), status=status, round=job_round))
+
+
+def _decode(raw: bytes) -> LeaseRecord | None:
+    """Return the record, or None if it is released or torn."""
     try:
-        return msgspec.json.decode(os.pread(fd, _MAX_BYTES, 0), type=LeaseRecord)
+        return msgspec.json.decode(raw, type=LeaseRecord)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
 
@@ -270,6 +359,11 @@ def _read_path(path: str) -> LeaseRecord | None:
 
 def _who(writer: Writer) -> str:
     return f"process {writer.pid} on {writer.host} (since {writer.since})"
+
+
+def _taken_over(path: str, now: Writer | None) -> Fenced:
+    successor = "another writer" if now is None else _who(now)
+    return Fenced(f"{path}: {successor} has taken over this run, so this process can commit nothing more. Restart it")
 
 
 def _refusal(path: str, holder: Writer | None, writer: Writer) -> str:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import urllib.parse
 
-from unbroken.core.ports import Tier
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.ports import Tier, environment
 from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.runtime import runtime_directory
 from unbroken.store.tiers.disk import DiskTier, local_path
 from unbroken.store.tiers.retry import RetryTier
 
@@ -74,8 +76,8 @@ def place_of(copy_to: str, lineage: str) -> str:
 
 def require_apart(copy_to: str | None, directory: str) -> None:
     """ValueError for a copy in the very folder that it is to be a copy of, or in one that holds the other."""
-    if copy_to and not is_object(copy_to):
-        place, own = os.path.realpath(local_path(copy_to)), os.path.realpath(directory)
+    if copy_to:
+        place, own = identity_of(named(copy_to)), identity_of(directory)
         if place == own or place.startswith(own + os.sep) or own.startswith(place + os.sep):
             raise ValueError(f"copy_to={copy_to!r} and the folder {directory} are not two places: give another folder or disk")
 
@@ -87,6 +89,30 @@ def named(url: str | os.PathLike[str]) -> str:
     if scheme_of(url) not in ("", "file"):
         raise ValueError(f"{shown(url)}: a folder's path, file:///path, s3://, gs:// or az://")
     return _folder(url)
+
+
+def absolute(url: str | os.PathLike[str]) -> str:
+    """Return a folder's absolute path, or the URL of an object store. Raises ValueError as `tier_at` does."""
+    place = named(url)
+    return place if is_object(place) else os.path.abspath(place)
+
+
+def local_folder(place: str, run_id: str) -> str:
+    """Return the folder for a run's files that need a file system, such as metrics and slots on disk.
+
+    That is the run folder itself. For a run in a bucket it is created in the user's cache or, failing that, in the runtime directory.
+    """
+    if not is_object(place):
+        return place
+    name = text_digest(place, run_id)[:16]
+    cache = environment("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    folder = os.path.abspath(os.path.join(cache, "unbroken", "runs", name))
+    try:
+        os.makedirs(folder, mode=0o700, exist_ok=True)
+    except OSError:  # containers often have no writable home
+        folder = os.path.join(runtime_directory(), name)
+        os.makedirs(folder, exist_ok=True)
+    return folder
 
 
 def identity_of(place: str) -> str:

@@ -6,7 +6,6 @@ A node is one launcher instance, so several nodes can share a machine. The lowes
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Container
 from typing import TypeVar
 
@@ -24,6 +23,7 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
+from unbroken.store.tiers.choose import identity_of
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.sources import InMemory
@@ -72,7 +72,7 @@ class Nodes:
 
     def discover(self) -> None:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ."""
-        launcher, folders = environment("GROUP_RANK"), (self._directory, os.path.realpath(self._directory))
+        launcher, folders = environment("GROUP_RANK"), (self._directory, identity_of(self._directory))
         own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage)
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         groups: dict[object, list[int]] = {}
