@@ -31,6 +31,7 @@ from unbroken.cli import (
     run,
     show,
     simulate,
+    sites,
     status,
     verify,
 )
@@ -72,6 +73,8 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
         "compact": compact.command,
         "quantise": quantise.command,
         "repair": repair.command,
+        "replicate": sites.replicate,
+        "failover": sites.failover,
     },
 }
 """Subcommands by their heading in `--help`."""

@@ -18,6 +18,7 @@ from unbroken.core.messages import Begin, Opened, Rules
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
 from unbroken.core.records import EventRecord
 from unbroken.store.logs.log import Log, visible
+from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.memory import MemoryTier
 
 
@@ -55,7 +56,7 @@ def make(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
     made: list[Copier] = []
 
     def act(tier: Tier) -> tuple[Trainer, Copier]:
-        monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s: tier)
+        monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s=None: tier if retry_s else tier_at(url))
         monkeypatch.setattr(copies, "FIRST_PAUSE_S", 0.05)
         monkeypatch.setattr(copies, "MAX_PAUSE_S", 0.05)
         plan = folder.begin(

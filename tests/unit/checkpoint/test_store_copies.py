@@ -74,7 +74,7 @@ def place(monkeypatch: pytest.MonkeyPatch, url: str) -> Place:
     made = Place(tier_at(url).root)  # type: ignore[attr-defined]
     made.gate = threading.Event()
     made.gate.set()
-    monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s: made)
+    monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s=None: made if retry_s else tier_at(url))
     return made
 
 
@@ -202,7 +202,7 @@ def test_I10_nothing_here_and_a_copy_that_cannot_be_asked_is_no_fresh_start(
         raise Permanent("dead")
 
     saved(folder, url, 1)
-    monkeypatch.setattr("unbroken.store.copies.fetch.tier_at", dead)
+    monkeypatch.setattr("unbroken.store.copies.fetch.tier_at", lambda url, *limits: dead(url, *limits) if limits else tier_at(url))
     with pytest.warns(CheckpointWarning, match="could not be checked, step 1 is here: Permanent: dead"):
         assert unbroken.Store(folder, copy_to=url).latest() == 1
     shutil.rmtree(folder)

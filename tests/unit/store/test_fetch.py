@@ -61,7 +61,8 @@ def test_I10_without_a_checkpoint_a_dead_copy_is_waited_for_and_is_no_reason_for
     asked: list[tuple[float, ...]] = []
 
     def impatient(url: str, *limits: float):  # type: ignore[no-untyped-def]
-        asked.append(limits)
+        if url == URL:
+            asked.append(limits)
         return tier_at(url, 0, 1.0)
 
     monkeypatch.setattr(fetch, "tier_at", impatient)

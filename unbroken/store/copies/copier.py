@@ -14,7 +14,6 @@ from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, nex
 from unbroken.store.logs.log import Log, key_of, newest_number, visible
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, tier_at
-from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.single_writer import settled
 
 RETRY_S = 5.0
@@ -27,7 +26,7 @@ class Ends:
     def __init__(self, directory: str, repository: Repository, url: str, *, writer: Writer, clock: Clock) -> None:
         self.repository = repository
         self.url = url
-        self._source = Log.open(DiskTier(directory), repository.lineage)
+        self._source = Log.open(tier_at(directory), repository.lineage)
         tier: Tier = tier_at(url, RETRY_S)
         tier, self.note = settled(tier) if is_object(url) else (tier, "")
         self._there = Log.open(tier, repository.lineage)

@@ -206,6 +206,10 @@ class Carrier:
             self._check(self.there.state, commit)
         self.carry_objects(commit)
         failpoint("copying.objects")
+        self.publish(commit)
+
+    def publish(self, commit: CommitEntry) -> None:
+        """Commit a checkpoint whose packs and manifests have been copied."""
         self.follow()
         for generation in self.source.state.generations:
             if generation.number in (commit.generation, newest_number(self.source.state)):
@@ -234,7 +238,7 @@ class Carrier:
 
     def carry_pack(self, path: str, manifests: Iterable[Manifest]) -> bool:
         """Copy a pack if it is missing and return whether it was written. Raise Damaged if it does not match the manifests."""
-        tier, size = self.there.tier, _size(self.there.tier, path)
+        tier, size = self.there.tier, size_of(self.there.tier, path)
         if size is not None and not self.is_back:
             if size != self.source.tier.size(path):
                 raise _bad_there(tier, path)
@@ -252,7 +256,7 @@ class Carrier:
     def carry_file(self, path: str, raw: bytes) -> bool:
         """Copy a small file if it is missing, or differs during a restore. Return whether it was written."""
         tier = self.there.tier
-        size = _size(tier, path)
+        size = size_of(tier, path)
         if size is not None:
             if size == len(raw) and (not self.is_back or tier.read(path) == raw):
                 return False
@@ -265,7 +269,7 @@ class Carrier:
     def carry_journal(self, generation: Generation) -> None:
         """Append the complete lines that the destination's journal lacks. Raise Damaged if the journals diverge."""
         path = paths.journal(self.source.lineage, generation.number)
-        size, done = _size(self.source.tier, path), _size(self.there.tier, path) or 0
+        size, done = size_of(self.source.tier, path), size_of(self.there.tier, path) or 0
         if size is None:
             return
         common = min(size, done)
@@ -345,6 +349,10 @@ class Thinner:
         self._others = OtherLineages(there.tier, there.lineage)
         self._holds = Holds()
 
+    def abandon(self, objects: Iterable[str]) -> None:
+        """Delete these objects of a failed copy in the next `run`, unless a checkpoint needs them by then."""
+        self._holds.doomed.update(objects)
+
     def run(self, keep_newest: int, opened: int, *, writer: Writer, clock: Clock) -> list[str]:
         """Withdraw and delete; return the paths. `opened`: the newest generation that we know. Fenced if a newer one is there."""
         check_collector(self._there.state, opened)
@@ -419,7 +427,8 @@ def _bad_there(tier: Tier, path: str) -> Damaged:
     return Damaged(path, f"is another object in {name_of(tier)}: `unbroken repair` replaces it from the run's folder")
 
 
-def _size(tier: Tier, path: str) -> int | None:
+def size_of(tier: Tier, path: str) -> int | None:
+    """Return an object's size, or None if it does not exist."""
     try:
         return tier.size(path)
     except FileNotFoundError:

@@ -16,12 +16,12 @@ from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import CommitEntry, RunFacts, Writer
 from unbroken.store import paths
 from unbroken.store.copies.copying import Carrier, candidates, check_histories, facts_at, is_plausible, require_same_run
+from unbroken.store.copies.failover import check_not_promoted
 from unbroken.store.copies.repair import Repair
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_sealed
 from unbroken.store.tiers.choose import is_object, tier_at
-from unbroken.store.tiers.disk import DiskTier
 
 RETRY_S = 5.0
 """Retry time beyond the client's own, kept short so that a dead server does not delay start-up."""
@@ -84,7 +84,7 @@ def bring_back(folder: Folder, url: str, say: Callable[[str], None]) -> Found:
 def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]) -> Found:
     """Repair one damaged checkpoint of the folder from the copy; no notes where that cannot be done."""
     say(f"step {commit.step} is damaged and is being repaired from the copy in {url}")
-    work = Repair(DiskTier(folder.directory), tier_at(url, RETRY_S), folder.lineage, folder.writer, folder.clock)
+    work = Repair(tier_at(folder.directory), tier_at(url, RETRY_S), folder.lineage, folder.writer, folder.clock)
     try:
         is_whole = work.mend(commit)
     except (OSError, UnbrokenError) as error:  # safe: it is passed over and condemned then, and this is said
@@ -100,7 +100,7 @@ def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], Non
 
 def _look(folder: Folder) -> _Local:
     """What lies in the folder. ForeignFolder, NewerFormat as for any start."""
-    tier: Tier = DiskTier(folder.directory)
+    tier: Tier = tier_at(folder.directory)
     facts: RunFacts | None = None
     with suppress(Damaged):  # run.json is bad or missing, and its checkpoints are there: it can be brought back, too
         if not Repository.exists(tier):
@@ -127,6 +127,8 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
         require_same_run(facts, local.facts.run_id, url)
     copy = Log.open(tier, folder.lineage)
     check_histories(copy.state, local.log.state, url)
+    if local.newest is not None:  # a restart at the old site must not take a promoted copy back
+        check_not_promoted(copy, local.log)
     if local.facts is None and local.log.state.generations and not _share_a_generation(local.log, copy):
         raise Refused(f"{folder.directory} holds remains of another run than the one in {url}: choose an empty folder")
     carrier = Carrier(source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True)

@@ -190,6 +190,23 @@ def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
         return ""  # safe: a journal in which no line can be read is damage that every check names
 
 
+def clone_journal(tier: Tier, lineage: str, target: str, generation: int, nonce: str) -> None:
+    """Copy a journal, if it exists, to the lineage `target`, or finish an interrupted copy. Only the header differs."""
+    source, path = paths.journal(lineage, generation), paths.journal(target, generation)
+    try:
+        offset = tier.read(source, 0, _BLOCK_BYTES).index(b"\n") + 1
+    except (FileNotFoundError, ValueError):
+        return
+    header, done = _header_line(target, generation, nonce), 0
+    with suppress(FileNotFoundError):
+        done = tier.size(path)
+    tier.append(path, header[done:])
+    offset += max(0, done - len(header))
+    while block := tier.read(source, offset, _BLOCK_BYTES):
+        tier.append(path, block)
+        offset += len(block)
+
+
 def _before_zeros(tier: Tier, path: str, size_bytes: int) -> int:
     """Where the first zero byte lies in what the last append may have written; the size where there is none."""
     for offset in range(max(0, size_bytes - _MAX_WAITING_BYTES - 2 * MAX_JOURNAL_LINE_BYTES), size_bytes, _BLOCK_BYTES):

@@ -49,9 +49,26 @@ def region() -> str:
     return "" if environment("AWS_REGION") or environment("AWS_DEFAULT_REGION") else (_settings() or {}).get("region", "")
 
 
-def _read_keys() -> dict[str, Any]:
+class NamedProfile:
+    """A credential provider for one profile, for commands that use two servers. Raises ValueError if the profile has no keys."""
+
+    def __init__(self, name: str) -> None:
+        settings = _settings(name) or {}
+        if not settings.keys() >= {"aws_access_key_id", "aws_secret_access_key"}:
+            raise ValueError(f"The AWS profile {name!r} does not exist or has no keys. For a role or SSO, set AWS_PROFILE instead.")
+        self._name = name
+        self.endpoint = settings.get("endpoint_url")
+        if self.endpoint and environment("AWS_ENDPOINT_URL_S3") not in ("", self.endpoint):  # obstore gives it precedence
+            raise ValueError(f"AWS_ENDPOINT_URL_S3 would override the endpoint of profile {name!r}. Set AWS_ENDPOINT_URL instead.")
+        self.config = {"region": settings["region"]} if "region" in settings else {}
+
+    def __call__(self) -> dict[str, Any]:
+        return _read_keys(self._name)
+
+
+def _read_keys(name: str = "") -> dict[str, Any]:
     """Read the files again on each call, because login tools rotate the keys in them."""
-    settings = _settings() or {}
+    settings = _settings(name) or {}
     return {
         "access_key_id": settings["aws_access_key_id"],
         "secret_access_key": settings["aws_secret_access_key"],
@@ -60,8 +77,8 @@ def _read_keys() -> dict[str, Any]:
     }
 
 
-def _settings() -> dict[str, str] | None:
-    name, found = environment("AWS_PROFILE") or "default", None
+def _settings(name: str = "") -> dict[str, str] | None:
+    name, found = name or environment("AWS_PROFILE") or "default", None
     for variable, default in (("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")):
         parser, path = configparser.RawConfigParser(strict=False), os.path.expanduser(environment(variable) or default)
         try:

@@ -1,0 +1,109 @@
+"""Open the sites of a run for replication or failover, holding a folder's lease while its history changes."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+from msgspec import Struct
+
+from unbroken.checkpoint.branch import check_name
+from unbroken.checkpoint.prune import leased
+from unbroken.core.log import logger
+from unbroken.core.ports import SystemClock, SystemNonces, Tier
+from unbroken.core.records import MAIN_LINEAGE, Writer
+from unbroken.store.copies.copying import Carrier, facts_at, require_same_run
+from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
+from unbroken.store.copies.replica import Replica
+from unbroken.store.logs.lease import own_writer
+from unbroken.store.logs.log import Log, newest_number
+from unbroken.store.repository import Repository, naming
+from unbroken.store.tiers.aws_profile import NamedProfile
+from unbroken.store.tiers.choose import TIMEOUT_S, is_object, name_of, named, scheme_of, shown, tier_at
+from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.retry import RetryTier
+from unbroken.store.tiers.single_writer import settled
+
+
+class Promotion(Struct, frozen=True, kw_only=True):
+    """The checkpoint that a promoted copy resumes from, its commit time (UTC), and the generation that fences the old site."""
+
+    step: int
+    state_root: str
+    time: str
+    generation: int
+
+
+def site_at(url: str, profile: str | None = None, timeout_s: float = TIMEOUT_S) -> Tier:
+    """Return the tier for a folder or URL. An AWS `profile` overrides the endpoint, region and keys of the environment."""
+    if profile is None:
+        return tier_at(url, timeout_s, timeout_s)
+    if scheme_of(url) != "s3":
+        raise ValueError(f"The AWS profile {profile!r} needs an s3:// URL, but got {shown(url)}.")
+    from unbroken.store.tiers.object import ObjectTier
+
+    settings = NamedProfile(profile)
+    return RetryTier(ObjectTier(named(url), endpoint=settings.endpoint, credentials=settings, timeout_s=timeout_s), total_s=timeout_s)
+
+
+def open_replica(
+    source: Tier,
+    destination: Tier,
+    lineage: str = MAIN_LINEAGE,
+    *,
+    keep: int | None = None,
+    keep_as: str | None = None,
+    spool: str | None = None,
+) -> Replica:
+    """Check both sites and return a `Replica`. With `keep_as`, first move the destination's diverged history to that branch.
+
+    Raises:
+        NoCheckpoint: The source holds no run.
+        Refused: The destination holds something else, or a job is training in it.
+    """
+    clock = SystemClock()
+    if keep_as is not None:
+        check_name(keep_as)
+    with naming(name_of(source)):
+        run = Repository.open(source, lineage)
+    facts = facts_at(destination)
+    require_same_run(facts, run.facts.run_id, name_of(destination))
+    destination = _probed(destination)
+    with _exclusive(destination, lineage) if facts else nullcontext(own_writer(clock)) as writer:
+        log = Log.open(destination, lineage)
+        if facts and keep_as is not None:
+            if has_diverged(run.log, log):
+                keep_as_branch(run.log, log, keep_as, writer=writer, clock=clock)
+                logger.warning(f"Kept the history of {name_of(destination)} as branch {keep_as!r}.")
+                log = Log.open(destination, lineage)
+            withdraw_deleted(log, writer=writer, clock=clock)
+            Carrier(source=run.log, there=log, writer=writer, clock=clock).follow()
+    return Replica(run.log, log, writer=writer, clock=clock, keep=keep, spool=spool)
+
+
+def fail_over(tier: Tier, lineage: str = MAIN_LINEAGE) -> Promotion:
+    """Promote a copy without contacting the old site.
+
+    Raises:
+        NoCheckpoint: The copy has no checkpoint.
+        Fenced: A job is training in this folder.
+    """
+    with naming(name_of(tier)):
+        log = Repository.open(tier, lineage).log
+        log.tier = _probed(tier)
+        with _exclusive(tier, lineage) as writer:
+            base = promote(log, writer=writer, clock=SystemClock(), nonces=SystemNonces())
+    return Promotion(step=base.step, state_root=base.state_root, time=base.time, generation=newest_number(log.state))
+
+
+def _probed(tier: Tier) -> Tier:
+    """Warn if an object store lacks the conditional puts that fencing relies on."""
+    if is_object(name_of(tier)):
+        tier, warning = settled(tier)
+        if warning:
+            logger.warning(f"{name_of(tier)}: {warning}")
+    return tier
+
+
+def _exclusive(tier: Tier, lineage: str) -> AbstractContextManager[Writer]:
+    clock = SystemClock()
+    return leased(tier, lineage, clock) if isinstance(tier, DiskTier) else nullcontext(own_writer(clock))
