@@ -76,6 +76,7 @@ def test_one_node_resumes_from_the_bucket(url, directory, tmp_path, loop):
     loop(url, 8, keep=2)
     end_agent(url)
     assert starts(url) == ["fresh", "disk"]
+    assert len([one for one in unbroken.open(url).steps() if not one.milestone]) <= 2
     assert_exact(url, directory, 8)
     assert [json.loads(line)["step"] for line in metrics.read_text().splitlines()] == list(range(1, 9))
     assert cli("logs", url, "--to", f"jsonl:{tmp_path}/again.jsonl")["holds"] == 8
@@ -147,3 +148,12 @@ def test_the_agent_finds_a_relative_credentials_file(url, env, tmp_path, monkeyp
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "keys")
     (tmp_path / "keys").touch()
     assert agent_environment().items() >= (env | {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}).items()
+
+
+def test_a_copy_restores_the_run_into_another_prefix(url, s3, directory, tmp_path):
+    train(directory, 6)
+    train(lost := s3.place(), 3, copy_to=f"file://{tmp_path}/copy")
+    end_agent(lost)
+    assert len(train(url, 6, copy_to=f"file://{tmp_path}/copy")) == 3
+    end_agent(url)
+    assert_exact(url, directory, 6)
