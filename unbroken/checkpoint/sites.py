@@ -1,8 +1,9 @@
-"""Open the sites of a run for replication or failover, holding a folder's lease while its history changes."""
+"""Open the sites of a run for replication or failover, holding a site's lease while its history changes."""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from msgspec import Struct
 
@@ -14,7 +15,7 @@ from unbroken.core.records import MAIN_LINEAGE, Writer
 from unbroken.store.copies.copying import Carrier, facts_at, require_same_run
 from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
 from unbroken.store.copies.replica import Replica
-from unbroken.store.logs.lease import own_writer
+from unbroken.store.logs.lease import BucketLease, own_writer
 from unbroken.store.logs.log import Log, newest_number
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.aws_profile import NamedProfile
@@ -85,7 +86,7 @@ def fail_over(tier: Tier, lineage: str = MAIN_LINEAGE) -> Promotion:
 
     Raises:
         NoCheckpoint: The copy has no checkpoint.
-        Fenced: A job is training in this folder.
+        Fenced: A job is training in the copy.
     """
     with naming(name_of(tier)):
         log = Repository.open(tier, lineage).log
@@ -104,6 +105,12 @@ def _probed(tier: Tier) -> Tier:
     return tier
 
 
-def _exclusive(tier: Tier, lineage: str) -> AbstractContextManager[Writer]:
+@contextmanager
+def _exclusive(tier: Tier, lineage: str) -> Iterator[Writer]:
+    """Hold the lease of a folder or bucket. Raises Fenced if a job is training there."""
     clock = SystemClock()
-    return leased(tier, lineage, clock) if isinstance(tier, DiskTier) else nullcontext(own_writer(clock))
+    with ExitStack() as stack:
+        writer = stack.enter_context(leased(tier, lineage, clock)) if isinstance(tier, DiskTier) else own_writer(clock)
+        if is_object(name_of(tier)):
+            stack.callback(BucketLease.acquire(tier, writer, lineage).release)
+        yield writer

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from tests.rigs.store_run import CountedNonces, StillClock, Trainer, newest_good, objects_of, opened, start, steps, whole_value
+from tests.rigs.store_run import WRITER, CountedNonces, StillClock, Trainer, newest_good, objects_of, opened, start, steps, whole_value
 from unbroken.checkpoint.sites import fail_over, open_replica
 from unbroken.cli.app import app
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, Transient
 from unbroken.core.ports import Buffer, Tier
+from unbroken.store.logs import lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.memory import MemoryTier
@@ -174,6 +175,25 @@ def test_failback_needs_no_branch_if_the_old_site_stopped() -> None:
     start(b).save(3)
     open_replica(b, a).sync()
     assert (value(a), steps(a)) == (3, [1, 2, 3])
+
+
+def test_a_bucket_is_not_changed_under_a_running_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease, "RENEW_S", 0.02)
+    monkeypatch.setattr(lease, "POLL_S", 0.02)
+    a, b, trainer = two_sites()
+    fail_over(b)
+    trainer.save(3)
+    bucket = WrappedTier(a)
+    bucket.url = "s3://east/run"
+    job = lease.BucketLease.acquire(bucket, WRITER)
+    try:
+        with pytest.raises(Fenced):
+            open_replica(b, bucket, keep_as="old")
+    finally:
+        job.release()
+    assert value(a) == 3
+    open_replica(b, bucket, keep_as="old").sync()
+    assert (fail_over(bucket).step, value(a, "old")) == (2, 3)
 
 
 def test_a_copy_without_a_checkpoint_is_not_promoted() -> None:
