@@ -76,6 +76,7 @@ class Startup:
     _has_saved: bool = False
     _owns_world: bool = False
     _sheet: dict[str, Any] = field(default_factory=dict)
+    _flattened: tuple[object, list[Item]] | None = None
 
     def __post_init__(self) -> None:
         if self.config.trial is not None:
@@ -179,7 +180,7 @@ class Startup:
         if self.config.start_from is not None:
             plan = take_over(self.start, plan, self.config.start_from, is_first=not self.run_id)
         self._scale_batch(plan)
-        self._sheet = self._fact_sheet(plan)
+        self._sheet, self._flattened = self._fact_sheet(plan), None
         if plan.source != "fresh":
             self._compare(plan)
         elif self.config.anomalies.nan != "ignore":
@@ -257,10 +258,13 @@ class Startup:
 
     def facts(self) -> list[Item]:
         """Return the metadata pieces, refreshed because settings can change mid-run. Costs 20 us, plus 5 us per module."""
-        self._sheet["/environment"][0]["kernels"] = facts.kernel_settings(self.device)
-        self._sheet["/model/structure"] = (self.stack.structure(), *self._sheet["/model/structure"][1:])
-        self._sheet["/naming"] = (self.stack.naming(), *self._sheet["/naming"][1:])
-        return self.stack.as_stored(fact_items(self._sheet))
+        kernels, structure, naming = current = facts.kernel_settings(self.device), self.stack.structure(), self.stack.naming()
+        if self._flattened is None or self._flattened[0] != current:
+            self._sheet["/environment"][0]["kernels"] = kernels
+            self._sheet["/model/structure"] = (structure, *self._sheet["/model/structure"][1:])
+            self._sheet["/naming"] = (naming, *self._sheet["/naming"][1:])
+            self._flattened = current, fact_items(self._sheet)
+        return self.stack.as_stored(list(self._flattened[1]))
 
     def phase(self) -> str:
         """What the agent does: "idle" or "draining"."""
