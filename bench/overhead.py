@@ -81,12 +81,12 @@ def plain(
             blocked = save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, step)
 
 
-def ours(folder: Path, depth: int) -> Iterator[dict[str, float]]:
+def ours(folder: Path, depth: int, **intervals: Any) -> Iterator[dict[str, float]]:
     """Time the same loop under a Run, including the journal, hashing and disk writes."""
     model, optimizer = parts(depth)
     run = unbroken.Run(
         folder, model=model, optimizer=optimizer, data=unbroken.Batches(Tokens(), global_batch=BATCH), units=1,
-        threads=THREADS, lose_at_most=f"{EVERY} steps", keep=1, hang_timeout="600s",
+        threads=THREADS, keep=1, hang_timeout="600s", **intervals,
     )  # fmt: skip
     began = time.perf_counter()
     for batch in run:
@@ -179,20 +179,23 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--others", action="store_true")
+    parser.add_argument("--in-memory", action="store_true", help="add an arm whose snapshots are not written to storage")
     parser.add_argument("--depth", type=int, default=12, help="transformer blocks, 59 MB of state each")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_num_threads(THREADS)
     base = tempfile.mkdtemp(prefix="overhead-")
     try:
-        json.dump(measure(Path(base), options.rounds, options.depth, options.others), sys.stdout, indent=1)
+        json.dump(measure(Path(base), options.rounds, options.depth, options.others, options.in_memory), sys.stdout, indent=1)
         print()
     finally:
         shutil.rmtree(base, ignore_errors=True)
 
 
-def measure(base: Path, rounds: int, depth: int, with_others: bool) -> dict[str, Any]:
-    arms = {"plain": plain(depth), "ours": ours(base / "run", depth)}
+def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: bool) -> dict[str, Any]:
+    arms = {"plain": plain(depth), "ours": ours(base / "run", depth, lose_at_most=f"{EVERY} steps")}
+    if in_memory:
+        arms["ours_in_memory"] = ours(base / "memory", depth, lose_at_most="1h", snapshot_every=f"{EVERY} steps")
     if with_others:
         arms |= others(base, depth)
     for arm in arms.values():
@@ -213,7 +216,7 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool) -> dict[str,
             "throughput_ratio": {"median": statistics.median(ratios), "interval": interval(ratios), "all": ratios},
             "backlog_s": statistics.median(t["backlog_s"] for t in told),
         }
-        if name not in ("plain", "ours"):
+        if name not in ("plain", "ours", "ours_in_memory"):
             found[name]["blocked_s"] = statistics.median(t["blocked_s"] for t in told)
     found["ours"] |= {
         "blocked_s": statistics.median(c["stall_s"] for c in captured),
@@ -222,7 +225,7 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool) -> dict[str,
         "daemon_cpu_s_per_snapshot": cpu_s / rounds,
     }
     return {
-        "command": f"python -m bench.overhead --rounds {rounds} --depth {depth}{' --others' if with_others else ''}",
+        "command": f"python -m bench.overhead --rounds {rounds} --depth {depth}{' --others' * with_others}{' --in-memory' * in_memory}",
         "machine": {
             "cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__,
             "load_before": os.getloadavg()[0], "commit": _commit(),
