@@ -119,8 +119,15 @@ class LeaderRole(Role):
                     self._pause()
             if launcher.node.is_leaving:  # let the others read that this was planned
                 launcher.clock.sleep(2 * self._poll_s)
+                self._resign()
         except ERRORS as error:
             self._heard(JobState(phase="ended", exit_code=1, reason=f"the rendezvous store of {launcher.node} failed: {error}"))
+
+    def _resign(self) -> None:
+        """Tell the followers to elect another leader. A pod's address vanishes with it, so no refused connection would tell them."""
+        if not self._is_stopped and self._membership.job.phase != "ended":
+            announce(self._store, JobState(phase="moved", leader=self.leader))
+            self._launcher.clock.sleep(2 * self._poll_s)
 
     def _is_needed(self) -> bool:
         has_readers = self._membership.job.phase == "ended" and not self._membership.others_have_left
@@ -185,7 +192,7 @@ class FollowerRole(Role):
                 launcher.notify()
                 return
             if job.phase == "moved" or self.leader.id not in ("", job.leader.id):
-                raise ConnectionRefusedError("another launcher listens there now")
+                raise ConnectionRefusedError("the leader has left")
             self.leader = job.leader
             self._heard(job)
             if (state := self._beating()) != sent:

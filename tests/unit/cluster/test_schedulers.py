@@ -1,13 +1,17 @@
 """The launcher's flags under Slurm and Kubeflow."""
 
+import contextlib
 import os
 import socket
 
 import pytest
 
+from tests.rigs.nodes import free_port
 from tests.rigs.torture_runs import finish, wait_until
 from tests.rigs.warm import unbroken_run
 from unbroken.cluster.launch import UsageError, parse
+from unbroken.cluster.rendezvous import Rendezvous
+from unbroken.core.ports import SystemClock
 
 
 def step(tasks="1(x4)", node=0, local=0, gpus="0,1", on_node=2, **more):
@@ -136,3 +140,17 @@ def test_a_single_node_can_report_that_it_is_unfinished(conf, code):
     wait_until(launcher.output, 120, "the worker runs")
     launcher.send_signal(15)
     assert finish(launcher)[0] == code
+
+
+def test_followers_learn_that_the_leader_left_although_no_connection_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", "3600")
+    flags = f"--nnodes 3 --master-port {free_port()} -m train".split()
+    commands = [parse([f"--node-rank={index}", *flags], str(tmp_path)) for index in range(2)]
+    leader, follower = (Rendezvous(command.endpoint, command.options, SystemClock()) for command in commands)
+    leader.open()
+    follower.open()
+    with leader._alive, follower._alive, contextlib.closing(follower):
+        wait_until(follower.job, 60, "contact")
+        leader.publish(signal=15, is_leaving=True)
+        leader.close()  # its store stays open in this process
+        wait_until(lambda: follower.job() is None, 60, "the follower knows")
