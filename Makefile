@@ -104,7 +104,7 @@ docs: $(STAMP) ## Build the manual into build/docs. A broken link fails the buil
 campaign-exact: $(STAMP) ## The long form of the exactness tests.
 	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 600 tests/e2e/test_exact.py
 
-campaigns: campaign-exact $(ENGINES) servers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
+campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 -m slow
 
 campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.

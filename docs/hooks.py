@@ -20,6 +20,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     added = {name: (ROOT / name).read_text() for name in ("README.md", "CONTRIBUTING.md")}
     for path in ROOT.glob("examples/*.py"):
         added[f"examples/{path.stem}.md"] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
+    for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*")):
+        added[str(path.relative_to(ROOT))] = path.read_text()
     for path in ROOT.glob("bench/results/*.json"):
         added[f"bench/results/{path.name}"] = path.read_text()
     for name, content in added.items():

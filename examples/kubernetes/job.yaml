@@ -1,0 +1,79 @@
+# Two training pods and a spare. Needs a ReadWriteMany claim named "runs" that user 1000 can write to.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  completionMode: Indexed
+  completions: 3
+  parallelism: 3
+  backoffLimit: 100
+  # A launcher exits with 0 only when training is complete, so do not wait for pods that are still pending.
+  successPolicy:
+    rules: [{succeededCount: 1}]
+  podFailurePolicy:
+    rules:
+      - action: Ignore  # replace an evicted or deleted pod without counting it
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      - action: Ignore
+        onExitCodes: {operator: In, values: [143]}
+      - action: FailJob  # wrong usage, no checkpoint, refused, gave up
+        onExitCodes: {operator: In, values: [2, 3, 4, 5]}
+  template:
+    spec:
+      subdomain: train
+      restartPolicy: Never
+      terminationGracePeriodSeconds: 120  # above UNBROKEN_GRACE_S
+      securityContext: {runAsUser: 1000, runAsNonRoot: true}
+      containers:
+        - name: train
+          image: unbroken-train:0.1.0
+          command: [unbroken, run]
+          args: [train.py, /runs/train]
+          env:
+            - {name: PET_NNODES, value: "2:2"}  # further pods are spares
+            - {name: PET_NPROC_PER_NODE, value: "2"}
+            - {name: PET_MASTER_ADDR, value: train-0.train}
+            - name: PET_NODE_RANK
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
+            - {name: PET_RDZV_CONF, value: "on_signal=leave,join_timeout=1800"}
+            - {name: UNBROKEN_GRACE_S, value: "90"}
+            - {name: UNBROKEN_FAILURE_DOMAIN, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          envFrom:
+            - secretRef: {name: train, optional: true}  # credentials for buckets and trackers
+          resources:
+            requests: {cpu: "8"}
+            limits: {memory: 64Gi, nvidia.com/gpu: 2}  # the memory includes two snapshots and a peer's copies
+          volumeMounts:
+            - {name: runs, mountPath: /runs}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - name: runs
+          persistentVolumeClaim: {claimName: runs}
+        - name: shm  # for DataLoader workers and NCCL
+          emptyDir: {medium: Memory}
+---
+# Gives pod 0 the name train-0.train.
+apiVersion: v1
+kind: Service
+metadata:
+  name: train
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {batch.kubernetes.io/job-name: train}
+---
+# torch's ports are not authenticated, so admit only this job's pods.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: train
+spec:
+  podSelector:
+    matchLabels: {batch.kubernetes.io/job-name: train}
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {batch.kubernetes.io/job-name: train}

@@ -1,0 +1,112 @@
+"""`srun unbroken run` and the sbatch example on a real Slurm cluster of four nodes."""
+
+import json
+import shlex
+
+import pytest
+
+import unbroken
+from tests.e2e.test_nodes import STEPS, assert_exact, fault, starts, whole  # noqa: F401
+from tests.rigs.slurm import slurm_cluster
+from tests.rigs.torture_runs import ROOT, SCRIPT, journal
+from tests.rigs.warm import run_python
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+SHOW = ["--preload=", "--no-python", "sh", "-c", "echo rank $RANK/$WORLD_SIZE local $LOCAL_RANK $(hostname) gpus $CUDA_VISIBLE_DEVICES"]
+
+
+@pytest.fixture
+def slurm():
+    with slurm_cluster() as cluster:
+        yield cluster
+
+
+def test_I13_the_example_survives_a_dead_node_a_requeue_and_the_time_limit(slurm, tmp_path, whole):  # noqa: F811
+    run, log = tmp_path / "run", tmp_path / "faults"
+    faults = [fault("stop", 0, 5, 0), fault("stop", 0, 11, 1), fault("stop", 0, 17, 2)]
+    env = {"UNBROKEN_FAULTS": json.dumps(faults), "UNBROKEN_FAULT_LOG": log, "UNBROKEN_HANG_TIMEOUT": "1h", "TORTURE_SLEEP": 0.2}
+    job = slurm.submit("--gpus-per-node=1", ROOT / "examples/slurm/train.sbatch", "--nnodes=3", SCRIPT, run, str(STEPS), env=env)
+
+    def halt(count):
+        slurm.until(lambda: log.exists() and log.read_text().count("\n") == count and unbroken.open(run).steps(), f"halt {count}", job)
+
+    def resume_after(name):
+        slurm.until(lambda: slurm.output(job).count(f"{name}: workers finish their step") == 3, name, job)
+        slurm.nodes["n1"].resume()
+
+    halt(1)
+    slurm.until(lambda: "waits as a spare" in slurm.output(job), "a spare", job)
+    victim = next(name for name in ("n2", "n3") if slurm.nodes[name].run("find", "/run", "-name", "*.sock"))  # a spare has no agent
+    slurm.kill(victim)
+    halt(2)
+    assert slurm.show("job", job)["Restarts"] == "0" and "the loss of its node" in slurm.output(job)
+
+    slurm.boot(victim)
+    slurm.run("scontrol", "requeue", job)  # sends SIGCONT and SIGTERM, as preemption does
+    halt(3)
+    assert slurm.show("job", job)["NumNodes"] == "4"
+
+    slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3")
+    resume_after("SIGUSR1")
+    slurm.until(lambda: slurm.show("job", job)["Restarts"] == "2", "the script requeues its job", job)
+    slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+
+    assert slurm.wait(job)["JobState"] == "COMPLETED"
+    assert [size for _, size in starts(tmp_path)] == [3, 3, 3, 3]
+    steps = [record["step"] for record in journal(run) if "units" in record]
+    assert [step for step in steps if step > 5] == list(range(6, STEPS + 1)), "a signal repeats no step"
+    assert_exact(tmp_path, whole)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["n1", "n2"], ids=["the batch host", "too few nodes"])
+def test_I13_the_example_is_requeued_if_it_cannot_do_without_a_node(slurm, tmp_path, whole, victim):  # noqa: F811
+    run, log = tmp_path / "run", tmp_path / "faults"
+    env = {"UNBROKEN_FAULTS": json.dumps([fault("stop", 0, 5, 0)]), "UNBROKEN_FAULT_LOG": log}
+    script = [ROOT / "examples/slurm/train.sbatch", "--rdzv-conf=on_signal=leave,join_timeout=15", SCRIPT, run, str(STEPS)]
+    job = slurm.submit("--nodes=2", "--gpus-per-node=1", *script, env=env)
+    slurm.until(lambda: log.exists() and unbroken.open(run).steps(), "a checkpoint", job)
+    slurm.kill(victim)
+    ended = slurm.wait(job)
+    assert (ended["JobState"], ended["Restarts"], ended["NumNodes"]) == ("COMPLETED", "1", "2")
+    assert_exact(tmp_path, whole)
+
+
+def test_one_task_per_gpu_shares_a_launcher(slurm):
+    shown = slurm.run("srun", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-node=2", "unbroken", "run", *SHOW)
+    assert sorted(shown.splitlines()) == [f"rank {rank}/4 local {rank % 2} n{1 + rank // 2} gpus 0,1" for rank in range(4)]
+
+
+def test_I13_tasks_with_a_bound_gpu_each_train_together(slurm, tmp_path, whole):  # noqa: F811
+    slurm.run(
+        "srun", "--nodes=2", "--ntasks=3", "--gpus-per-task=1", "unbroken", "run", "--max-restarts=0", SCRIPT, tmp_path / "run", str(STEPS)
+    )
+    assert starts(tmp_path) == [("fresh", 3)]
+    assert_exact(tmp_path, whole)
+
+
+def test_a_batch_script_runs_alone_even_if_it_inherits_the_variables_of_a_step(slurm, tmp_path):
+    sbatch = ["sbatch", "--parsable", "--nodes=2", "--ntasks=2", "--gpus-per-node=2", f"--output={tmp_path}/out"]
+    job = slurm.run("srun", *sbatch, "--wrap", shlex.join(["unbroken", "run", *SHOW]))
+    assert slurm.wait(job)["JobState"] == "COMPLETED"
+    assert (tmp_path / "out").read_text().count("rank 0/1 ") == 1
+
+
+def test_an_interactive_shell_runs_alone(slurm):
+    command = shlex.join(["srun", "--pty", "--gpus-per-node=2", "unbroken", "run", *SHOW])
+    assert "rank 0/1 " in slurm.run("script", "--quiet", "--command", command, "/dev/null")
+
+
+def test_the_controller_follows_the_commands_of_plan(slurm, tmp_path):
+    slurm.run("scontrol", "update", "PartitionName=main", "State=DOWN")
+    last, named, first = (slurm.submit(*flags, "--wrap=true") for flags in (["-N3"], ["-N1", "--job-name=a b; $c"], ["-N2"]))
+    (tmp_path / "jobs.csv").write_text(f"job,nodes,value,hours\n{last},3,1,1\na b; $c,1,10,1\n{first},2,100,1\n")
+    (tmp_path / "nodes.csv").write_text("node,risk\nn1,0.9\nn2,0.02\nn3,0.1\nn4,0.01\n")
+    plan = run_python("-m", "unbroken", "plan", "--jobs", tmp_path / "jobs.csv", "--node-risks", tmp_path / "nodes.csv")
+    commands = [line for line in plan.stdout.splitlines() if line.strip().startswith("scontrol")]
+    assert len(commands) == 3, plan
+    slurm.run("sh", "-ec", "\n".join(commands))
+    assert slurm.run("squeue", "-h", "--sort=-p", "-o", "%i").split() == [first, named, last]
+    slurm.run("scontrol", "update", "PartitionName=main", "State=UP")
+    assert [slurm.wait(job)["NodeList"] for job in (first, named, last)] == ["n[2,4]", "n3", "n[2-4]"]
