@@ -49,7 +49,8 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     others = ("launcher", "fork server", "agent")
     power = result["recovery_s"][-1]
     assert power["source"] == "disk"
-    assert ranks + len(others) <= power["kills"] <= 2 * ranks + len(others), "and the standby processes, if they were there yet"
+    optional = (*["standby"] * ranks, "health monitor", "fork server that imports the script's libraries")
+    assert 0 <= power["kills"] - ranks - len(others) <= len(optional)
     return result
 
 

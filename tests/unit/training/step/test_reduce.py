@@ -1,4 +1,4 @@
-"""The tree over units: the same bits whoever computed them, in aligned buffers of bounded size (I14)."""
+"""The tree over units: the same bits on any rank, in aligned buffers of bounded size (I14)."""
 
 from __future__ import annotations
 
