@@ -133,6 +133,8 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str]) 
     launchers, num_nodes = step.launchers, len(step.tasks)
     if least > num_nodes:
         raise ValueError(f"--nnodes {args.nnodes}: the Slurm step has {num_nodes}. Raise srun's --nodes, or pass --rdzv-endpoint")
+    if step.tasks == (1,):  # nothing has to meet, and a single process may use all of its GPUs
+        return None
     if "nnodes" not in given or least == num_nodes:
         args.nnodes = str(sum(launchers))
     else:

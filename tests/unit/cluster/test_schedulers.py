@@ -84,6 +84,7 @@ def test_each_job_step_and_requeue_has_its_own_port(parsed):
         ({}, "--master_addr 127.0.0.1"),
         ({}, "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint other:1"),
         ({"PET_NNODES": "1"}, ""),
+        ({"SLURM_STEP_TASKS_PER_NODE": "1"}, ""),
         ({"SLURM_STEP_ID": "4294967290"}, ""),
         ({"TORCHELASTIC_RUN_ID": "outer"}, ""),
     ],
