@@ -194,7 +194,7 @@ def _pack(value: Any) -> Any:
     if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
         return ["array", value.dtype.str, value.shape, value.tobytes()]
     if kind is torch.Tensor and value.layout is torch.strided:
-        raw = value.detach().cpu().flatten().contiguous().view(torch.uint8).numpy()
+        raw = np.frombuffer(tensors.host_bytes(value), np.uint8)
         return ["tensor", tensors.name_of(value.dtype), list(value.shape), value.device.type, _pack(raw)]
     raise TypeError(kind)
 

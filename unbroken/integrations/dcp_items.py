@@ -19,6 +19,7 @@ from unbroken.core.boxes import Box
 from unbroken.core.limits import MAX_POINTER_CHARS
 from unbroken.core.records import Piece
 from unbroken.state import tensors
+from unbroken.state.tensors import host_bytes
 from unbroken.state.tree import Item, flatten, view
 from unbroken.store.packs.parts import AnyPart, LatePart
 
@@ -103,5 +104,4 @@ def _piece_of(item: WriteItem) -> Piece:
 def _read(item: Item, box: Box) -> memoryview:
     """Return the bytes of a box of a shard, without a copy if it is contiguous on the CPU."""
     assert isinstance(item.data, torch.Tensor) and item.piece.offsets is not UNSET
-    tile = item.data[box.slices(Box(item.piece.offsets, item.piece.shape))].resolve_conj().resolve_neg().contiguous().cpu()
-    return tile.as_strided((tile.numel(),), (1,)).view(torch.uint8).numpy().data
+    return host_bytes(item.data[box.slices(Box(item.piece.offsets, item.piece.shape))])

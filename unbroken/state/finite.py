@@ -8,7 +8,7 @@ import torch
 
 from unbroken.core.codec.finite import NO_NAN, NUMBERS_ONLY, fault
 from unbroken.state.flatten import Item
-from unbroken.state.tensors import name_of
+from unbroken.state.tensors import host_bytes, name_of
 
 
 def first_poison(items: Iterable[Item]) -> str:
@@ -28,8 +28,7 @@ def fault_of(tensor: torch.Tensor) -> str:
     if not (value.is_floating_point() or value.is_complex()) or not value.numel():
         return ""
     if value.device.type == "cpu" or value.element_size() == 1:  # float8 has no isfinite
-        flat = value.cpu().resolve_conj().resolve_neg().contiguous().view(-1)
-        return fault(name_of(value.dtype), flat.view(torch.uint8).numpy().data)
+        return fault(name_of(value.dtype), host_bytes(value))
     if bool(value.isfinite().all()):
         return ""
     return "NaN" if bool(value.isnan().any()) else "inf"

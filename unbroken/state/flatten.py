@@ -50,8 +50,7 @@ def view(item: Item) -> memoryview:
     """Return an item's logical bytes. For a contiguous CPU tensor this is a view, which reflects later writes."""
     if isinstance(item.data, bytes):
         return memoryview(item.data)
-    flat = item.data.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy().data if flat.numel() else memoryview(b"")
+    return tensors.host_bytes(item.data)
 
 
 def has_state(value: Any) -> bool:

@@ -10,6 +10,7 @@ import ctypes
 import math
 import mmap
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -73,6 +74,21 @@ def write(tensor: torch.Tensor, view: memoryview) -> None:
         torch.frombuffer(view, dtype=tensor.dtype).view(tensor.shape).copy_(tensor.detach())
 
 
+def host_bytes(tensor: torch.Tensor) -> memoryview:
+    """Return a tensor's logical bytes. For a contiguous CPU tensor this is a writable view, valid until the tensor is resized.
+
+    `Tensor.numpy()` is avoided because it makes the storage non-resizable for good, which breaks a later `resize_` in the user's code.
+    """
+    dense = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    if not dense.numel():
+        return memoryview(b"")
+    flat = dense.as_strided((dense.numel(),), (1,))  # raises if the storage has been freed
+    if type(flat) is not torch.Tensor or not flat.data_ptr():  # a subclass may have no memory of its own
+        return flat.clone().view(torch.uint8).numpy().data
+    interface = {"version": 3, "typestr": "|u1", "shape": (flat.nbytes,), "data": (flat.data_ptr(), False)}
+    return np.asarray(SimpleNamespace(__array_interface__=interface, owner=flat)).data
+
+
 def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
     """ValueError with the reason if the bytes cannot be a tensor of this dtype and shape. Allocates nothing."""
     if dtype not in DTYPES:
@@ -107,7 +123,7 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
         return torch.frombuffer(data, dtype=DTYPES[dtype]).view(shape)
     out = empty_host(shape, DTYPES[dtype])
     if len(data):
-        out.view(-1).view(torch.uint8).numpy().data[:] = data
+        host_bytes(out)[:] = data
     return out
 
 
@@ -118,8 +134,8 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
     """
     is_plain = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
     with torch.no_grad():
-        if is_plain and target.dtype is DTYPES[dtype] and len(data):
-            target.detach().view(-1).view(torch.uint8).numpy().data[:] = data
+        if is_plain and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):
+            host_bytes(target)[:] = data
             torch.autograd.graph.increment_version(target)
         else:
             target.copy_(_borrowed(dtype, shape, data))

@@ -44,6 +44,7 @@ from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
+from unbroken.state.tensors import host_bytes
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, RunConfig, configure
@@ -510,7 +511,7 @@ def _feed(digest: Any, value: Any) -> None:
     elif torch.is_tensor(value):
         plain = sharded.local(value.detach()).cpu().contiguous()
         digest.update(f"{plain.dtype}{list(plain.shape)}".encode())
-        digest.update(plain.flatten().view(torch.uint8).numpy().tobytes())
+        digest.update(host_bytes(plain))
     elif isinstance(value, np.ndarray) and value.dtype != object:
         digest.update(f"{value.dtype}{list(value.shape)}".encode())
         digest.update(np.ascontiguousarray(value).tobytes())

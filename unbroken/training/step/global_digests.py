@@ -20,6 +20,7 @@ from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ownership import SPAN_BYTES, Boxes, Layout, Names, ShardKey, ShardMap, disagreements, shard_key
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
+from unbroken.state.tensors import host_bytes
 from unbroken.training.step.exchange import Exchange
 
 Data = torch.Tensor | Buffer
@@ -123,7 +124,7 @@ def _slice(data: Data, start: int, end: int | None) -> memoryview:
     if not isinstance(data, torch.Tensor):
         return memoryview(data)[start:end]
     flat = data.detach().resolve_conj().resolve_neg().contiguous().as_strided((data.numel(),), (1,))
-    return flat.view(torch.uint8)[start:end].cpu().numpy().data
+    return host_bytes(flat.view(torch.uint8)[start:end])
 
 
 def _all_to_all(exchange: Exchange, values: Sequence[Any], as_type: Any) -> list[Any]:

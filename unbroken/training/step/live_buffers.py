@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from unbroken.state import tensors
 from unbroken.state.model_state import ModelState, Slot, form_of
+from unbroken.state.tensors import host_bytes
 from unbroken.training.step.exchange import Exchange
 
 
@@ -43,7 +44,7 @@ Replacements = dict[str, Packed | None]
 
 def tensor_bytes(tensor: torch.Tensor) -> bytes:
     """Return a tensor's elements as bytes, in logical order."""
-    return bytes(as_bytes(tensor.cpu()).numpy())
+    return bytes(host_bytes(tensor))
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
