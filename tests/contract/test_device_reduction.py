@@ -66,10 +66,11 @@ def test_I8_failed_and_interrupted_steps_are_retried_in_place(kind: str, root: s
     assert sum(r["type"] == "begin" for r in records) == 1
 
 
-def test_I8_survivors_abort_their_collective_when_a_peer_dies_even_after_a_retry(kind: str, root: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("victim", [0, 1])
+def test_I8_survivors_abort_their_collective_when_a_peer_dies_even_after_a_retry(kind: str, root: str, tmp_path: Path, victim: int) -> None:
     faults = [
         {"at": "exchange.scatter", "step": 2, "rank": 0, "generation": 0, "action": "raise"},
-        {"at": "step.backward", "step": 5, "rank": 1, "generation": 0, "action": "kill"},
+        {"at": "step.backward", "step": 5, "rank": victim, "generation": 0, "action": "kill"},
     ]
     records = records_of(tmp_path / "run", kind, root, faults=faults, UNBROKEN_SURVIVORS="stay")
-    assert [r["facts"].get("replaced") for r in records if r.get("name") == "recovery"] == [[1]]
+    assert [r["facts"].get("replaced") for r in records if r.get("name") == "recovery"] == [[victim]]

@@ -152,33 +152,6 @@ def test_of_ranks_that_wait_for_one_that_hangs_only_that_one_is_ended(tmp_path: 
     assert "stacks of all ranks" in job.stderr
 
 
-DEAF = """
-import unbroken.training.startup, unbroken.training.step.exchange as exchange
-_wait = exchange.Exchange._wait
-def deaf(self, name, start):
-    connection = self._connection
-    try:
-        _wait(self, name, start)
-    except exchange.ExchangeFailed:
-        if connection.group is None:
-            raise
-        while connection.group is not None:
-            time.sleep(0.01)
-        mark("woken")
-exchange.Exchange._wait = deaf
-unbroken.training.startup.fails_by_itself = lambda device: False
-"""
-"""Collectives as on an accelerator: they wait for a dead peer until the group is dropped, and then hand out what happens to be there."""
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("victim", [0, 1])
-def test_survivors_that_wait_on_a_device_for_a_dead_peer_are_woken_and_use_nothing_of_what_it_returns(tmp_path: Path, victim: int) -> None:
-    job = train(tmp_path, DEAF + die(victim))
-    assert starts(job) == {rank: 1 + (rank == victim) for rank in range(3)}
-    assert job.marks("woken")
-
-
 def test_a_request_to_stop_while_a_rank_is_replaced_ends_at_once_because_nobody_has_a_step_to_finish(tmp_path: Path) -> None:
     more = die(1) + "def before():\n    if ATTEMPT == 1: mark('again'); time.sleep(1)\n"
     script = TRAIN.format(more=more).replace("total_steps=20", "total_steps=100000")
