@@ -94,7 +94,8 @@ def test_a_batch_script_runs_alone_even_if_it_inherits_the_variables_of_a_step(s
 
 
 def test_an_interactive_shell_runs_alone(slurm):
-    command = shlex.join(["srun", "--pty", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "unbroken", "run", *SHOW])
+    typed = f"[ $SLURM_PROCID = 1 ] || unbroken run {shlex.join(SHOW)}"  # only the first task has the terminal
+    command = shlex.join(["srun", "--pty", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "sh", "-c", typed])
     assert "rank 0/1 " in slurm.run("script", "--quiet", "--command", command, "/dev/null")
 
 
