@@ -130,7 +130,10 @@ def _targets(pieces: Iterable[StoredPiece], chunks: Sequence[ChunkRef]) -> Itera
 
 
 def fresh(size: int) -> mmap.mmap:
-    """Allocate at least `size` bytes of new pages. Huge pages avoid most page faults, which would dominate a load."""
+    """Allocate at least `size` bytes of new pages.
+
+    Huge pages avoid most page faults. They can be slower where the kernel must first assemble them, or a hypervisor back them.
+    """
     unit = _HUGE_PAGE_BYTES if size >= _HUGE_PAGE_BYTES else mmap.PAGESIZE  # Linux aligns only multiples of a huge page
     memory = mmap.mmap(-1, -(-size // unit) * unit, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if size >= _HUGE_PAGE_BYTES:
