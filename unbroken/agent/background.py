@@ -59,7 +59,7 @@ class BackgroundTasks:
         return self._task is not None
 
     def ask(self, client: Client, message: Any, work: Callable[[Say], Any], then: Callable[[Client, Any, Any], None]) -> None:
-        """Do `work` in a thread, then `then(client, message, its result)` in the event loop, which answers the client."""
+        """Run `work` in a thread, then call `then(client, message, result)` in the event loop to answer the client."""
         task = _Task(client, message, work, then)
         if self._task is None:
             self._begin(task)

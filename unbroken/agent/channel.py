@@ -28,7 +28,7 @@ from unbroken.core.runtime import runtime_directory
 from unbroken.store.tiers.choose import identity_of
 
 MAX_DESCRIPTORS = 128
-"""Descriptors beside one message; the kernel allows 253."""
+"""File descriptors per message. The kernel allows 253."""
 
 BACKLOG = 128
 RETRY_S = 0.01
@@ -82,13 +82,14 @@ class Channel:
         return self._socket.fileno()
 
     def peer(self) -> tuple[int, int]:
-        """(pid, uid) of the other end as the kernel knows them."""
+        """Return the peer's pid and uid."""
         return peer_credentials(self._socket)
 
     def send(self, message: Message, fds: Sequence[int] = (), timeout_s: float = REPLY_TIMEOUT_S) -> None:
-        """Send one message and copies of `fds`. TimeoutError if the other end does not read, ConnectionError if it is gone.
+        """Send one message with copies of `fds`.
 
-        ValueError if the message is larger than MAX_MESSAGE_BYTES or has too many descriptors: nothing is sent then.
+        Raises TimeoutError if the peer does not read, and ConnectionError if it is gone. Raises ValueError, without sending anything, if
+        the message exceeds MAX_MESSAGE_BYTES or has too many descriptors.
         """
         raw = encode(message)
         if len(fds) > MAX_DESCRIPTORS:
@@ -101,7 +102,7 @@ class Channel:
             raise TimeoutError("the other end of the channel does not read") from error
 
     def wait(self, timeout_s: float) -> bool:
-        """True as soon as `receive` has something to say, False after `timeout_s`."""
+        """Return True as soon as `receive` would not block, or False after `timeout_s`."""
         return bool(wait_any([self._socket.fileno()], timeout_s))
 
     def receive(self, timeout_s: float) -> tuple[Message, list[int]]:
@@ -138,7 +139,7 @@ class Channel:
         return self._socket.recvmsg(MAX_MESSAGE_BYTES, space, socket.MSG_CMSG_CLOEXEC)[:3]
 
     def close(self) -> None:
-        """End the connection; the other end sees that at once, even if a forked child still has a copy of the descriptor."""
+        """Close the connection. The peer sees this at once, even if a forked child still has a copy of the descriptor."""
         if os.getpid() == self._owner:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -146,7 +147,7 @@ class Channel:
 
 
 def encode(message: Message) -> bytes:
-    """The packet of a message; ValueError if it is too large."""
+    """Encode a message as a packet. Raises ValueError if it is too large."""
     raw = msgspec.json.encode(message)
     if len(raw) > MAX_MESSAGE_BYTES:
         raise ValueError(f"message {type(message).__name__} of {len(raw)} bytes is larger than {MAX_MESSAGE_BYTES}: send it in parts")
@@ -154,7 +155,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(raw: bytes) -> Message:
-    """The message in a packet; Damaged if there is none."""
+    """Decode a packet. Raises Damaged if it is malformed."""
     try:
         return _decoder.decode(raw)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -189,7 +190,7 @@ def listen(path: str) -> socket.socket:
 
 
 def accept(listener: socket.socket) -> Channel | None:
-    """The next waiting connection, greeted; None if there is none. Another user's is closed at once."""
+    """Accept and greet the next pending connection, or return None. A connection from another user is closed at once."""
     while True:
         try:
             connection, _ = listener.accept()

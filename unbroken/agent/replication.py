@@ -55,7 +55,7 @@ class Copier:
 
     @property
     def is_wanted(self) -> bool:
-        """Is there still something to copy, and a tier that takes it?"""
+        """True if something remains to be copied and the destination accepts it."""
         return bool(self._folder.rules.copy_to) and self._thread.is_alive() and not (self._is_settled or self._is_refused or self._error)
 
     def begin(self) -> None:
@@ -64,7 +64,7 @@ class Copier:
         self.go_on()
 
     def go_on(self) -> None:
-        """A checkpoint has been committed, or something else has changed."""
+        """Wake the copier after a commit or another change."""
         if not self._folder.rules.copy_to:
             return
         if self._thread.ident is None:
@@ -80,7 +80,7 @@ class Copier:
             self.go_on()
 
     def stop(self, timeout_s: float) -> None:
-        """Give up what is being copied; a request in progress ends with the process."""
+        """Abandon the current copy. A request in progress ends with the process."""
         with self._turn:
             self._ending = True
             self._turn.notify()

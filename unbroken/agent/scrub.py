@@ -27,7 +27,7 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.limit import LimitTier
 
 BYTES_PER_S = 32 << 20
-"""100 GB take 50 minutes; a disk gives twenty times as much, and a core hashes two hundred times as much."""
+"""At this rate 100 GB take 50 minutes. It is about 5 % of a disk's bandwidth and 0.5 % of a core."""
 
 FIRST_S = 60.0
 """Delay of the first pass, to avoid competing with startup reads. A shorter scrub interval shortens it."""
@@ -38,7 +38,7 @@ MAX_FINDINGS = 64
 
 @dataclass(frozen=True)
 class Finding:
-    """Something damaged, and the checkpoints that need it."""
+    """A corrupt object and the checkpoints that need it."""
 
     path: str
     reason: str
@@ -49,7 +49,7 @@ class Finding:
         return f"{self.path}: {self.reason}; needed by the checkpoints of steps {steps}"
 
     def event(self, at_step: int) -> EventRecord:
-        """The same for the journal."""
+        """Return the finding as a journal event."""
         return EventRecord(name="damaged", step=at_step, facts={"path": self.path, "reason": self.reason, "steps": list(self.steps[:64])})
 
 
@@ -75,7 +75,7 @@ class Scrub:
             self._thread.start()
 
     def take(self) -> list[Finding]:
-        """What was found since the last call."""
+        """Return the findings since the last call."""
         found = []
         while self._found:
             found.append(self._found.popleft())

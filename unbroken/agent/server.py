@@ -16,7 +16,7 @@ from unbroken.core.os import pidfd
 
 MAX_CLIENTS = 1024
 MAX_OUTBOX = 1024
-"""Messages waiting for a client that does not read; then it is dropped."""
+"""Messages to queue for a client that does not read, before it is dropped."""
 
 MESSAGES_PER_TURN = 64
 """Messages read from one client before the others are served."""
@@ -26,7 +26,7 @@ MAX_LAST_WORDS = 4096
 
 
 class Client:
-    """One connection, and who its other end said it is."""
+    """A connection and the identity that its peer declared."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
@@ -36,7 +36,7 @@ class Client:
 
     @property
     def role(self) -> str:
-        """What its Hello said; "" before."""
+        """The role in its Hello, or "" before that."""
         return self.hello.role if self.hello is not None else ""
 
     @property
@@ -45,7 +45,10 @@ class Client:
         return self.hello.rank if self.hello is not None and self.hello.role == "worker" else -1
 
     def send(self, message: Message, fds: Sequence[int] = ()) -> None:
-        """Send now if the client reads, else later. ConnectionError if it is gone or has not read for long, ValueError if too large."""
+        """Send a message, or queue it if the client is not reading.
+
+        Raises ConnectionError if the client is gone or its queue is full, and ValueError if the message is too large.
+        """
         encode(message)
         if len(self.outbox) >= MAX_OUTBOX:
             raise ConnectionAbortedError(f"process {self.pid} does not read its messages")
@@ -53,7 +56,7 @@ class Client:
         self.flush()
 
     def flush(self) -> None:
-        """Send what waits, as far as the client reads."""
+        """Send as many queued messages as the client accepts."""
         with contextlib.suppress(TimeoutError):
             while self.outbox:
                 message, fds = self.outbox[0]
@@ -62,7 +65,7 @@ class Client:
 
 
 class Server:
-    """All connections. `hear` gets each message, `gone` each client that has ended, both within `turn`."""
+    """Serves all connections. During `turn`, it calls `hear` for each message and `gone` for each client that has disconnected."""
 
     def __init__(self, listener: socket.socket, hear: Callable[[Client, Message], None], gone: Callable[[Client], None]) -> None:
         self._listener = listener
@@ -79,26 +82,26 @@ class Server:
         self._selector.register(self._wake_in, selectors.EVENT_READ, self._woken)
 
     def __iter__(self) -> Iterator[Client]:
-        """Clients that have said Hello."""
+        """Iterate over the clients that have sent a Hello."""
         return iter([client for client in self._clients.values() if client.hello is not None])
 
     @property
     def keepers(self) -> list[int]:
-        """Watched processes without a connection that still live."""
+        """Return the watched processes that are alive and have no connection."""
         return [pid for pid, client in self._processes.values() if client is None]
 
     @property
     def wake_fd(self) -> int:
-        """Whatever is written here ends the wait of `turn`; for signals."""
+        """A write to this descriptor wakes `turn`. Used for signals."""
         return self._wake_out.fileno()
 
     def wake(self) -> None:
-        """End the wait of `turn`; from any thread."""
+        """Wake `turn`. Safe in any thread."""
         with contextlib.suppress(BlockingIOError):  # enough wake-ups are waiting then
             self._wake_out.send(b"\0")
 
     def turn(self, timeout_s: float) -> None:
-        """Wait for something to happen, at most `timeout_s`, and deal with it."""
+        """Wait up to `timeout_s` for events, and handle them."""
         for key, events in self._selector.select(timeout_s):
             if isinstance(key.data, Client):
                 self._serve(key.data, events)
@@ -106,7 +109,10 @@ class Server:
                 key.data()
 
     def watch(self, pid: int, client: Client | None) -> None:
-        """Notice the death of a process: of a client, whose connection a forked child may keep open, or of a keeper (None)."""
+        """Watch for a process's exit.
+
+        A client's socket is not enough, because a forked child may keep it open. A keeper has no `client`.
+        """
         if client is None and pid in self.keepers:
             return
         fd = pidfd(pid)
@@ -258,7 +264,7 @@ class Server:
 
 
 def _identity(path: str) -> tuple[int, int] | None:
-    """(device, inode) of what lies at a path, None for nothing."""
+    """Return the device and inode of a path, or None if it does not exist."""
     try:
         found = os.lstat(path)
     except OSError:

@@ -89,7 +89,7 @@ class NodeAgent(ABC):
         return False
 
     def run(self) -> int:
-        """Serve until the last client is gone and all READY snapshots are durable, or a signal has come; the exit code."""
+        """Serve until the last client is gone and all READY snapshots are durable, or until a signal. Returns the exit code."""
         signal.signal(signal.SIGTERM, lambda *_: self._end(SERVE_AFTER_SIGNAL_S))
         signal.signal(signal.SIGINT, lambda *_: self._end())  # even if workers are connected
         for sig in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):  # job-wide signals are meant for the workers

@@ -45,7 +45,7 @@ def shared(place: str, lineage: str = MAIN_LINEAGE) -> Shared:
 
 
 class Shared:
-    """Saves of one process into one folder, one after another."""
+    """Serialises one process's saves into one folder."""
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self.loaded = Loaded()
@@ -158,7 +158,7 @@ class Shared:
         raise out_of_order(step, last.step)
 
     def _saved_before(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """The newest checkpoint, if it is one of `step` that this process has saved: at the end of a run, say. The new one replaces it."""
+        """Return the newest checkpoint if this process saved it for the same `step`, as at the end of a run. The new save replaces it."""
         last = saving.last
         return last if last is not None and last == self._saved and last.step == step else None
 

@@ -26,7 +26,7 @@ from unbroken.store.repository import Repository
 
 What = Literal["added", "removed", "type", "role", "value"]
 Name = tuple[str, int]
-"""Pointer and rank, -1 for what is the same on every rank."""
+"""A pointer and a rank, or -1 for a piece that is the same on all ranks."""
 
 _MAX_SHOWN_CHARS = 80
 _MAX_SHOWN_BYTES = 4096
@@ -116,7 +116,7 @@ def _is_other(a: StoredPiece, b: StoredPiece) -> bool:
 
 
 def _place(side: _Side) -> int:
-    """Small pieces share chunks, which are read in order."""
+    """Return a sort key that reads the chunks shared by small pieces in order."""
     return side.stored.extents[0].chunk if side.stored.extents else -1
 
 
@@ -148,7 +148,7 @@ def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Diff
 
 
 def _whole_blocks(a: Repository, mine: _Side, b: Repository, other: _Side) -> Iterator[tuple[int, Buffer, Buffer]]:
-    """Blocks of both pieces, each read as a whole: their sizes are those of their dtype and shape, which are the same."""
+    """Yield both pieces block by block, after reading each in full. They have the same dtype and shape."""
     x, y = mine.read(a), other.read(b)
     for at in range(0, len(x), CHUNK_BYTES):
         yield at, memoryview(x)[at : at + CHUNK_BYTES], memoryview(y)[at : at + CHUNK_BYTES]
@@ -172,7 +172,7 @@ def _blocks(mine: _Side, other: _Side, item: int) -> Iterator[tuple[int, bytes, 
 
 
 class _At(NamedTuple):
-    """A place in a chunk."""
+    """A position in a chunk."""
 
     number: int
     id: str
@@ -189,7 +189,7 @@ class _Span(NamedTuple):
 
 
 def _spans(mine: _Side, other: _Side) -> Iterator[_Span]:
-    """Both pieces cut at the borders of both sides' extents."""
+    """Split both pieces at the boundaries of either side's extents."""
     places = [iter(_extents(side)) for side in (mine, other)]
     at = [(_At(0, "", 0), 0), (_At(0, "", 0), 0)]
     left = mine.stored.size_bytes

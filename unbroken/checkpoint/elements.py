@@ -28,7 +28,7 @@ _NUMPY = "np.array:"
 
 
 def item_bytes(dtype: str) -> int:
-    """Size of one element; 0 for what has no elements (scalars, containers): such a piece is one value."""
+    """Return the element size, or 0 for scalars and containers, which are compared as one value."""
     if dtype.startswith(_NUMPY):
         return np.dtype(dtype.removeprefix(_NUMPY)).itemsize
     return ITEM_BYTES.get(dtype, 0)

@@ -33,7 +33,7 @@ _LISTS = ("py:list", "py:tuple")
 _FLOATS = {"float16": "<e", "float32": "<f", "float64": "<d"}
 _WANTED = {bool: "true or false", int: "a whole number", str: "a text", type(None): "None"}
 _OWN_RATES = ("max_lr", "max_lrs", "min_lr", "min_lrs", "_schedulers", "_milestones", "total_steps")
-"""Keys of schedules that hold learning rates, or schedules, of their own."""
+"""Scheduler state keys that hold their own learning rates or nested schedulers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class _Settings:
         return pointer in self._pieces
 
     def pointers(self, name: str) -> list[str]:
-        """The pieces that a name means."""
+        """Return the pointers of the pieces that a name refers to."""
         if name.startswith("/"):
             if name not in self._pieces or _last(name) == "params" or "/params/" in name:
                 raise ValueError(f"{name}: no such setting in the checkpoint; there are {', '.join(self._listed())}")
@@ -105,7 +105,7 @@ class _Settings:
         return decode(piece.dtype, piece.shape, view)
 
     def fitted(self, pointer: str, value: Any, name: str) -> dict[str, Any]:
-        """The new value of each piece at or beneath `pointer`, of the type that it has now."""
+        """Return the new value of each piece at or under `pointer`, converted to its current type."""
         piece, data = self._pieces[pointer]
         if piece.dtype in _LISTS:
             num = msgspec.json.decode(bytes(data), type=int)
@@ -120,7 +120,7 @@ class _Settings:
         return {pointer: _option(before, value, name) if pointer.startswith(GROUPS + "/") else _cast(before, value, name)}
 
     def piece_of(self, pointer: str, value: Any) -> tuple[Piece, bytes]:
-        """The piece there with a new value."""
+        """Encode a new value for the piece at `pointer`."""
         piece, _ = self._pieces[pointer]
         if piece.dtype in _FLOATS:
             return piece, struct.pack(_FLOATS[piece.dtype], value)
@@ -168,7 +168,7 @@ def _scaling(before: Any, after: Any) -> Callable[[Any], float]:
 
 
 def _schedule_of(found: _Settings, top: str) -> tuple[str, str]:
-    """The scheduler that moves a group's rate, as far as names tell, and the group's number."""
+    """Return the scheduler that controls a group's learning rate, judged by names, and the group's index."""
     key, _, index = top.removeprefix(GROUPS + "/").rpartition("/")
     schedule = f"{SCHEDULER}/{key}" if key else SCHEDULER
     return (schedule if found.has(f"{schedule}/base_lrs") else ""), index
@@ -207,7 +207,7 @@ def _option(before: Any, value: Any, name: str) -> Any:
 
 
 def _cast(before: Any, value: Any, name: str) -> Any:
-    """`value` as the type of `before`, or a ValueError that says which is wanted."""
+    """Convert `value` to the type of `before`. Raises ValueError with the expected type."""
     kind = type(before)
     try:
         if kind is bool:

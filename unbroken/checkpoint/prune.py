@@ -29,7 +29,7 @@ WAIT_S = 2 * LINGER_S
 
 
 class Judged(Struct, frozen=True, kw_only=True):
-    """One checkpoint, and why it stays or goes."""
+    """A checkpoint, and the reason why it is kept or removed."""
 
     step: int
     generation: int

@@ -9,7 +9,7 @@ from unbroken.store.paths import MAIN, check_lineage
 
 
 class Place(NamedTuple):
-    """A folder, one of its histories, and a step of that; None: the newest."""
+    """A folder, a lineage and a step. None means the newest step."""
 
     directory: str
     lineage: str
@@ -34,7 +34,7 @@ def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:
 
 
 def parse_place(text: str) -> Place:
-    """The place that `text` names. A folder whose own name holds an `@` is that folder. ValueError says what is accepted."""
+    """Parse a checkpoint reference. An existing folder with `@` in its name is taken literally. Raises ValueError for bad syntax."""
     directory, separator, rest = text.rpartition("@")
     is_part_of_url = "://" in directory and ("/" in rest or ":" in directory.split("/")[2])  # in a key, or after credentials
     if not separator or is_part_of_url or os.path.lexists(os.path.expanduser(text.removeprefix("file://"))):

@@ -101,14 +101,14 @@ def remove_lineage(tier: DiskTier, name: str, *, dry_run: bool, clock: Clock, no
 
 
 class _Count:
-    """Deletes, and counts what went."""
+    """Deletes objects and counts them."""
 
     def __init__(self, tier: DiskTier) -> None:
         self.num = self.num_bytes = 0
         self._tier = tier
 
     def add(self, paths_: Iterable[str]) -> None:
-        """Only count."""
+        """Count objects without deleting them."""
         for path in paths_:
             with suppress(FileNotFoundError):  # a collection has just removed it
                 self.num_bytes += self._tier.size(path)

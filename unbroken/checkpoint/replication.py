@@ -40,7 +40,7 @@ class _Busy(Exception):
 
 
 class _GivenUp(Exception):
-    """What is being copied is not waited for any longer."""
+    """The copy in progress was abandoned."""
 
 
 class _Place:
@@ -56,12 +56,12 @@ class _Place:
 
     @property
     def is_ours(self) -> bool:
-        """Does this very process write it?"""
+        """True if this process is the writer."""
         return is_held_here(self.directory, self.lineage)
 
     @property
     def is_written(self) -> bool:
-        """Does a living process of this host write it?"""
+        """True if a running process on this host is the writer."""
         return holder(self.directory, self.lineage) is not None
 
     def take_lease(self) -> None:
@@ -76,7 +76,7 @@ class _Place:
             raise
 
     def release(self) -> None:
-        """Let it go if it was taken here."""
+        """Release the lease if it was acquired here."""
         if self._lease is not None:
             self._lease.release()
             self._lease = None
@@ -161,7 +161,7 @@ class Copies:
         return self.take_failure()
 
     def _copy(self) -> None:
-        """In the background: everything that is due."""
+        """Copy everything that is due. Runs in the background."""
         yield_to_others()
         with self._turn:
             self._is_queued, saving = False, self._saving
@@ -206,7 +206,7 @@ class Copies:
         self._is_failing = True
 
     def _mend(self, commit: CommitEntry, error: Damaged) -> bool:
-        """Put back what is bad of one checkpoint; was that possible, and is it whole?"""
+        """Repair one checkpoint's corrupt objects. Returns True if it then verifies."""
 
         def work() -> bool:
             look = self._repair(dry_run=True)

@@ -41,7 +41,7 @@ class Staging:
         return 0 if self._memory is None else len(self._memory)
 
     def place(self, items: Sequence[Item]) -> list[Part]:
-        """A place for each item, in the order in which a save needs them; nothing is copied yet."""
+        """Allocate space for each item, in the order in which the save needs them. Nothing is copied yet."""
         from unbroken.state.freeze import places
 
         self._turn += 1
@@ -55,7 +55,7 @@ class Staging:
         return [Part(item.piece, place, self._ready(n)) for n, (item, place) in enumerate(self._jobs)]
 
     def copy(self) -> None:
-        """All items' bytes as they are now. Cost: one pass at memory bandwidth."""
+        """Copy the current bytes of all items, in one pass."""
         from unbroken.state.tree import write_item
 
         jobs, self._jobs = self._jobs, []

@@ -52,7 +52,7 @@ def command(
 
 
 def _told(one: Replayable) -> str:
-    """Steps between two checkpoints in one line."""
+    """Describe the steps between two checkpoints in one line."""
     steps = f"step {one.first}" if one.first == one.last else f"steps {one.first}-{one.last}"
     of = "" if one.lineage == MAIN_LINEAGE else f" of lineage {one.lineage}"
     if one.problem:

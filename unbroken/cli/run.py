@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from unbroken.cluster.launch import Outcome
 
 PASS_EVERYTHING_ON = {"ignore_unknown_options": True, "allow_interspersed_args": False}
-"""torchrun's own parser reads the arguments, `--help` and `--json` included."""
+"""Pass all arguments to torchrun's parser, including `--help` and `--json`."""
 
 
 def command(

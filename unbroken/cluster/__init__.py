@@ -1,4 +1,4 @@
-"""Starts the workers of a node, sees their death in milliseconds, and decides whether to start them again."""
+"""Start a node's workers, detect their failure within milliseconds, and decide whether to restart them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def start(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, boo
 
 
 def check(argv: Sequence[str]) -> None:
-    """ValueError where `start` would not understand the command line; MissingExtra when torch is not installed. Starts nothing."""
+    """Validate a command line without starting anything. Raises ValueError, or MissingExtra if torch is not installed."""
     with _importing_torch():
         from unbroken.cluster.launch import parse
     with tempfile.TemporaryDirectory() as scratch:  # torchrun's parser makes the folder for logs

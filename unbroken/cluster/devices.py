@@ -19,11 +19,11 @@ VARIABLES = {
     "MUSA_VISIBLE_DEVICES": "musa",
     "SDAA_VISIBLE_DEVICES": "sdaa",
 }
-"""Environment variables with the visible devices, as a list of indices or names, and what torch calls a device of that kind."""
+"""The environment variables that list visible devices, and torch's device type for each."""
 
 
 class Devices(Struct, frozen=True):
-    """The visible devices in order of local rank. Empty where ranks have no device of their own: on a CPU, or where several share one."""
+    """The visible devices, in order of local rank. Empty if ranks have no device of their own, as on a CPU or when they share one."""
 
     variable: str = ""
     names: tuple[str, ...] = ()
@@ -33,11 +33,11 @@ class Devices(Struct, frozen=True):
         return self.names[local_rank] if local_rank < len(self.names) else None
 
     def without(self, name: str) -> Devices:
-        """The others, in the same order."""
+        """Return the other devices, in the same order."""
         return Devices(self.variable, tuple(other for other in self.names if other != name))
 
     def environment(self) -> dict[str, str]:
-        """What makes exactly these visible to a worker."""
+        """Return the variables that make exactly these devices visible to a worker."""
         return {self.variable: ",".join(self.names)}
 
 
@@ -58,7 +58,7 @@ def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: 
 
 
 def _listed(value: str) -> tuple[str, ...]:
-    """Entries up to the first that hides the rest (CUDA: a negative number)."""
+    """Return the entries before the first one that hides the rest, which for CUDA is a negative number."""
     names: list[str] = []
     for name in (word.strip() for word in value.split(",")):
         if not name or name.startswith("-"):

@@ -9,9 +9,9 @@ from unbroken.core.errors import UnbrokenError
 
 
 def use_exit_codes() -> None:
-    """From now on an uncaught UnbrokenError ends this process with its exit code (see core.errors). Not in a notebook or prompt.
+    """Make an uncaught UnbrokenError exit with its own code, except in a notebook or an interactive prompt.
 
-    Call it again after torch.distributed has started: that puts a hook of its own around ours, which swallows what we raise.
+    Call this again after initialising torch.distributed, which wraps our exception hook and swallows what it raises.
     """
     if hasattr(sys, "ps1") or "IPython" in sys.modules or getattr(sys.excepthook, "_unbroken", False):
         return

@@ -38,7 +38,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.preload import Warmed
 
 ADOPTION_TIMEOUT_S = 5.0
-"""A worker becomes the launcher's child within microseconds; a launcher that has died meanwhile never adopts it."""
+"""How long a worker waits to be reparented to the launcher. It takes microseconds unless the launcher has died."""
 
 GROUP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """Job-wide scheduler signals. They are meant for the workers; the server exits with the launcher."""

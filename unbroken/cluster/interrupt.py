@@ -18,7 +18,7 @@ from types import CodeType, FrameType
 TOLD = "unbroken: interrupt: the step and what follows it are finished first; interrupt again to stop at once\n"
 
 REDELIVERY_S = 0.05
-"""Where nothing can be raised (a generator that is being closed), the interrupt comes a moment later."""
+"""The delay before redelivering an interrupt that arrived where it cannot be raised, as in a generator that is closing."""
 
 
 class Interrupt:
@@ -28,7 +28,7 @@ class Interrupt:
         self._is_held = self._has_come = False
 
     def hold(self) -> None:
-        """From now on the first interrupt waits."""
+        """Defer the next interrupt."""
         is_main = threading.current_thread() is threading.main_thread()
         if not self._is_held and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._arrive)
@@ -76,7 +76,7 @@ class Interrupt:
 
 
 def left_by_error(code: CodeType | None) -> bool:
-    """Did the last error that an interactive session has shown come through a frame that ran this code, the loop's?"""
+    """Return True if the last exception shown in an interactive session passed through a frame that ran `code`."""
     error = getattr(sys, "last_value", None)
     frames = error.__traceback__ if isinstance(error, BaseException) else None
     while frames is not None:

@@ -14,11 +14,11 @@ from unbroken.core.os import processes_with, signal_process, wait_any
 from unbroken.core.ports import Clock
 
 GONE_WITHIN_S = 5.0
-"""A killed process that lives on sits in the kernel; it must not hold up the job for longer."""
+"""A killed process that survives this long is blocked in the kernel, and must not hold up the job."""
 
 
 def end_strays(mark: str, spared: Collection[int], clock: Clock) -> list[int]:
-    """Kill every process started with `mark` ("NAME=value") in its environment, and wait until it is gone; the pids that are not."""
+    """Kill every process with `mark` ("NAME=value") in its environment and wait for them. Returns the pids that did not exit."""
     deadline_s = clock.monotonic() + GONE_WITHIN_S
     while True:
         living = {}
@@ -34,7 +34,7 @@ def end_strays(mark: str, spared: Collection[int], clock: Clock) -> list[int]:
 
 
 def _wait(living: dict[int, int], deadline_s: float, clock: Clock) -> list[int]:
-    """Until all are gone or it is time; those that are not. Closes the descriptors."""
+    """Wait until the processes exit or the deadline passes, and return the remaining ones. Closes the descriptors."""
     waiting = dict(living)
     while waiting and (left_s := deadline_s - clock.monotonic()) > 0:
         gone = wait_any(list(waiting.values()), left_s)

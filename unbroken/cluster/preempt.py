@@ -33,9 +33,9 @@ FLUSH_S = 0.5
 
 
 class StopRequest:
-    """Set by SIGTERM, SIGUSR1 and what the launcher names besides; the user's own handlers are called, too.
+    """A flag set by SIGTERM, SIGUSR1 and the launcher's other stop signals.
 
-    Outside the main thread nothing is installed.
+    The user's handlers are called too. No handler is installed outside the main thread.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -52,7 +52,7 @@ class StopRequest:
         self._wake = -1
 
     def install(self) -> None:
-        """Listen from now on."""
+        """Install the signal handlers."""
         if threading.current_thread() is not threading.main_thread():
             return
         self._listening = True
@@ -61,7 +61,7 @@ class StopRequest:
         self._ask_launcher()
 
     def underway(self) -> None:
-        """The first batch is asked for: there is something to finish now. Handlers set since `install` are called by ours."""
+        """Note that training has begun, so that a signal must wait for the step. Chains any handlers set since `install`."""
         self._is_underway = True
         self._ask_launcher()
         if threading.current_thread() is not threading.main_thread():
@@ -77,14 +77,14 @@ class StopRequest:
             self._note(signal.SIGTERM)
 
     def obeyed(self) -> None:
-        """All is committed and the process ends with 0: a second signal must not change that, not even while the interpreter ends."""
+        """Ignore further signals. Everything is committed, and the exit code must stay 0 even during interpreter shutdown."""
         if threading.current_thread() is threading.main_thread():
             for number in self._previous:
                 signal.signal(number, signal.SIG_IGN)
             self._previous.clear()
 
     def remove(self) -> None:
-        """Give the signals back to whoever had them. If a later handler wraps ours, stay in the chain and forward to the earlier one."""
+        """Restore the previous handlers. If a later handler wraps ours, stay in the chain and forward to the earlier one."""
         if threading.current_thread() is not threading.main_thread():
             return
         self._listening = False

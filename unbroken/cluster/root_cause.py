@@ -30,9 +30,10 @@ USAGE_EXIT_CODE = 2
 
 
 def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
-    """The rank whose failure explains the others, and that failure in words. `failed`: global rank -> (exit code, path of its error file).
+    """Return the rank whose failure explains the others, and a description of that failure.
 
-    A signal explains the exceptions of those who lost their peer, and so does an exit without a word; among exceptions the earliest.
+    `failed` maps global ranks to their exit code and error file. A signal or a silent exit explains the exceptions of ranks that lost their
+    peer. Among exceptions, the earliest wins.
     """
     ranked = []
     for rank, (code, path) in failed.items():
@@ -50,12 +51,12 @@ def whole_message(code: int, path: str) -> str:
 
 
 def has_error(path: str) -> bool:
-    """True when a worker has left an error there."""
+    """Return True if a worker has written an error to this file."""
     return bool(read_error_file(path)[0])
 
 
 def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
-    """Was this failure a mistake in the program or its arguments, which the same start meets again? `path`: of the worker's error file."""
+    """Return True if the failure is an error in the program or its arguments, which a restart would repeat. `path` is the error file."""
     if code == USAGE_EXIT_CODE:
         return True
     message, _ = _message(path) if code > 0 else (None, 0)
@@ -65,7 +66,7 @@ def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
 
 
 def read_error_file(path: str) -> tuple[str, int]:
-    """Message of an error file in TorchElastic's format and when it was written (ns, file time); ("", 0) if none can be read."""
+    """Return the message and modification time (ns) of a TorchElastic error file, or ("", 0) if it cannot be read."""
     message, moment_ns = _message(path)
     text = message.get("message") if isinstance(message, dict) else message
     return (text, moment_ns) if isinstance(text, str) else ("", 0)

@@ -1,7 +1,7 @@
-"""Running a program as `python program args` would, tied to the launcher that started this process.
+"""Run a program as `python program args` would, and exit when the launcher does.
 
-The program sees the same `sys.argv`, `sys.path[0]` and `__main__`, and its tracebacks show its own frames only. An uncaught exception is
-also written to TORCHELASTIC_ERROR_FILE, so that the launcher can name it.
+The program sees the same `sys.argv`, `sys.path[0]` and `__main__`, and its tracebacks show only its own frames. An uncaught exception is
+also written to TORCHELASTIC_ERROR_FILE for the launcher.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def _run_module(name: str) -> None:
 
 
 def _report(error: BaseException) -> None:
-    """Print the traceback without our own frames, and leave the error where exit handlers and the launcher look for it."""
+    """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
     frames = _programs_frames(error.__traceback__)
     _write_error_file(error, frames)
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
@@ -105,7 +105,7 @@ def _report(error: BaseException) -> None:
 
 
 def warm_file() -> str:
-    """File of the fork server, whose frames stand below a forked worker's."""
+    """Return the fork server's source file, whose frames are at the bottom of a forked worker's stack."""
     module = sys.modules.get("unbroken.cluster.forkserver")
     return getattr(module, "__file__", None) or ""
 
@@ -118,13 +118,13 @@ def _programs_frames(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _in_words(error: BaseException) -> str:
-    """The whole message and the notes, without the place in the source that a SyntaxError shows first."""
+    """Return an exception's message and notes, without the source location that a SyntaxError prints first."""
     lines = traceback.format_exception_only(error)
     return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
 
 
 def _write_error_file(error: BaseException, frames: TracebackType | None) -> None:
-    """In TorchElastic's own format, whole or not at all. A full disk must not hide the error itself."""
+    """Write the error atomically in TorchElastic's format. A failure to write must not hide the error itself."""
     path = environment("TORCHELASTIC_ERROR_FILE")
     if not path or os.path.exists(path):
         return

@@ -14,7 +14,7 @@ GRACE_S = 25.0
 """Slurm and Kubernetes kill everything 30 s after their signal: by then the agent must have written what workers left in memory."""
 
 PRELOAD = "torch,torch._dynamo,unbroken.training.run"
-"""What takes longest to import in a worker, `torch._dynamo` with the first optimizer: seconds that a restart need not wait for."""
+"""A worker's slowest imports, which a restart should not repeat. The first optimizer imports `torch._dynamo`."""
 
 
 def _seconds(value: Any) -> float:
@@ -94,10 +94,10 @@ LAUNCH = Table(
 
 
 def preload_in_force() -> tuple[str, ...]:
-    """The modules that a launch without flags imports in its fork server. ValueError where a setting is wrong."""
+    """Return the modules that the fork server imports when no flag is given. Raises ValueError for a bad setting."""
     return modules(gather(LAUNCH, {}, read_file(find_file()))["preload"].value)
 
 
 def modules(text: str) -> tuple[str, ...]:
-    """Names separated by commas."""
+    """Parse a comma-separated list of module names."""
     return tuple(name for name in (word.strip() for word in text.split(",")) if name)

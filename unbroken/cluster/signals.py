@@ -33,7 +33,7 @@ class Interrupted(BaseException):
 
 
 class SignalInbox:
-    """Collects signals. `fd` is readable while some wait to be taken. Only for the main thread of a process that owns its signals."""
+    """Queues signals. `fd` is readable while any are pending. Use it only in the main thread of a process that owns its signals."""
 
     def __init__(self, signals: Iterable[signal.Signals]) -> None:
         self._signals = tuple(signals)
@@ -42,14 +42,14 @@ class SignalInbox:
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def install(self) -> None:
-        """Take the signals over."""
+        """Install the signal handlers."""
         for sig in self._signals:
             signal.signal(sig, self._arrive)
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
-        """A signal that has arrived or arrives inside raises Interrupted there."""
+        """Raise Interrupted inside this block if a signal is pending or arrives."""
         self._interrupts = True
         try:
             if self._arrived:

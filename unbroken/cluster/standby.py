@@ -16,7 +16,7 @@ from unbroken.core.ports import environment
 
 
 def place_of(env: Mapping[str, str]) -> str:
-    """What two environments must have in common to mean the same device."""
+    """Return a key that is equal for environments that select the same device."""
     return " ".join(f"{name}={env.get(name, '')}" for name in ("LOCAL_RANK", *VARIABLES))
 
 
@@ -48,7 +48,7 @@ def _make(torch: Any, kind: str) -> str:
 
 
 def _used(torch: Any, kind: str, index: int) -> int | None:
-    """Bytes in use on the device, by whomever; asks the driver without making a context."""
+    """Return the memory that all processes use on the device. Queries the driver without creating a context."""
     with contextlib.suppress(Exception):  # informational only, and not every device type supports it
         return int(torch.get_device_module(kind).device_memory_used(index))
     return None

@@ -1,6 +1,6 @@
-"""`python -m unbroken.cluster.worker [-m | --exec] program args`: what the launcher starts in place of `python program args`.
+"""`python -m unbroken.cluster.worker [-m | --exec] program args`, which the launcher runs in place of `python program args`.
 
-The program dies with the launcher, whatever ends that. Cost before its first line: about 10 ms besides starting python.
+The program exits whenever the launcher does. This adds about 10 ms to Python's start-up.
 """
 
 from __future__ import annotations

@@ -33,14 +33,14 @@ class Box(NamedTuple):
         return Box(starts, tuple(end - start for start, end in zip(starts, ends, strict=True)))
 
     def slices(self, inside: Box) -> tuple[slice, ...]:
-        """Where this box lies in an array of `inside`, which holds it."""
+        """Return the slices that select this box from an array that holds the enclosing box `inside`."""
         return tuple(
             slice(at - base, at - base + length) for at, base, length in zip(self.offsets, inside.offsets, self.shape, strict=True)
         )
 
 
 def whole(shape: Sequence[int]) -> Box:
-    """All of a tensor of this shape."""
+    """Return the box that covers a whole tensor of this shape."""
     return Box((0,) * len(shape), tuple(shape))
 
 

@@ -19,7 +19,7 @@ _NO_LIMIT = 1 << 60
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """None: not limited, or not to be seen. `memory_free_bytes` is what the tightest group has left."""
+    """Cgroup limits, or None if unlimited or unreadable. `memory_free_bytes` is the headroom of the tightest group."""
 
     memory_bytes: int | None = None
     memory_free_bytes: int | None = None
@@ -28,7 +28,7 @@ class Limits:
 
 
 def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
-    """The limits in force."""
+    """Read this process's cgroup limits."""
     groups = _groups(root, membership)
     memory = [found for found in map(_memory, _upwards(*groups["memory"])) if found is not None]
     quotas = [found for found in map(_processors, _upwards(*groups["cpu"])) if found is not None]
@@ -42,7 +42,7 @@ def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
 
 
 def _groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
-    """(mount, group below it) of each controller that we ask about."""
+    """Return the mount point and group path of each controller."""
     mine = {name: (root, "/") for name in ("memory", "cpu", "pids")}
     for line in _text(membership).splitlines():
         number, _, rest = line.partition(":")
@@ -65,7 +65,7 @@ def _upwards(mount: str, group: str) -> Iterator[str]:
 
 
 def _memory(folder: str) -> tuple[int, int] | None:
-    """(limit, what is left of it) in bytes."""
+    """Return the memory limit and the unused part of it, in bytes."""
     for limit_name, used_name, cache in (
         ("memory.max", "memory.current", "inactive_file"),
         ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),

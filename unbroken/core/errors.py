@@ -47,7 +47,7 @@ class CheckFailed(UnbrokenError):
 
 
 class Unsound(CheckFailed):
-    """A state that must not become a checkpoint; `faults` says why, by piece."""
+    """The state is invalid and must not be committed. `faults` gives the reason for each piece."""
 
     def __init__(self, faults: list[str]) -> None:
         super().__init__("; ".join(faults))

@@ -70,7 +70,7 @@ class Struck(Struct, frozen=True, kw_only=True):
 
 
 class InjectedFault(RuntimeError):
-    """What action "raise" raises: a RuntimeError like those of a failed collective."""
+    """The error of the "raise" action. It is a RuntimeError, like the error of a failed collective."""
 
 
 def parse_faults(text: str) -> tuple[Fault, ...]:
@@ -84,7 +84,7 @@ def parse_faults(text: str) -> tuple[Fault, ...]:
 
 
 def record_strike(path: str, struck: Struck) -> None:
-    """Append one line to the fault log in a single write, so that lines of several processes never mix; "" logs nothing."""
+    """Append a line to the fault log, if `path` is set. A single write keeps the lines of different processes apart."""
     if not path:
         return
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -169,7 +169,7 @@ class Injector:
 
 
 def arm_from_environment(rank: int, generation: int, phase: Callable[[], str] | None = None) -> None:
-    """Arm what `UNBROKEN_FAULTS` plans for this rank and generation; does nothing without a plan."""
+    """Install the faults that `UNBROKEN_FAULTS` lists for this rank and generation."""
     faults = tuple(
         fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank and fault.generation in (None, generation)
     )

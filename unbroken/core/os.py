@@ -54,17 +54,17 @@ def hostname() -> str:
 
 
 def current_pid() -> int:
-    """This process."""
+    """Return this process's id."""
     return os.getpid()
 
 
 def parent_pid() -> int:
-    """The process that made this one."""
+    """Return the parent's process id."""
     return os.getppid()
 
 
 def boot_id() -> str:
-    """A name of this boot of this host: a pid means something only within it."""
+    """Return the id of this boot of the host. Process ids are only comparable within one boot."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as f:
             return f.read().strip()
@@ -73,7 +73,7 @@ def boot_id() -> str:
 
 
 def is_alive(pid: int) -> bool:
-    """True while a process with this pid exists and is no zombie."""
+    """Return True if the process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as f:
             return f.read().rsplit(")", 1)[1].split()[0] not in ("Z", "X")
@@ -98,7 +98,7 @@ def orphans(name: str) -> list[int]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Pids of all living children of a process, and of theirs; those that end meanwhile may be missing."""
+    """Return the ids of all living descendants of a process. Processes that exit during the call may be missing."""
     found: list[int] = []
     for task in glob.glob(f"/proc/{pid}/task/*/children"):
         try:
@@ -161,7 +161,7 @@ def signal_process(pid: int, fd: int, sig: int) -> None:
 
 
 def wait_any(fds: Sequence[int], timeout_s: float) -> list[int]:
-    """Those of `fds` that are readable, waiting at most `timeout_s`."""
+    """Wait up to `timeout_s` for any of `fds` to become readable, and return the readable ones."""
     poll = select.poll()
     for fd in fds:
         poll.register(fd, select.POLLIN)
@@ -169,7 +169,7 @@ def wait_any(fds: Sequence[int], timeout_s: float) -> list[int]:
 
 
 def die_with_parent(sig: int = signal.SIGKILL) -> None:
-    """Ask the kernel to signal this process when the thread that made it ends."""
+    """Ask the kernel to signal this process when the thread that forked it exits."""
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(sig), 0, 0, 0)
 
 
@@ -179,14 +179,14 @@ def adopt_orphans(is_wanted: bool) -> None:
 
 
 def num_threads() -> int:
-    """Threads of this process, those of libraries included."""
+    """Count this process's threads, including native ones."""
     return len(os.listdir("/proc/self/task"))
 
 
 def peek_exit(pid: int) -> int | None:
-    """Exit code of a child of ours that has ended (minus the number of the signal that ended it), None while it lives.
+    """Return a child's exit code (negative for a signal), or None if it is running.
 
-    The child is not reaped: until it is, neither its pid nor its group can be given to anybody else.
+    The child is not reaped, so its process id and group id cannot be reused yet.
     """
     info = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     if info is None:
@@ -195,15 +195,15 @@ def peek_exit(pid: int) -> int | None:
 
 
 def kill_group(leader: int, sig: int = signal.SIGKILL) -> None:
-    """Signal every process of the group that `leader` made, whether or not it lives; no error when none is left."""
+    """Signal the process group of `leader`, even if the leader has exited. An empty group is ignored."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(leader, sig)
 
 
 def processes_with(entry: str) -> Iterator[tuple[int, int]]:
-    """Processes of this user that were started with `entry` ("NAME=value") in their environment: pid, and a descriptor.
+    """Yield the pid and a pidfd of this user's other processes that were started with `entry` ("NAME=value") in their environment.
 
-    The caller closes the descriptors. This process is passed over. Cost: 3 us per process of the host, 15 us more for this user's.
+    The caller closes the descriptors. Costs 3 us per process on the host, and 15 us more for each of this user's.
     """
     wanted = entry.encode()
     for found in os.scandir("/proc"):
@@ -225,9 +225,9 @@ def processes_with(entry: str) -> Iterator[tuple[int, int]]:
 
 
 def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: str) -> int:
-    """Start `python -m module args` in a session of its own, detached from our terminal and pipes; its pid.
+    """Start `python -m module args` as a daemon in its own session, and return its pid.
 
-    The child is not ours to wait for: it is made through an intermediate process, so that it never becomes our zombie.
+    An intermediate process forks it, so the caller does not have to reap it.
     """
     code = (
         "import os,sys,subprocess;"
@@ -258,19 +258,19 @@ def memory_file(name: str, size_bytes: int, *, fill: bool = True) -> int:
 
 
 def fill_memory(fd: int, offset: int, size_bytes: int) -> None:
-    """Bring in some pages of a memory file, about 0.2 s per GB; OSError if there is no memory for them."""
+    """Allocate pages of a memory file, at about 0.2 s per GB. Raises OSError if memory is exhausted."""
     os.posix_fallocate(fd, offset, size_bytes)
 
 
 def available_memory_bytes() -> int:
-    """Memory that can still be had here without swapping: the host's, or what this process's container has left of its limit."""
+    """Return the memory available without swapping, within the container's limit if there is one."""
     _, available = host_memory_bytes()
     free = limits().memory_free_bytes
     return available if free is None else min(available, free)
 
 
 def host_memory_bytes() -> tuple[int, int]:
-    """(all memory, what can be had without swapping) of the host, whatever a container allows."""
+    """Return the host's total and available memory, ignoring container limits."""
     found = {"MemTotal": 1 << 62, "MemAvailable": 1 << 62}
     with open("/proc/meminfo", encoding="ascii") as f:
         for line in f:
@@ -281,7 +281,7 @@ def host_memory_bytes() -> tuple[int, int]:
 
 
 def peer_credentials(connection: socket.socket) -> tuple[int, int]:
-    """(pid, uid) of the process at the other end of a Unix socket, as the kernel knows them."""
+    """Return the pid and uid of a Unix socket's peer."""
     raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     pid, uid, _ = struct.unpack("3i", raw)
     return pid, uid
@@ -346,14 +346,14 @@ def publish(temporary: str, final: str) -> None:
 def yield_to_others() -> None:
     """Give the calling thread the lowest ordinary priority.
 
-    Not the idle class: a thread of it that holds the interpreter's lock on busy cores would hold up its whole process.
+    SCHED_IDLE is not used: on busy cores, such a thread would block its whole process while it holds the GIL.
     """
     with contextlib.suppress(OSError):  # a container may forbid it; then the thread is merely less polite
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
 
 
 def sync_directory(path: str) -> None:
-    """Make the names inside a directory durable."""
+    """Make a directory's entries durable with fsync."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -380,12 +380,12 @@ def heed_only(pid: int, ignored: Sequence[signal.Signals] = ()) -> None:
 
 
 def forget_pages(fd: int) -> None:
-    """Let the page cache drop a durable file that will hardly be read again: training must not lose its cached data to checkpoints."""
+    """Evict a durable file from the page cache, so that checkpoints do not displace cached training data."""
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 _heeded: list[int] = []
-"""The descriptor that stacks go to now."""
+"""The file descriptor that currently receives stack dumps."""
 
 
 def heed_watchdog(fd: int) -> None:
@@ -421,14 +421,14 @@ def ignore_watchdog(fd: int) -> None:
 
 
 class ProcessFacts(NamedTuple):
-    """The kernel's view: `state` as in ps ("R", "S", "D", "T", ... or "" when gone), the tracing process or 0, signals it handles."""
+    """A process's state as in ps ("R", "S", "D", "T", or "" if it has exited), its tracer's pid or 0, and the signals that it handles."""
 
     state: str
     tracer: int
     caught: int
 
     def catches(self, sig: int) -> bool:
-        """Does it have a handler for this signal?"""
+        """Return True if the process has a handler for this signal."""
         return bool(self.caught >> (sig - 1) & 1)
 
 
@@ -443,7 +443,7 @@ def process_age_s(pid: int) -> float:
 
 
 def process_facts(pid: int) -> ProcessFacts:
-    """What /proc says of a process."""
+    """Read a process's status from /proc."""
     try:
         with open(f"/proc/{pid}/status", encoding="ascii", errors="replace") as f:
             fields = dict(line.split(":", 1) for line in f if ":" in line)

@@ -19,7 +19,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Clock(Protocol):
-    """Wall time for people, monotonic time (one axis per host) for phases and timeouts."""
+    """Wall time for display, and monotonic time for durations and timeouts."""
 
     def monotonic(self) -> float:
         """Seconds; comparable between processes of one host."""
@@ -28,7 +28,7 @@ class Clock(Protocol):
         """Now, as RFC 3339 with milliseconds and Z."""
 
     def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep for this many seconds."""
 
 
 class SystemClock:
@@ -82,16 +82,16 @@ class Tier(Protocol):
         """Size in bytes."""
 
     def sweep(self) -> list[str]:
-        """Remove what interrupted `create` calls of ended writers left behind; the paths removed."""
+        """Remove temporary files left by interrupted `create` calls of writers that have exited. Returns their paths."""
 
     def list(self, prefix: str) -> builtins.list[str]:
-        """Paths of all objects under the folder `prefix`, sorted; [] when there is none. Temporaries are never listed."""
+        """Return the sorted paths of all objects under `prefix`, without temporary files. A missing folder is empty."""
 
     def folders(self, prefix: str) -> builtins.list[str]:
-        """Names of the folders directly under the folder `prefix`, sorted; [] when there is none. It may lag like `list`."""
+        """Return the sorted names of the folders directly under `prefix`. The result may be stale, like that of `list`."""
 
     def delete(self, path: str) -> None:
-        """Remove; no error when it is not there."""
+        """Delete an object. A missing one is ignored."""
 
 
 _armed: dict[str, Callable[[], None]] = {}
@@ -108,7 +108,7 @@ def failpoint(name: str) -> None:
 
 
 def arm(name: str, strike: Callable[[], None] | None) -> None:
-    """Put `strike` at failpoint `name`, or take it away (None)."""
+    """Install a callback at failpoint `name`. None removes it."""
     if strike is None:
         _armed.pop(name, None)
     else:
@@ -116,7 +116,7 @@ def arm(name: str, strike: Callable[[], None] | None) -> None:
 
 
 def environment(name: str, default: str = "") -> str:
-    """One environment variable; the only place that reads UNBROKEN_* and the launcher's."""
+    """Read an environment variable. All UNBROKEN_* and launcher variables are read through this function."""
     return os.environ.get(name, default)
 
 
@@ -140,11 +140,11 @@ def temporary_environment(name: str, value: str) -> Iterator[None]:
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """Signals that ask a trainer to finish its step and end: SIGTERM, SIGUSR1, and what the launcher was told besides."""
+    """Return the signals that ask a trainer to finish its step and exit: SIGTERM, SIGUSR1 and any that the launcher was given."""
     more = (name for name in environment("UNBROKEN_STOP_SIGNALS").split(",") if name in signal.Signals.__members__)
     return tuple(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, *(signal.Signals[name] for name in more))))
 
 
 def whole_environment() -> dict[str, str]:
-    """A copy of the environment, for processes that are started."""
+    """Return a copy of the environment, for child processes."""
     return dict(os.environ)

@@ -7,7 +7,7 @@ from msgspec import Struct
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1") | {
     "JE_ARROW_MALLOC_CONF": "background_thread:false"
 }
-"""Libraries start threads when they are imported, unless told otherwise. The last is pyarrow, which transformers imports with datasets."""
+"""Variables that keep libraries from starting threads at import. The last is for pyarrow, which transformers imports with datasets."""
 
 
 class Warmed(Struct, frozen=True, kw_only=True):

@@ -30,11 +30,11 @@ MAIN_LINEAGE = "main"
 
 
 class Piece(Struct, frozen=True, kw_only=True):
-    """What a piece is, without its bytes.
+    """The description of a piece, without its bytes.
 
-    `dtype` is a torch dtype name ("float32", "bfloat16") or a typed scalar or container ("py:int", "py:dict", "alias", ...);
-    `shape` counts elements, () for scalars; the bytes are little-endian, contiguous, in logical order.
-    A piece with `offsets` is a shard: the box of `shape` that begins there in a tensor of `global_shape`.
+    `dtype` is a torch dtype name ("float32") or a tag for a scalar or container ("py:int", "py:dict", "alias"). The bytes are
+    little-endian, contiguous and in logical order. A piece with `offsets` is a shard: the box of `shape` that starts there in a tensor of
+    `global_shape`.
     """
 
     pointer: Pointer
@@ -71,10 +71,10 @@ class SlotIndex(Struct, frozen=True, kw_only=True):
 
 
 class ChunkRef(Struct, frozen=True, kw_only=True):
-    """Where a chunk lies: `id` is the digest of its raw bytes, `codec` the registry byte that turns stored into raw bytes.
+    """The location and encoding of a chunk.
 
-    `sum` is the digest of the stored bytes where they are not the raw ones. `base` is the number, in the same manifest and lower than
-    its own, of the chunk that this one is a difference from.
+    `id` is the digest of its raw bytes, and `sum` that of the stored bytes if they differ. `codec` identifies the decoder. For a delta,
+    `base` is the index of its base, an earlier chunk of the same manifest.
     """
 
     id: Digest
@@ -103,9 +103,9 @@ class Derivation(Struct, frozen=True, array_like=True):
 
 
 class StoredPiece(Struct, frozen=True, kw_only=True):
-    """A piece with its digest and its bytes as a concatenation of extents. `rank` is None for a logical piece.
+    """A piece with its digest and the extents that hold its bytes. `rank` is None for a logical piece.
 
-    One with `derived_from` has no extents: its bytes are made of those of another piece.
+    A piece with `derived_from` has no extents, because its bytes are computed from another piece.
     """
 
     piece: Piece
@@ -117,7 +117,7 @@ class StoredPiece(Struct, frozen=True, kw_only=True):
 
 
 class ShardRef(Struct, frozen=True, array_like=True):
-    """A box of a tensor and the node whose manifest holds it, in one or more pieces; an empty box is held by nobody (-1)."""
+    """A box of a tensor, and the node whose manifest stores it in one or more pieces. The node is -1 for an empty box."""
 
     offsets: tuple[Count, ...]
     shape: tuple[Count, ...]
@@ -212,9 +212,9 @@ class ManifestRef(Struct, frozen=True, kw_only=True):
 
 
 class Generation(Struct, frozen=True, kw_only=True):
-    """One line of the lineage table. Every start of the run opens one; the first is number 0 and has parent None.
+    """One entry of the lineage table. Every start of the run opens a generation; the first has number 0 and no parent.
 
-    `base_step` is the step whose state it continues from (0 for a fresh start); commits of an ancestor beyond it do not exist.
+    `base_step` is the step that it resumes from, or 0 for a fresh start. An ancestor's commits after that step are invisible.
     """
 
     number: Count
@@ -225,7 +225,7 @@ class Generation(Struct, frozen=True, kw_only=True):
 
 
 class Writer(Struct, frozen=True, kw_only=True):
-    """Who wrote an entry or holds a run: for people and for the take-over rule."""
+    """The identity of the process that wrote an entry or holds a run. It is used in messages and to decide on a takeover."""
 
     host: str
     pid: Count
@@ -234,10 +234,10 @@ class Writer(Struct, frozen=True, kw_only=True):
 
 
 class GenerationEntry(Struct, frozen=True, kw_only=True, tag="generation"):
-    """Opens `generation`; from here on older generations are fenced. `base_root` is the state root of its base, "" when fresh.
+    """Opens `generation` and fences older ones. `base_root` is the state root that it resumes from, or "" for a fresh start.
 
-    `parent_head` anchors the end of the journal before: the chain value of its last durable line, that of the generation opened
-    just before this one. "" when there was none, when it could not be read, and in entries of older writers.
+    `parent_head` is the chain value of the last durable journal line of the previously opened generation. It is "" if there was none, if it
+    could not be read, and in entries of older versions.
     """
 
     generation: Generation
@@ -247,10 +247,11 @@ class GenerationEntry(Struct, frozen=True, kw_only=True, tag="generation"):
 
 
 class Deviation(Struct, frozen=True, kw_only=True):
-    """How far quantised tensors are from the exact ones, measured on what is read back; without a unit.
+    """The relative error of quantised tensors, measured after reading them back.
 
-    `scheme`: one of `codec.quantised`. `num` elements were quantised. `largest`: the largest error of any element over the largest element
-    of its tensor; `rms`: root mean square of all errors over that of all elements. NaN and infinities are exact and count for neither.
+    `scheme` is one of `codec.quantised`, and `num` counts the quantised elements. `largest` is the maximum error of an element divided by
+    its tensor's largest element. `rms` is the RMS of all errors divided by that of all elements. NaN and infinities are stored exactly and
+    are excluded from both.
     """
 
     scheme: str
@@ -309,7 +310,7 @@ class PruneEntry(Struct, frozen=True, kw_only=True, tag="prune"):
 
 
 class Change(Struct, frozen=True, kw_only=True):
-    """One value of a piece that was changed on purpose, as people write it."""
+    """A value that the user changed on purpose, in readable form."""
 
     pointer: Pointer
     before: str
@@ -336,7 +337,7 @@ Entry = GenerationEntry | CommitEntry | CondemnEntry | PruneEntry | BranchEntry
 
 
 class LogState(Struct, frozen=True, kw_only=True):
-    """The fold of all entries so far: what every 256th entry carries as its summary. `branch` is left out where there is none."""
+    """The result of applying all log entries so far. Every 256th entry stores it as a summary. `branch` is omitted if unset."""
 
     generations: tuple[Generation, ...] = ()
     commits: tuple[CommitEntry, ...] = ()
@@ -358,7 +359,7 @@ class LogEntry(Struct, frozen=True, kw_only=True):
 
 
 class Best(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The `num` checkpoints whose steps have logged the smallest, or the `largest`, values of a metric."""
+    """Retention rule: keep the `num` checkpoints with the smallest values of a metric, or with the `largest`."""
 
     metric: str
     largest: bool = False
@@ -393,12 +394,12 @@ class RunFacts(Struct, frozen=True, kw_only=True):
 
 
 class StepRecord(Struct, frozen=True, kw_only=True, tag="step"):
-    """Journal: one step applied by all ranks.
+    """Journal record of one step that all ranks applied.
 
-    `units` holds, per unit, the digest (32 hex) of the sample ids that came out of the loader on the computing rank;
-    `loss` the bits of the step's float64 loss as 16 hex digits, `clock` each rank's (generation, step) as [generation, step, count]
-    runs; `root` the state root where a snapshot was taken; `status` "applied" or "skipped": weights untouched, its data used up.
-    `reason`: why an anomaly's step was skipped; left out of other lines, as older writers did.
+    `units` has, for each unit, the digest (32 hex digits) of the sample ids that the loader produced. `loss` is the float64 loss as 16 hex
+    digits. `clock` has each rank's generation and step as [generation, step, count] runs. `root` is the state root if a snapshot was taken.
+    `status` is "applied", or "skipped" if the data was consumed without an update. `reason` explains a step skipped for an anomaly, and is
+    omitted otherwise.
     """
 
     step: Count
@@ -421,9 +422,9 @@ class RootRecord(Struct, frozen=True, kw_only=True, tag="root"):
 
 
 class BeginRecord(Struct, frozen=True, kw_only=True, tag="begin"):
-    """Journal: first line of a generation: where it starts, from which source, the root that was loaded and found equal.
+    """The first journal record of a generation: its starting step, the source of its state, and the verified state root.
 
-    `loss`: what was loaded is a quantised checkpoint; left out where it is exact.
+    `loss` is set only if the state came from a quantised checkpoint.
     """
 
     generation: Count
@@ -437,9 +438,9 @@ class BeginRecord(Struct, frozen=True, kw_only=True, tag="begin"):
 
 
 class EventRecord(Struct, frozen=True, kw_only=True, tag="event"):
-    """Journal: anything else worth keeping: recovery phases, a failed or skipped save, a refused attempt, a signal.
+    """Journal record of any other event, such as a recovery phase, a failed save, a retried step or a signal.
 
-    `at` are named moments in seconds of the host's monotonic clock; `facts` are numbers and words.
+    `at` maps names to times on the host's monotonic clock, in seconds. `facts` holds the event's details.
     """
 
     name: str

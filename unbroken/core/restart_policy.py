@@ -12,14 +12,14 @@ from msgspec import Struct
 Decision = Literal["restart", "evict", "stop", "done"]
 
 FINAL_EXIT_CODES = (3, 4, 5)
-"""NoCheckpoint, Refused and GaveUp: starting again would meet the same folder in the same state."""
+"""The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
 
 MAX_STEPS_NAMED = 4
 """Limit on the recent steps listed when a device is blamed."""
 
 
 class Place(Struct, frozen=True):
-    """Where a rank ran: the name of its host, and of its device as the host's list of visible devices has it."""
+    """The host and device on which a rank ran. The device is named as in the host's list of visible devices."""
 
     node: str
     device: str
@@ -88,7 +88,7 @@ DEFAULT_OPTIONS = Options()
 
 
 def decide(now_s: float, history: Sequence[Failure], options: Options) -> tuple[Decision, str]:
-    """What to do after the last failure of `history` (oldest first), and why. `now_s` is on the axis of `Failure.at_s`."""
+    """Decide what to do after the last failure in `history`, and return the reason. `now_s` uses the clock of `Failure.at_s`."""
     if not history:
         return "done", "all workers ended by themselves"
     last = history[-1]
@@ -117,7 +117,7 @@ def decide(now_s: float, history: Sequence[Failure], options: Options) -> tuple[
 
 
 def exit_code(history: Sequence[Failure], end_signal: int | None, options: Options = DEFAULT_OPTIONS) -> int:
-    """What the launcher returns after it stopped: the code of a worker whose failure was final, 128 + the end signal, or 5."""
+    """Return the launcher's exit code: that of a worker whose failure was final, 128 plus the terminating signal, or 5."""
     for _, code in history[-1].codes:
         if code in FINAL_EXIT_CODES or (_is_hopeless(history[-1], options) and end_signal is None):
             return code
@@ -125,7 +125,7 @@ def exit_code(history: Sequence[Failure], end_signal: int | None, options: Optio
 
 
 def describe(code: int) -> str:
-    """An exit code in words."""
+    """Describe an exit code."""
     if code >= 0:
         return f"exit code {code}"
     try:
@@ -135,13 +135,13 @@ def describe(code: int) -> str:
 
 
 def _alike(history: Sequence[Failure]) -> int:
-    """Failures that share run, step and error with the last one, itself included."""
+    """Count the failures with the same run, step and error as the last one, including it."""
     last = history[-1]
     return sum(1 for f in history if (f.run, f.step) == (last.run, last.step) and _fingerprint(f.error) == _fingerprint(last.error))
 
 
 def workers_without(history: Sequence[Failure], options: Options) -> int:
-    """How many workers can go on without the place of the last failure and without those evicted before."""
+    """Count the workers that remain without the device of the last failure and those evicted earlier."""
     return min(options.max_workers, options.devices - len(_evicted(history) | {history[-1].place}))
 
 
@@ -170,7 +170,7 @@ def _at_one_place(history: Sequence[Failure], options: Options) -> str:
 
 
 def _on_devices(history: Sequence[Failure]) -> str:
-    """That a step failed wherever it was computed, if that is known."""
+    """Return a remark that the step failed on every device that computed it, if that is known."""
     last = history[-1]
     places = {failure.place for failure in history if (failure.run, failure.step) == (last.run, last.step)} - {None}
     return f" on {len(places)} devices" if len(places) > 1 else ""
@@ -188,7 +188,7 @@ def _is_hopeless(failure: Failure, options: Options) -> bool:
 
 
 def _is_programs_own(failure: Failure) -> bool:
-    """True when the program itself gave up; a signal comes from outside and may not come again."""
+    """Return True if the program exited by itself. A signal comes from outside and may not recur."""
     return all(code > 0 for _, code in failure.codes)
 
 

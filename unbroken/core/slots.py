@@ -49,7 +49,7 @@ _HASHES = struct.Struct("16s16s")
 _FACTS = struct.Struct("<QQQQQQQ32s")
 _FACTS_OFFSET = 32
 _STEP_DIGITS_BYTES = 64
-"""Room for step and generation to grow by some digits without the slot becoming too small."""
+"""Spare bytes, so that the snapshot still fits when its step and generation have more digits."""
 
 
 class Hashes(NamedTuple):
@@ -108,7 +108,7 @@ class Slot:
 
     @property
     def is_ready(self) -> bool:
-        """True if the slot is whole, held or not."""
+        """True if the slot holds a complete snapshot, whether or not the agent has pinned it."""
         return self._words[_STATE_WORD] == _READY
 
     @property
@@ -118,17 +118,17 @@ class Slot:
 
     @property
     def step(self) -> int:
-        """Step of the contents; means something only when READY."""
+        """The snapshot's step. Valid only when READY."""
         return int(self._facts()[1])
 
     @property
     def milestone(self) -> bool:
-        """True if the contents are to be kept for good; means something only when READY."""
+        """True if the snapshot is a milestone. Valid only when READY."""
         return self._words[_MILESTONE_WORD] != 0
 
     @property
     def stamp(self) -> tuple[int, int, int, int]:
-        """(generation, step, rank, world size) of the contents, unchecked: `index` checks them."""
+        """The snapshot's (generation, step, rank, world size), unverified. `index` verifies them."""
         generation, step, rank, world_size = self._facts()[:4]
         return generation, step, rank, world_size
 
@@ -245,7 +245,7 @@ class Slot:
         self._words[_STATE_WORD] = _FREE
 
     def index(self) -> SlotIndex:
-        """The directory of a READY slot, verified against its digest, the header and the bounds of the slot; else Damaged."""
+        """Return the index of a READY slot, verified against its digest, the header and the slot's bounds. Raises Damaged otherwise."""
         name = "slot"
         if bytes(self._view[: len(MAGIC)]) != MAGIC or self._words[len(MAGIC) // 4] != FORMAT:
             raise Damaged(name, "header has not the magic and format of a slot")
@@ -300,9 +300,9 @@ class Slot:
 
 
 def pick(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot: False) -> Slot | None:
-    """The slot to write next, claimed: its old contents are gone. None if every slot is held, awaited, or the last READY one (I4).
+    """Claim the slot to write next and discard its contents. Returns None if every slot is pinned, awaited or the last READY one (I4).
 
-    Unwritten slots come first, then the oldest READY one, which is given up only while another READY one remains.
+    Empty slots are used first. The oldest READY slot is used only if another READY one remains.
     """
     waiting = [slot for slot in slots if not slot.is_ready and not slot.held]
     ready = sorted((slot for slot in slots if slot.is_ready), key=lambda slot: (slot.step, slot.stamp[0], slot.milestone))

@@ -10,7 +10,7 @@ from unbroken.data.source import HasExample, Source, Unit, kept_streams
 
 
 class Cursor:
-    """Reads a bound source. At most one unit is ahead of what was handed out, and that only after the step's boundary."""
+    """Reads units from a bound source. It loads at most one unit ahead, and only after the step boundary."""
 
     def __init__(self, source: Source, block: range) -> None:
         self._source = source
@@ -21,7 +21,7 @@ class Cursor:
         self.is_broken = False
 
     def start(self, step: int, state: Mapping[str, Any]) -> None:
-        """The next unit belongs to `step`; `state` is the loader's own as it was at the boundary before, {} if it needs none."""
+        """Start at `step`. `state` is the loader's state at the preceding boundary, or {} if it needs none."""
         if state:
             self._source.load_state(state, step - 1)
             self._units, self._ahead = self._source.units(), None
@@ -29,12 +29,12 @@ class Cursor:
             self.repeat(step)
 
     def repeat(self, step: int) -> None:
-        """Hand out the units of `step` (again)."""
+        """Rewind to the first unit of `step`."""
         self._source.seek(step)
         self._units, self._ahead, self.is_broken = self._source.units(), None, False
 
     def has_step(self) -> bool:
-        """False when the data have ended. Loads the step's first unit: call it after the boundary, whose position it must not move."""
+        """Return False when the data has ended. This loads the step's first unit and moves the position, so call it after the boundary."""
         if self._ahead is None:
             self.is_broken = True  # an exception also ends the iterator, which must not be mistaken for the end of the data
             self._ahead = next(self._units, None)
@@ -42,7 +42,7 @@ class Cursor:
         return not len(self.block) or self._ahead is not None
 
     def take(self, step: int, number: int) -> Unit:
-        """Unit `number` of `step`. RuntimeError when the data end inside a step."""
+        """Return unit `number` of `step`. Raises RuntimeError if the data ends within a step."""
         if not self.has_step():
             raise RuntimeError(f"the data ended inside step {step}, before unit {number}: give whole steps, or use unbroken.Batches")
         unit, self._ahead = self._ahead, None

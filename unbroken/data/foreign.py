@@ -46,7 +46,7 @@ def refuse(what: str) -> ValueError:
 
 
 def plain_batches(loader: DataLoader[Any]) -> BatchSampler:
-    """The DataLoader's BatchSampler over a sampler; ValueError with the remedy where anything else decides what it yields."""
+    """Return the DataLoader's BatchSampler. Raises ValueError if anything else determines its batches."""
     batches = loader.batch_sampler
     known = hasattr(loader, "state_dict")  # torchdata's loader, whose batches are torch's
     if not isinstance(batches, BatchSampler) or not (known or type(batches) is BatchSampler):
@@ -71,11 +71,11 @@ class _Share:
         return {}
 
     def num_steps(self) -> int | None:
-        """Endless, or only the loader knows when it ends."""
+        """Return None, because the loader is endless or its length is unknown."""
         return None
 
     def default_units(self, world_size: int) -> int:
-        """The number the user gave: nothing else says how many batches of a foreign loader make a step."""
+        """Return the user's `units`, which is the only definition of a step for a foreign loader."""
         if self.units_given is None:
             raise ValueError(
                 f"this loader needs units=: each of its batches is one unit, so say how many make a step over all ranks, "
@@ -84,7 +84,7 @@ class _Share:
         return self.units_given
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
-        """Every rank takes equally many batches per step; ValueError otherwise."""
+        """Assign this rank's units. Raises ValueError unless all ranks take the same number of batches per step."""
         if units % world_size:
             raise ValueError(
                 f"units={units} is not a multiple of world_size={world_size}: each rank's loader gives equally many batches per step, "
@@ -189,7 +189,7 @@ def _check_sampler(sampler: Any, rank: int, world_size: int) -> None:
 
 
 def _check_shuffling(dataset: Any) -> None:
-    """ValueError for a stream of Hugging Face's that shuffles through a buffer: its state_dict leaves out what is in there."""
+    """Raise ValueError for a Hugging Face stream with a shuffle buffer, which its state_dict omits."""
     stages = [getattr(dataset, "_ex_iterable", None)]
     while stages:
         stage = stages.pop()
@@ -227,7 +227,7 @@ class StatefulLoader(_Share):
         return {"kind": "foreign", "loader": type(self._loader).__name__, "world_size": self.world_size, "ids": "unknown"}
 
     def seek(self, step: int) -> None:
-        """Only to the current step, to repeat it, or to the one after it; further moves need `load_state`."""
+        """Move to the current step, to repeat it, or to the next. Other positions need `load_state`."""
         if step == self._step + 1 and len(self._held) == len(self.block):
             self._step, self._held = step, []
         if step != self._step:
@@ -298,7 +298,7 @@ class StatefulLoader(_Share):
                 _set(loader, theirs)
 
     def state(self) -> dict[str, Any]:
-        """The loader's own state and our counters; after `seek` back to the current step those from before its units were read."""
+        """Return the loader's state and our counters. After `seek` to the current step, they are those from before its units were read."""
         return self._boundary if self._held and not self._handed_out else self._now()
 
     def _now(self) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Data for a run: `Batches`, or a DataLoader with a `Sampler`, whose order unbroken owns; `as_source` adapts these and foreign loaders.
+"""Data whose order unbroken controls: `Batches`, or a DataLoader with a `Sampler`. `as_source` adapts these and foreign loaders.
 
-The order is a pure function of (samples, weights, skips, global_batch, units, seed, shuffle, epochs): a resumed run looks its position
-up, on any number of ranks, with any number of workers.
+The order is a pure function of (samples, weights, skips, global_batch, units, seed, shuffle, epochs). A resumed run therefore looks up its
+position, with any number of ranks and workers.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Sampler(torch.utils.data.Sampler[int]):
 
     @classmethod
     def _over(cls, whole: SampleOrder) -> Sampler:
-        """The sampler of any order, one of several data sets included."""
+        """Create a sampler for any order, including a mixture."""
         sampler = cls.__new__(cls)
         sampler._take(whole)
         return sampler
@@ -119,15 +119,15 @@ class Sampler(torch.utils.data.Sampler[int]):
         return order.extended(whole.epochs)
 
     def set_epoch(self, epoch: int) -> None:
-        """The next iteration outside a Run is this epoch."""
+        """Set the epoch of the next iteration outside a `Run`."""
         self._next_epoch = epoch
 
     def _follow(self, order: SampleOrder, block: range, step: int) -> None:
-        """Let the next iteration be over a rank's units, from `step` on."""
+        """Make the next iteration yield a rank's units, starting at `step`."""
         self._followed = (order, block, step)
 
     def __len__(self) -> int:
-        """Samples of one epoch."""
+        """Return the number of samples in an epoch."""
         return self._whole.num_samples
 
     def __iter__(self) -> Iterator[int]:
@@ -152,7 +152,7 @@ class Sampler(torch.utils.data.Sampler[int]):
 
 
 class Loading(TypedDict, total=False):
-    """How `Batches` loads; each as in torch's DataLoader."""
+    """The DataLoader options of `Batches`."""
 
     num_workers: int
     collate_fn: Callable[[list[Any]], Any] | None
@@ -263,7 +263,7 @@ class OrderedSource(IndexedUnits):
         return self._order.num_steps
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
-        """ValueError when the loader's batch_size is not the size of a unit."""
+        """Assign this rank's units. Raises ValueError if the loader's batch_size is not the size of a unit."""
         global_batch = self._order.global_batch
         if self._unit_size is not None and units * self._unit_size != global_batch:
             raise ValueError(
@@ -306,9 +306,10 @@ def _indices(sampler: Sampler, order: SampleOrder, block: range, first_step: int
 
 
 def as_source(data: Any, *, units: int | None = None, rank: int | None = None, world_size: int | None = None) -> Source:
-    """What a run iterates, from what the user gave as `data=`; TypeError or ValueError with the remedy for what cannot continue exactly.
+    """Adapt the `data=` argument of a run. Raises TypeError or ValueError for data that cannot resume exactly.
 
-    `units`: batches per step over all ranks, which foreign loaders require. `rank` and `world_size` default to the launcher's.
+    `units` is the number of batches per step over all ranks, which foreign loaders require. `rank` and `world_size` default to the
+    launcher's.
     """
     rank = int(environment("RANK", "0")) if rank is None else rank
     world_size = int(environment("WORLD_SIZE", "1")) if world_size is None else world_size

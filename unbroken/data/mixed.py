@@ -27,7 +27,7 @@ MAX_NAME_CHARS = 100
 
 
 class Mixed:
-    """Several map-style data sets as one, in the order of their names: sample i of it is sample i - `starts[k]` of the k-th."""
+    """Map-style datasets concatenated in name order. Index i is sample `i - starts[k]` of dataset k."""
 
     def __init__(self, datasets: Mapping[str, Any]) -> None:
         self.names = sorted(datasets)
@@ -54,7 +54,7 @@ class Mixed:
         return items
 
     def origin(self, index: int) -> tuple[str, int]:
-        """Name of the data set and the index in it; IndexError outside."""
+        """Return the dataset's name and the index in it. Raises IndexError if out of range."""
         number = self._number(index)
         return self.names[number], index - self._starts[number]
 
@@ -69,12 +69,12 @@ def _items(dataset: Any, indices: list[int]) -> Sequence[Any]:
 
 
 def unkeyed(dataset: Any) -> Any:
-    """The user's own data set."""
+    """Return the user's dataset without our wrapper."""
     return dataset.dataset if isinstance(dataset, Keyed) else dataset
 
 
 def check_dataset(dataset: Any) -> int:
-    """Length of a map-style data set; TypeError with the remedy for anything else, ValueError for an empty one."""
+    """Return the length of a map-style dataset. Raises TypeError for anything else, and ValueError if it is empty."""
     if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
         raise TypeError(
             f"{type(dataset).__name__} is not a map-style data set (__len__ and __getitem__): its items cannot be looked up by position; "
@@ -86,7 +86,7 @@ def check_dataset(dataset: Any) -> int:
 
 
 def is_mixture(dataset: Any, weights: Any) -> bool:
-    """A dict of data sets by name, with weights; TypeError with the remedy where only one of the two was given."""
+    """Return True for a dict of datasets with weights. Raises TypeError if only one of the two was given."""
     named = isinstance(dataset, Mapping) and bool(dataset) and all(isinstance(key, str) for key in dataset)
     if named and weights is None:
         raise TypeError(f"several data sets {sorted(dataset)!r:.200} need weights={{name: share of the samples}}, or give one data set")
@@ -96,13 +96,13 @@ def is_mixture(dataset: Any, weights: Any) -> bool:
 
 
 def one_part(dataset: Any, skip: Any) -> list[Part]:
-    """The one data set, without the samples to skip."""
+    """Return the parts of a single dataset, without the skipped samples."""
     num_samples = check_dataset(dataset)
     return [Part("", num_samples, skips=read_skips(skip, num_samples, "skip="))]
 
 
 def mixture_parts(datasets: Mapping[str, Any], weights: Any, skip: Any) -> list[Part]:
-    """The parts of a mixture, by name; TypeError or ValueError names what does not fit."""
+    """Return the parts of a mixture, sorted by name. Raises TypeError or ValueError for arguments that do not match."""
     if not isinstance(weights, Mapping) or set(weights) != set(datasets):
         raise ValueError(f"weights= must give one share for each of {sorted(datasets)!r:.200}, not {weights!r:.200}")
     if len(datasets) > MAX_DATASETS:
@@ -121,9 +121,9 @@ def mixture_parts(datasets: Mapping[str, Any], weights: Any, skip: Any) -> list[
 
 
 def whole_shares(weights: Mapping[str, Any]) -> dict[str, int]:
-    """Weights as the smallest whole numbers in the same relation: {0.7, 0.3} is {7, 3}. Decimals are meant as they are written.
+    """Convert weights to the smallest integers with the same ratio, reading decimals as written: {0.7, 0.3} gives {7, 3}.
 
-    Where that takes larger numbers than their limit (weights like 1/3), the nearest ones within it: then a share is off by 1e-9.
+    Weights such as 1/3, which would exceed the limit, are rounded to within 1e-9.
     """
     exact = {name: _fraction(name, weight) for name, weight in weights.items()}
     scale = math.lcm(*(value.denominator for value in exact.values()))
@@ -143,7 +143,7 @@ def _fraction(name: str, weight: Any) -> Fraction:
 
 
 def read_skips(given: Any, num_samples: int, where: str) -> Skips:
-    """Ids, ranges of them or a text file as a checked list; ValueError or TypeError names the first id or line that is wrong."""
+    """Parse ids, ranges or a text file into a skip list. Raises ValueError or TypeError for the first bad id or line."""
     if given is None:
         return NO_SKIPS
     if isinstance(given, str | os.PathLike):
@@ -194,7 +194,7 @@ def _few(num: int, where: str) -> None:
 
 
 def _from_file(path: str) -> Iterator[int | range]:
-    """Lines of a text file: `17`, or `20:30` for 20 to 29; what follows a # is a remark."""
+    """Parse lines such as `17`, or `20:30` for 20 to 29. A # starts a comment."""
     with open(path, encoding="utf-8") as file:
         for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), start=1):
             text = line.split("#", 1)[0].strip()
@@ -212,7 +212,7 @@ def _from_file(path: str) -> Iterator[int | range]:
 
 
 def as_parts(dataset: Any, weights: Any, skip: Any) -> tuple[Any, Sequence[Part]]:
-    """One map-style data set over all that was given, and the parts of its order."""
+    """Return one map-style dataset over all inputs, and the parts of its order."""
     if is_mixture(dataset, weights):
         return Mixed(dataset), mixture_parts(dataset, weights, skip)
     return dataset, one_part(dataset, skip)

@@ -43,11 +43,11 @@ class Unit:
 
 
 class Facts(Protocol):
-    """What is known of the data before a rank knows its share."""
+    """The properties of the data that do not depend on this rank's share."""
 
     @property
     def grade(self) -> Grade:
-        """What may be claimed after a resume: "exact" (any world size), "equal-world-size", "order-only" (augmentation is not keyed)."""
+        """The guarantee after a resume: "exact" at any world size, "equal-world-size", or "order-only" if augmentation is not seeded."""
 
     def facts(self) -> dict[str, Any]:
         """Return JSON-serializable metadata, stored at creation and compared on resume (`core.order.ledger.check_same`)."""
@@ -56,23 +56,23 @@ class Facts(Protocol):
         """Return metadata too large for `facts`. It is stored in each checkpoint under `core.order.ledger.SKIPS`."""
 
     def default_units(self, world_size: int) -> int:
-        """Units per step when the user names none; ValueError with the remedy where there is no good answer."""
+        """Return the default number of units per step. Raises ValueError if there is no suitable one."""
 
     def num_steps(self) -> int | None:
         """Steps until the data ends; None when endless or unknown."""
 
 
 class Source(Facts, Protocol):
-    """One rank's units, step after step. Used by one thread; `bind` comes first, once per start."""
+    """Yields one rank's units, step after step. Not thread-safe. Call `bind` first, once per start."""
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
         """Fix the number of units and this rank's block of them; an empty block yields nothing."""
 
     def seek(self, step: int) -> None:
-        """The next `units()` starts with this step's units (>= 1); iterators handed out before end. Call it to repeat a step, too."""
+        """Make the next `units()` start at this step (>= 1), and invalidate earlier iterators. Also used to repeat a step."""
 
     def units(self) -> Iterator[Unit]:
-        """This rank's units in order until the data ends, never loading in the caller's thread ahead of being asked."""
+        """Yield this rank's units in order until the data ends. Nothing is loaded ahead in the caller's thread."""
 
     def state(self) -> dict[str, Any]:
         """Return this rank's loader state after the last yielded step, or {} if (seed, step) determines the position."""
@@ -81,7 +81,7 @@ class Source(Facts, Protocol):
         """Restore `state`, saved at the boundary of `step`. The next units belong to step + 1."""
 
     def close(self) -> None:
-        """End the workers. May be called twice."""
+        """Stop the loader's workers. Idempotent."""
 
 
 @runtime_checkable
@@ -93,7 +93,7 @@ class HasExample(Protocol):
 
 
 class SampleKey(int):
-    """A sample's id that carries the seed of everything random in loading it. Works as an index wherever an int does."""
+    """A sample id that carries the seed for loading it. It works as an index wherever an int does."""
 
     seed: int
 
@@ -107,7 +107,7 @@ class SampleKey(int):
 
 
 class UnitIndex(NamedTuple):
-    """Asks for one unit."""
+    """A request for one unit."""
 
     step: int
     unit: int
@@ -115,7 +115,7 @@ class UnitIndex(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """What comes back from a worker. A tuple, so that pinning memory reaches the tensors inside."""
+    """A loader worker's result. It is a tuple, so that `pin_memory` reaches the tensors inside."""
 
     step: int
     unit: int
@@ -256,9 +256,9 @@ class WorkerStart:
 
 
 class UnitStream:
-    """Loads units in the order of their indices. One set of workers lives from `open` to `close` or an error, over all epochs.
+    """Loads units in the order of their indices. The workers persist across epochs, from `open` until `close` or an error.
 
-    The indices must not refer back to this object: a DataLoader that dies in a cycle waits 5 s for each of its workers.
+    The indices must not refer back to this object: a DataLoader that is collected in a cycle waits 5 s for each worker.
     """
 
     def __init__(self, dataset: UnitDataset, settings: Mapping[str, Any]) -> None:
@@ -267,7 +267,7 @@ class UnitStream:
         self._iterator: Any = None
 
     def open(self, indices: Iterable[UnitIndex], seed: int) -> Iterator[Unit]:
-        """Start over with these indices; the iterator of an earlier `open` ends. `seed` is for workers' streams outside samples."""
+        """Restart with these indices, and invalidate the earlier iterator. `seed` seeds the workers outside of samples."""
         self.close()
         settings = self._settings | {"worker_init_fn": WorkerStart(self._settings.get("worker_init_fn"))}
         generator = torch.Generator()
@@ -295,7 +295,7 @@ class UnitStream:
             yield Unit(loaded.step, loaded.unit, loaded.ids, len(loaded.ids), loaded.data)
 
     def close(self) -> None:
-        """End the workers now instead of whenever the last reference goes."""
+        """Stop the workers now instead of at garbage collection."""
         iterator, self._iterator = self._iterator, None
         end_workers(iterator)
 

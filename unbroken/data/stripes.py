@@ -43,7 +43,7 @@ class Stripes:
 
 
 class _Stripe(StatefulLoader):
-    """A loader whose batches' random numbers depend on their place in the stripe."""
+    """A loader whose random numbers for each batch depend on the batch's position in the stripe."""
 
     def _pull(self, unit: int) -> Unit:
         with kept_streams():
@@ -83,7 +83,7 @@ class StripedSource:
         return None
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
-        """Open the stripes of `block`; TypeError for one without a position."""
+        """Open the stripes of `block`. Raises TypeError for one that cannot report its position."""
         assert units == self._given.units, "the birth facts name the stripes"
         self.close()
         self._stripes = {unit: self._open(unit) for unit in block}
@@ -104,7 +104,7 @@ class StripedSource:
             return next(stripe.units())
 
     def seek(self, step: int) -> None:
-        """As for each stripe: to the current step or the next."""
+        """Move every stripe to the current step or the next."""
         for stripe in self._stripes.values():
             stripe.seek(step)
 
@@ -124,7 +124,7 @@ class StripedSource:
         return {str(unit): stripe.state() for unit, stripe in self._stripes.items()}
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None:
-        """`state`: that of all ranks together."""
+        """Restore the stripes from `state`, the merged state of all ranks."""
         for unit, stripe in self._stripes.items():
             stripe.load_state(state[str(unit)], step)
 

@@ -217,7 +217,7 @@ class AcceleratedRun:
         return True
 
     def log(self, **metrics: Any) -> None:
-        """Metrics of the update just done, as `Run.log`."""
+        """Log metrics for the update just applied, like `Run.log`."""
         self._own_loop.log(metrics)
 
     def save(self, *, milestone: bool = False) -> None:

@@ -19,10 +19,10 @@ from unbroken.state.tree import rebuild
 
 
 def fill(source: DcpSource, plan: LoadPlan, planner: LoadPlanner, *, cast: bool) -> None:
-    """Read what the plan needs and put it where the planner says.
+    """Read the plan's items into the planner's targets. Holds only the requested rows of one piece at a time.
 
-    ValueError before anything is changed for a tensor of another dtype (unless `cast`) or one that cannot be filled, TypeError for a
-    planner that wants pickles. Damaged naming the file; some tensors may have been filled then. Memory: the rows wanted of one piece.
+    Raises ValueError, before any change, for a tensor that cannot be filled or has another dtype (unless `cast`), and TypeError for a
+    planner that needs pickles. After Damaged, some tensors may already be filled.
     """
     values = [item for item in plan.items if item.type == LoadItemType.BYTE_IO]
     if values:
@@ -72,7 +72,7 @@ def _require_default(planner: LoadPlanner) -> None:
 
 
 def _put(planner: LoadPlanner, item: ReadItem, value: Any) -> None:
-    """As DefaultLoadPlanner.load_bytes does with what it has unpickled."""
+    """Store a value as DefaultLoadPlanner.load_bytes does after unpickling."""
     assert isinstance(planner, DefaultLoadPlanner)
     name = item.dest_index.fqn
     if not planner.flatten_state_dict:

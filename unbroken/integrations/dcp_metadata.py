@@ -85,7 +85,7 @@ def _tensor_metadata(entry: TensorEntry) -> TensorStorageMetadata:
 
 
 def _paths(planner_data: Any) -> dict[str, tuple[str | int, ...]]:
-    """Where each value lies in the nested state, as torch's own planners say it; {} where they do not."""
+    """Return each value's path in the nested state, as torch's planners record it, or {} if they do not."""
     if planner_data is None:
         return {}
     if not isinstance(planner_data, Mapping):

@@ -1,6 +1,6 @@
-"""Sinks of metrics: each holds every committed step of the surviving lineage once, in order, fed from the journals.
+"""Metric sinks. Each receives every committed step of the surviving lineage from the journal, once and in order.
 
-A sink of your own is an object with three methods, see `Sink`; pass it as `log_to=`.
+To write your own, implement the three methods of `Sink` and pass the object as `log_to=`.
 """
 
 from unbroken.loggers.rows import Row

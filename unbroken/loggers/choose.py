@@ -15,7 +15,7 @@ from unbroken.loggers.sink import Sink
 LogTo = str | Sink | Sequence[str | Sink] | None
 
 PACKAGES = {"tensorboard": "tensorboard", "wandb": "wandb", "mlflow": "mlflow", "swanlab": "swanlab"}
-"""Which package each kind needs; JSON lines need none."""
+"""The package that each kind of sink needs."""
 
 JSON_LINES = "jsonl"
 
@@ -26,7 +26,7 @@ _USE += "the methods open, write and close"
 
 @dataclass(frozen=True)
 class Target:
-    """One sink that was asked for: `kind` and `place`, or the user's `own`."""
+    """A requested sink: a built-in `kind` with its location `place`, or the user's `own` object."""
 
     kind: str
     place: str = ""
@@ -37,9 +37,9 @@ class Target:
 
 
 def targets(log_to: LogTo) -> tuple[Target, ...]:
-    """What was asked for; paths made absolute, because a program may change its folder later.
+    """Parse `log_to`. Paths are made absolute, because the program may change its directory later.
 
-    ValueError or TypeError says what is accepted, MissingExtra which package to install.
+    Raises ValueError or TypeError for a bad value, and MissingExtra for a missing package.
     """
     several = log_to if isinstance(log_to, list | tuple) else () if log_to is None else (log_to,)
     found = tuple(_target(one) for one in several)
@@ -68,7 +68,7 @@ def _target(one: Any) -> Target:
 
 
 def make(target: Target) -> Sink:
-    """The sink itself; only here is its library imported, which takes up to seconds."""
+    """Create the sink. Its library is imported only here, which can take seconds."""
     if target.own is not None:
         own: Sink = target.own
         return own

@@ -22,11 +22,11 @@ from unbroken.store.repository import naming
 from unbroken.store.tiers.choose import absolute, tier_at
 
 _BATCH_ROWS = 1000
-"""Rows read and written together: some 300 KiB, and a sink that fails has not taken in more than these."""
+"""Rows to read and write at a time, about 300 KiB. A failing sink has received at most one partial batch."""
 
 
 def catch_up(sink: Sink, rows: Rows, held: int) -> int:
-    """Write what is committed beyond step `held`; the newest step held then."""
+    """Write the committed steps after step `held`, and return the sink's newest step."""
     committed = rows.committed()
     held = max(held, rows.base)
     missing = rows.after(held, committed) if committed > held else iter(())
@@ -60,9 +60,9 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
 
 
 class Feed:
-    """One sink. All calls come from the training thread; only `join` waits.
+    """Feeds one sink in a background thread. Call all methods from the training thread; only `join` blocks.
 
-    `start`: the run and the step that this start continues from. `failure` is why the sink lags behind, "" while it does not.
+    `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and is "" otherwise.
     """
 
     def __init__(self, target: Target, start: RunInfo, made: Callable[[Target], Sink] = make) -> None:
@@ -78,7 +78,7 @@ class Feed:
         self._thread: threading.Thread | None = None
 
     def wake(self) -> None:
-        """Something has been committed. Cost: a notification."""
+        """Notify the thread of a commit."""
         with self._turn:
             self._is_wanted = True
             self._turn.notify()
@@ -88,11 +88,11 @@ class Feed:
 
     @property
     def is_awake(self) -> bool:
-        """Has it ever been woken?"""
+        """True once `wake` has been called."""
         return self._thread is not None
 
     def finish(self) -> None:
-        """Ask it to catch up once more, flush and end."""
+        """Ask the thread to catch up, flush and exit."""
         with self._turn:
             self._is_ending = True
         self.wake()

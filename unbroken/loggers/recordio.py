@@ -16,7 +16,7 @@ _MAX_RECORD_BYTES = 64 << 20
 
 
 def leveldb_records(path: str) -> Iterator[bytes]:
-    """Records of a LevelDB log behind 7 bytes of header, as wandb and SwanLab write; up to the first that is torn or damaged."""
+    """Yield the records of a LevelDB log with a 7-byte header, as wandb and SwanLab write it. Stops at the first torn or corrupt one."""
     record = b""
     with open(path, "rb") as file:
         at = len(file.read(_HEADER_BYTES))
@@ -40,9 +40,9 @@ def leveldb_records(path: str) -> Iterator[bytes]:
 
 
 def tf_records(path: str, masked_crc: Callable[[bytes], int]) -> Iterator[tuple[bytes, int]]:
-    """Records of an event file and the offset behind each; up to the first that is torn.
+    """Yield each record of an event file with its end offset, stopping at the first torn one.
 
-    A crash tears the end only, and the checksum is slow Python: the last whole record's is checked, and no other's.
+    Only the last complete record's checksum is verified, because a crash tears only the end and the checksum is slow in Python.
     """
     with open(path, "rb") as file:
         at, last = 0, b""

@@ -24,9 +24,9 @@ from unbroken.store.repository import Repository
 
 
 class Row(Struct, frozen=True, kw_only=True):
-    """What is known of one step: `loss` (NaN where the loop told none), `samples` of the step, and what `run.log` was given.
+    """The metrics of one step: `loss` (NaN if unreported), `samples`, and the values given to `run.log`.
 
-    The last of `values` is always `samples`: a sink that keeps values one by one has the whole step when it has that one.
+    `samples` is always last in `values`, so a sink that stores values one by one can tell when a step is complete.
     """
 
     step: int
@@ -34,7 +34,7 @@ class Row(Struct, frozen=True, kw_only=True):
 
 
 class Rows:
-    """Reads a run's folder, alive or not. Not thread-safe: each sink's thread has its own."""
+    """Reads metrics from a live or finished run. Not thread-safe, so each sink's thread has its own."""
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self._tier = tier
@@ -55,12 +55,12 @@ class Rows:
         return generations[0].base_step if generations else 0
 
     def committed(self) -> int:
-        """The newest committed step, 0 before there is one. Cost: the log entries since the last call."""
+        """Return the newest committed step, or 0. Reads only the log entries since the last call."""
         self._repository.refresh()
         return max((commit.step for commit in self._repository.visible()), default=0)
 
     def after(self, step: int, upto: int) -> Iterator[Row]:
-        """The rows of steps step + 1 to `upto`, which must be committed. Raises Damaged, naming the journal, when one cannot be had."""
+        """Yield the rows of the committed steps `step + 1` to `upto`. Raises Damaged if the journal lacks one."""
         state = self._repository.log.state
         reached = reach(state)
         for generation in state.generations:
@@ -92,7 +92,7 @@ class Rows:
 
 
 class _Reader:
-    """Rows of one generation's journal. Those beyond `end` wait here for the next call: they are not committed yet."""
+    """Reads rows from one generation's journal. Rows after `end` are not committed yet, and are kept for the next call."""
 
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
         self.generation = generation
@@ -103,7 +103,7 @@ class _Reader:
         self._metrics: dict[int, dict[str, Value]] = {}
 
     def rows(self, end: int) -> Iterator[Row]:
-        """Rows up to step `end`. Metrics of a step come before the second step after it, and before the root of its snapshot."""
+        """Yield the rows up to step `end`. A step's metrics precede both its snapshot's root and the record two steps later."""
         for line in self._tail.read():
             record = line.record
             if isinstance(record, StepRecord):

@@ -33,7 +33,7 @@ class RunInfo:
 
     @property
     def tracker_id(self) -> str:
-        """What a tracker knows the run, or the branch, by: 32 hex digits."""
+        """The id of the run or branch in a tracker, as 32 hex digits."""
         return self.run_id if self.lineage == MAIN_LINEAGE else text_digest(f"{self.run_id}/{self.lineage}")[:32]
 
     @property
@@ -71,5 +71,5 @@ class Sink(Protocol):
 
 
 def wall_s(clock: Clock) -> float:
-    """Now, in seconds since 1970."""
+    """Return the current Unix time."""
     return datetime.fromisoformat(clock.utc()).timestamp()

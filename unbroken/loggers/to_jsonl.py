@@ -57,7 +57,7 @@ class JsonLines:
             self._fd = -1
 
     def _claim(self, path: str, owner: str) -> None:
-        """Refused where the file holds what is not known to be this run's; an empty one becomes its own."""
+        """Claim an empty file for this run. Raises Refused if the file has content that is not known to be this run's."""
         mark = f"{path}.run"
         try:
             with open(mark, encoding="utf-8", errors="replace") as file:
@@ -75,7 +75,7 @@ class JsonLines:
         sync_directory(os.path.dirname(path))  # before the first row: a file without its mark counts as somebody else's
 
     def _cut(self, path: str, newest: int) -> int:
-        """Cut off a torn end and steps beyond `newest`; the step of the line that is last then."""
+        """Truncate a torn last line and steps after `newest`. Returns the last remaining step."""
         size_bytes = os.fstat(self._fd).st_size
         end = self._line_end(path, size_bytes)
         step = 0
@@ -90,7 +90,7 @@ class JsonLines:
         return step
 
     def _line_end(self, path: str, before: int) -> int:
-        """Where the last line that ends before this offset ends, 0 where there is none."""
+        """Return the end of the last complete line before this offset, or 0."""
         block_end = before
         while block_end:
             begin = max(0, block_end - _BLOCK_BYTES)
@@ -104,7 +104,7 @@ class JsonLines:
 
 
 def _opened(path: str, *, follow: bool) -> int:
-    """The file, made if missing. In the run folder a link would lead out of it; a path that the user gave may lead anywhere."""
+    """Open or create the file. Symbolic links are followed only in a path that the user gave, never inside the run folder."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
     try:
         fd = os.open(path, flags, 0o666)

@@ -56,7 +56,7 @@ class MLflow:
         return name.replace("/", ".") if self._is_folder else name
 
     def _find(self, run: RunInfo) -> str:
-        """Id of the run's run at MLflow, made where there is none."""
+        """Return the id of this run in MLflow, creating it if necessary."""
         name = environment("MLFLOW_EXPERIMENT_NAME", "Default")
         experiment = self._client.get_experiment_by_name(name)
         experiment_id = experiment.experiment_id if experiment is not None else self._client.create_experiment(name)

@@ -55,7 +55,7 @@ class SwanLab:
             run.finish()
 
     def _look(self, pattern: str) -> int:
-        """The newest step that the run's files hold as a whole; what is there of later ones is noted."""
+        """Return the newest complete step in the run's files, and record the partial values of later steps."""
         found: set[tuple[str, int]] = set()
         held = 0
         for path in sorted(glob.glob(pattern)):

@@ -80,7 +80,7 @@ class TensorBoard:
 
 
 def _cut(path: str, newest: int) -> int:
-    """Cut off a torn end and steps beyond `newest`; the last step in the file then. Without a step it is removed."""
+    """Truncate a torn last record and steps after `newest`, and return the last remaining step. A file without steps is removed."""
     end = held = 0
     for data, behind in tf_records(path, masked_crc32c):
         step = int(Event.FromString(data).step)

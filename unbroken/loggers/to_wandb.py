@@ -59,7 +59,7 @@ class Wandb:
 
 
 def _held(pattern: str) -> int:
-    """The newest step of all files of this run."""
+    """Return the newest step in any file of this run."""
     held = 0
     for path in glob.glob(pattern):
         for data in leveldb_records(path):

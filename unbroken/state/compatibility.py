@@ -47,7 +47,7 @@ class Fit:
             self._wrong += [f"{place[1:]}.{text}" for text in differences(self._pieces, live, pointer=place).mismatched]
 
     def optimizers(self, live: Mapping[str, list[dict[str, Any]]], *, may_add_groups: bool) -> None:
-        """Parameter groups with their members by name, and the options of each."""
+        """Compare the parameter groups' members, by name, and their options."""
         place = "/optimizer/groups"
         stored = rebuild(self._pieces, place) if place in self._pieces else {}
         table = stored if isinstance(stored, dict) else {"": stored}
@@ -59,7 +59,7 @@ class Fit:
                 self._groups(place + _tail(key), first if has_grown else table[key], live[key])
 
     def objects(self, place: str, live: Mapping[str, Any]) -> None:
-        """Objects with a state_dict: which there are, and what each has in its state."""
+        """Compare which objects with a state_dict exist, and the keys of their states."""
         stored = rebuild(self._pieces, place) if place in self._pieces else {}
         alone = "" in live or not (live and isinstance(stored, dict))
         table = ({"": stored} if place in self._pieces else {}) if alone else stored
@@ -76,7 +76,7 @@ class Fit:
         self._common(place, stored, live)
 
     def values(self, place: str, live: Any) -> None:
-        """Any nested state, {} for none."""
+        """Compare arbitrary nested state. {} means none."""
         if bool(live) == (place in self._pieces):
             found = differences(self._pieces, live, pointer=place, resizable=self._unedited) if live else None
             for mine, theirs in ((self._missing, "missing"), (self._unexpected, "unexpected"), (self._wrong, "mismatched")):
@@ -86,7 +86,7 @@ class Fit:
             (self._missing if live else self._unexpected).extend(f"{place[1:]}.{name}" for name in there)
 
     def require(self) -> None:
-        """LayoutMismatch if there is any difference."""
+        """Raise LayoutMismatch if any difference was found."""
         if not (self._missing or self._unexpected or self._wrong):
             return
         lines = [f"missing in the checkpoint: {p}" for p in self._missing]
@@ -99,7 +99,7 @@ class Fit:
         )
 
     def _common(self, place: str, stored: Mapping[str, Any], live: Mapping[str, Any]) -> list[str]:
-        """Keys that both sides have; the others are noted."""
+        """Return the keys that both sides have, and record the others as differences."""
         self._missing += [place + _tail(key) for key in live if key not in stored]
         self._unexpected += [place + _tail(key) for key in stored if key not in live]
         return [key for key in live if key in stored]

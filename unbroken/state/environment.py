@@ -118,7 +118,7 @@ def hardware(device: torch.device) -> dict[str, Any]:
 
 
 def topology(rank: int, world_size: int, generation: int) -> dict[str, Any]:
-    """Where this rank ran: recorded, so that a person can find the machine again."""
+    """Return where this rank runs, so that the user can find the machine later."""
     return {
         "rank": rank,
         "world_size": world_size,

@@ -25,7 +25,7 @@ ALIAS = "alias"
 
 @dataclass(slots=True)
 class Item:
-    """A piece and its value: bytes, or the live tensor itself, which is read only when `write_item` copies it."""
+    """A piece and its value: bytes, or the live tensor, which is read only when `write_item` copies it."""
 
     piece: Piece
     data: torch.Tensor | bytes
@@ -66,7 +66,7 @@ def _remedy(value: Any) -> str:
 
 
 class _Walk:
-    """`like` is the piece whose labels (scope, role, layer, kind, captured) all pieces get; `shards`: see `flatten`."""
+    """One traversal of a state. All pieces get the labels of `like` (scope, role, layer, kind, captured). For `shards`, see `flatten`."""
 
     def __init__(self, like: Piece, shards: bool) -> None:
         self.items: list[Item] = []
@@ -227,10 +227,10 @@ def flatten(
     captured: str = "boundary",
     shards: bool = False,
 ) -> list[Item]:
-    """The pieces of `state`, its own first, named beneath `pointer`; the keywords go into every piece as they are.
+    """Return the pieces of `state`, parent first, named under `pointer` and labelled with the keyword arguments.
 
-    In the step path: about 2 us a piece; tensors are referenced, not copied. TypeError names the first value that cannot be
-    stored, by its path in Python notation, before anything has been written. shards: of a DTensor take what this rank holds.
+    Tensors are referenced, not copied, and a piece costs about 2 us. With `shards`, a DTensor gives only this rank's shard. Raises
+    TypeError with the path of the first value that cannot be stored.
     """
     walk = _Walk(Piece(pointer=pointer, dtype="", scope=scope, role=role, layer=layer, kind=kind, captured=captured), shards)
     walk.visit(state, pointer)

@@ -15,7 +15,7 @@ _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One type of generator: its state as a dict of storable values, a new one for a state, and putting a state into one."""
+    """The functions for one type of generator: read its state as a dict, create one from a state, and load a state into one."""
 
     name: str
     take: Callable[[Any], dict[str, Any]]

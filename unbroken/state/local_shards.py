@@ -56,7 +56,7 @@ def placed_like(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict
 
 
 def require_like_parameters(parameters: Mapping[str, torch.Tensor], state: Mapping[str, Mapping[str, Any]]) -> None:
-    """TypeError for optimizer state that could not be put back on another mesh."""
+    """Raise TypeError for optimizer state that could not be restored on another mesh."""
     for name, values in state.items():
         parameter = parameters[name]
         for key, value in values.items():

@@ -46,7 +46,7 @@ def modules(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module
 
 
 def parameters(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Every parameter by name; a tied one stands under each of its names."""
+    """Return every parameter by name. A tied parameter appears under each of its names."""
     found: dict[str, nn.Parameter] = {}
     for prefix, module in modules(model):
         for name, value in module._parameters.items():
@@ -56,7 +56,7 @@ def parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Every buffer by name, those that state_dict leaves out included: they too decide what the next step computes."""
+    """Return every buffer by name, including non-persistent ones, which also affect the next step."""
     found: dict[str, torch.Tensor] = {}
     for prefix, module in modules(model):
         for name, value in module._buffers.items():
@@ -66,7 +66,7 @@ def buffers(model: nn.Module) -> dict[str, torch.Tensor]:
 
 
 def buffers_once(models: Mapping[str, nn.Module]) -> dict[str, torch.Tensor]:
-    """Every buffer of all models once, by its first name, preceded by the model's key where there are several models."""
+    """Return each buffer once, under its first name. With several models, the name starts with the model's key."""
     found: dict[str, torch.Tensor] = {}
     seen: set[int] = set()
     for key, model in models.items():
@@ -78,7 +78,7 @@ def buffers_once(models: Mapping[str, nn.Module]) -> dict[str, torch.Tensor]:
 
 
 def transient_buffers(models: Mapping[str, nn.Module]) -> list[str]:
-    """Names of the buffers that state_dict leaves out, as in `buffers_once`, each under all of its names."""
+    """Return all names of the non-persistent buffers, prefixed as in `buffers_once`."""
     found = []
     for key, model in models.items():
         for prefix, module in modules(model):

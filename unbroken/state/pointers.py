@@ -93,12 +93,12 @@ def _key(name: str) -> Any:
 
 
 def token(key: Any) -> str:
-    """The pointer token of a dict key. TypeError (without a path) when the key's type has none."""
+    """Return the pointer token of a dict key. Raises TypeError, without a path, for an unsupported key type."""
     return _name(key).replace("~", "~0").replace("/", "~1")
 
 
 def key(text: str) -> Any:
-    """The dict key a token stands for. ValueError when no key is spelled like that."""
+    """Return the dict key that a token encodes. Raises ValueError for an invalid token."""
     try:
         found = _key(text.replace("~1", "/").replace("~0", "~"))
         same = token(found) == text
@@ -110,11 +110,11 @@ def key(text: str) -> Any:
 
 
 class Index(int):
-    """A position in a list or tuple, told apart from an int key when a path is spelled."""
+    """A position in a list or tuple. `spell` formats it differently from an int key."""
 
 
 def spell(path: Sequence[Any]) -> str:
-    """A path of keys and indices as Python would write it: `sched.fns[0]`, `model["0.weight"]`; the whole state is "state"."""
+    """Format a path as Python code, such as `sched.fns[0]` or `model["0.weight"]`. The empty path is "state"."""
     parts: list[str] = []
     for step in path:
         if type(step) is str and step.isidentifier():
@@ -130,7 +130,7 @@ def spell(path: Sequence[Any]) -> str:
 
 
 def split(pointer: str) -> list[Any]:
-    """The keys along a pointer, for `spell`: a token of digits only is read as an index. Malformed tokens stay as they are."""
+    """Split a pointer into keys for `spell`. A token of digits becomes an index, and malformed tokens are kept as they are."""
     path: list[Any] = []
     for text in pointer.split("/")[1:]:
         try:

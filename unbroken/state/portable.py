@@ -32,7 +32,7 @@ from unbroken.state.select import assemble
 
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 NAMES = ("/naming", "/layout")
-"""Recorded pieces that tell how torch names and numbers things; the second one only in what order parameters were registered."""
+"""The pieces that record torch's names and numbering. The second records only the parameters' registration order."""
 
 _MAX_EXACT = 1 << 53
 _MAX_TORCH_INT_BITS = 255 * 8 - 1
@@ -90,7 +90,7 @@ def _is_several(parameters: Mapping[str, Any]) -> bool:
 
 
 def _weights(model: Mapping[str, Any], transient: set[str], several: bool) -> dict[str, dict[str, Any]]:
-    """Each model's state_dict: parameters, the buffers that belong to it, and what modules keep besides."""
+    """Return each model's state_dict: its parameters, persistent buffers and extra state."""
     found: dict[str, dict[str, Any]] = {}
     for key in model["parameters"] if several else [""]:
         start = f"{key}." if key else ""
@@ -118,7 +118,7 @@ def _pipeline_weights(pieces: Pieces, whole: Mapping[str, Any]) -> dict[str, Any
 
 
 def _order(pieces: Pieces, groups: list[dict[str, Any]], naming: Mapping[str, Any], key: str, notes: list[str]) -> list[list[str]]:
-    """Names of each group's parameters in the order of the optimizer, which numbers them so; where it is not recorded, of the model."""
+    """Return each group's parameter names in the optimizer's order, or in the model's order if that was not recorded."""
     stored = [list(group["params"]) for group in groups]
     order: list[list[str]] = naming.get("optimizer_order", {}).get(key, [])
     if [sorted(names) for names in order] == stored:
@@ -129,7 +129,7 @@ def _order(pieces: Pieces, groups: list[dict[str, Any]], naming: Mapping[str, An
 
 
 def _optimizer(stored: Mapping[str, Any], key: str, order: list[list[str]]) -> dict[str, Any]:
-    """As `optimizer.state_dict()` gives it: parameters by number, groups in order."""
+    """Return the state in the layout of `optimizer.state_dict()`, with numbered parameters and ordered groups."""
     groups, state = (stored[what][key] if key else stored[what] for what in ("groups", "state"))
     numbers = {name: i for i, name in enumerate(name for names in order for name in names)}
     other = stored.get("other", {}).get(key, {})
@@ -143,7 +143,7 @@ def _optimizer(stored: Mapping[str, Any], key: str, order: list[list[str]]) -> d
 
 
 def write_torch(parts: Mapping[str, Any], path: str) -> None:
-    """One file of plain tensors and builtin containers, which `torch.load(path, weights_only=True)` reads. OSError if it cannot."""
+    """Write one file that `torch.load(path, weights_only=True)` can read. Raises OSError on failure."""
     with open(path, "xb") as file:
         # The one place where torch's own format is written. It pickles, but nothing here is more than a tensor, a dict, a list, a tuple
         # or a number, text or bytes, so that a reader needs no code from the file; and we never read it.
@@ -158,7 +158,7 @@ def write_torch(parts: Mapping[str, Any], path: str) -> None:
 
 
 def write_safetensors(parts: Mapping[str, Any], folder: str, source: Mapping[str, Any]) -> list[str]:
-    """Files in `folder`, which exists and is empty; their names. `source` says in the sidecar what was exported. OSError if it cannot."""
+    """Write files into the empty `folder` and return their names. `source` is recorded in the sidecar file. Raises OSError on failure."""
     files: dict[str, dict[str, torch.Tensor]] = {}
     state = {}
     if _is_module_state(parts):
@@ -225,7 +225,7 @@ def _is_part(name: str, value: Any) -> bool:
 
 
 class _Split:
-    """Tensors of one part by dotted name, each once however often it occurs, and the rest as JSON."""
+    """One part, split into its distinct tensors by dotted name and the rest as JSON."""
 
     def __init__(self, file: str) -> None:
         self.tensors: dict[str, torch.Tensor] = {}
@@ -233,7 +233,7 @@ class _Split:
         self._seen: set[int] = set()
 
     def typed(self, value: Any, path: list[str]) -> Any:
-        """The JSON of a value; what JSON does not know is {"$type": ..., ...}."""
+        """Convert a value to JSON. Types that JSON lacks become {"$type": ..., ...}."""
         value = structured.as_data(value)
         if isinstance(value, torch.Tensor):
             return self._tensor(value, path)

@@ -29,9 +29,9 @@ def raw(data: Buffer) -> memoryview:
 
 
 class Builder:
-    """Reads nodes of one set of pieces. Tensors that were aliases of each other come out as one tensor. Errors: Damaged.
+    """Rebuilds values from a set of pieces. Aliased tensors become one tensor, and invalid pieces raise Damaged.
 
-    adopt: tensors may take over the memory of the pieces, which nobody else uses.
+    With `adopt`, tensors take over the pieces' memory, which must not be used elsewhere.
     """
 
     def __init__(self, pieces: Pieces, *, adopt: bool = False) -> None:
@@ -49,7 +49,7 @@ class Builder:
         return found[0], raw(found[1])
 
     def target(self, pointer: str) -> tuple[str, Piece, memoryview]:
-        """The node at `pointer`, with an alias followed to the tensor it stands for."""
+        """Return the node at `pointer`, following an alias to its tensor."""
         piece, data = self.node(pointer)
         if piece.dtype != ALIAS:
             return pointer, piece, data
@@ -73,7 +73,7 @@ class Builder:
         return names
 
     def keys(self, pointer: str) -> list[Any]:
-        """The keys that `tokens` spell."""
+        """Return the dict keys that `tokens` encode."""
         try:
             return [pointers.key(name) for name in self.tokens(pointer)]
         except ValueError as error:
@@ -103,7 +103,7 @@ class Builder:
         return []
 
     def check(self, pointer: str, depth: int = 0) -> None:
-        """All that `build` would find wrong with what lies at `pointer`, without making its tensors."""
+        """Raise every error that `build` would raise for `pointer`, without creating tensors."""
         if depth > MAX_DEPTH:
             raise Damaged(pointer, f"is nested more than {MAX_DEPTH} deep")
         _, piece, data = self.target(pointer)
@@ -121,7 +121,7 @@ class Builder:
             self.build(pointer, depth)
 
     def holds_state(self, pointer: str, depth: int = 0) -> bool:
-        """True if there is a tensor, array, generator or object at `pointer` or beneath: more than plain values."""
+        """Return True if there is a tensor, array, generator or stateful object at or under `pointer`."""
         if depth > MAX_DEPTH:
             raise Damaged(pointer, f"is nested more than {MAX_DEPTH} deep")
         dtype = self.node(pointer)[0].dtype
@@ -130,7 +130,7 @@ class Builder:
         return dtype == ALIAS or dtype in tensors.DTYPES or dtype in generators.BY_NAME or scalars.is_array(dtype)
 
     def build(self, pointer: str, depth: int = 0) -> Any:
-        """The value at `pointer`, made anew; it owns its memory."""
+        """Build a new value from the pieces at `pointer`. It owns its memory."""
         if depth > MAX_DEPTH:
             raise Damaged(pointer, f"is nested more than {MAX_DEPTH} deep")
         dtype = self.node(pointer)[0].dtype
@@ -200,10 +200,8 @@ class Builder:
 
 
 def rebuild(pieces: Pieces, pointer: str = "", *, adopt: bool = False) -> Any:
-    """The state that was flattened, from its pieces by pointer; `pointer` picks a part. Tensors are on the CPU and own their memory.
+    """Rebuild a flattened state, or the part at `pointer`, with its tensors on the CPU. Unreachable pieces are ignored.
 
-    adopt: they may take over that of the pieces, which nobody else uses.
-
-    Pieces not reachable from `pointer` are passed over. Damaged names the pointer when bytes, shapes, lists or aliases do not fit.
+    With `adopt`, tensors take over the pieces' memory. Raises Damaged if bytes, shapes, lists or aliases are inconsistent.
     """
     return Builder(pieces, adopt=adopt).build(pointer)

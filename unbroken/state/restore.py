@@ -30,9 +30,9 @@ Path = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class LoadReport:
-    """What a load left out: names `missing` from the checkpoint, `unexpected` in it, `mismatched` in shape or dtype, as texts.
+    """The names that a load skipped: `missing` from the checkpoint, `unexpected` in it, or `mismatched` in shape or dtype.
 
-    All are empty after a strict load. `step` is the checkpoint's, where the caller knows it.
+    All are empty after a strict load. `step` is the checkpoint's step, if known.
     """
 
     missing: tuple[str, ...] = ()
@@ -52,10 +52,10 @@ def _peeled(names: list[str]) -> Iterator[list[str]]:
 
 
 def match_names(wanted: Iterable[str], saved: Iterable[str]) -> dict[str, str] | None:
-    """Which saved name belongs to each wanted one: the same, or the same but for `module.` and `_orig_mod.` of wrappers.
+    """Map each wanted name to a saved name, ignoring the `module.` and `_orig_mod.` prefixes of wrappers.
 
-    Equal sets match as they are. Else wrapper prefixes shared by all names of a side are taken off, one by one; at last those
-    inside names too (a compiled submodule). None if the sets still differ.
+    Prefixes common to all names of a side are removed one by one, and finally those inside names, as for a compiled submodule. Returns None
+    if the names still differ.
     """
     ours, theirs = list(wanted), list(saved)
     candidates = [(a, b) for a in _peeled(ours) for b in _peeled(theirs)]
@@ -96,7 +96,7 @@ def _same_bytes(a: memoryview, b: memoryview) -> bool:
 
 @dataclass(slots=True)
 class _Load:
-    """One load: `compare` fills the lists, `put` then acts and returns what belongs in the target's place."""
+    """One load. `compare` collects the differences, and `put` then loads the values."""
 
     builder: Builder
     cast: bool
@@ -117,7 +117,7 @@ class _Load:
     alive: list[Any] = field(default_factory=list)  # a freed tensor's address must not be taken for a tie
 
     def compare(self, pointer: str, target: Any, path: Path) -> None:
-        """Note every difference between what lies at `pointer` and `target`. Raises Damaged for bytes that cannot be read."""
+        """Record every difference between the stored value at `pointer` and `target`. Raises Damaged for unreadable bytes."""
         if self._may_resize(pointer) and self._has_other_form(pointer, target):
             self.builder.check(pointer)
             self.resized.add(pointer)
@@ -186,7 +186,7 @@ class _Load:
         return None
 
     def _tie_drifted(self, pointer: str, target: torch.Tensor, path: Path) -> bool:
-        """True, and noted, if the target is one tensor with an earlier one but the checkpoint has two values for them."""
+        """Record a difference and return True if the target is tied to an earlier tensor but the checkpoint has two values for them."""
         where, _, data = self.builder.target(pointer)
         view = tensors.view_key(target)
         first, first_path = (where, path) if view is None else self.views.setdefault(view, (where, path))
@@ -233,7 +233,7 @@ class _Load:
         self.num_loaded += 1
 
     def _match(self, pointer: str, keys: Iterable[Any], path: Path) -> dict[Any, str]:
-        """Live key -> token of the saved entry; what has no partner is noted."""
+        """Map live keys to the tokens of saved entries, and record those without a match."""
         wanted = {pointers.token(key): key for key in keys}
         saved = self.builder.tokens(pointer)
         found = match_names(wanted, saved)
@@ -315,7 +315,7 @@ class _Load:
         return module_hooks.has_load_code(module.get_submodule(key.rpartition(".")[0]))
 
     def _compare_inside(self, pointer: str, value: Any, path: Path) -> None:
-        """Within an object's state only shapes and dtypes of tensors present on both sides count: the object judges the rest."""
+        """Compare only the shapes and dtypes of tensors that both sides have. The object's own load code checks the rest."""
         _, piece, _ = self.builder.target(pointer)
         if isinstance(value, torch.Tensor) and piece.dtype in tensors.DTYPES:
             other, value = tensors.DTYPES[piece.dtype], sharded.local(value)
@@ -364,7 +364,7 @@ class _Load:
         return any(self.builder.target(name)[1].shape != self.parameters[name].shape for name in stored)
 
     def put(self, pointer: str, target: Any) -> Any:
-        """Load what lies at `pointer`; the value that now belongs where `target` was (itself, if it could be filled)."""
+        """Load the value at `pointer`. Returns `target` if it was filled in place, and otherwise its replacement."""
         if pointer in self.skipped:
             return target
         if pointer in self.resized:
@@ -509,7 +509,7 @@ def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
 
 
 def differences(pieces: Pieces, into: Any, *, pointer: str = "", resizable: Set[str] = frozenset()) -> LoadReport:
-    """What a strict `load_into` would refuse; nothing is changed."""
+    """Report what a strict `load_into` would reject, without changing anything."""
     load = _Load(Builder(pieces), cast=False, resizable=resizable)
     load.compare(pointer, into, ())
     return LoadReport(tuple(load.missing), tuple(load.unexpected), tuple(load.mismatched))

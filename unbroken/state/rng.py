@@ -34,7 +34,7 @@ class Streams:
         self._marked = self._raw()
 
     def mark(self) -> None:
-        """Remember the rank's own streams as they stand at a step's boundary. About 30 us on the host."""
+        """Record the rank's own RNG state at a step boundary. Costs about 30 us on the host."""
         self._marked = self._raw()
 
     def back(self) -> None:
@@ -95,7 +95,7 @@ class Streams:
         return state
 
     def write(self, state: dict[str, Any]) -> None:
-        """Put back what `read` gave; a device's stream is left alone where the state has none for it."""
+        """Restore a result of `read`. The device's generator is unchanged if the state has none for it."""
         python, legacy = state["python"], state["numpy"]
         random.setstate((python["version"], tuple(int(w) for w in python["words"]), python["gauss"]))
         np.random.set_state((legacy["name"], legacy["keys"], legacy["position"], legacy["has_gauss"], legacy["cached"]))

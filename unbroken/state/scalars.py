@@ -1,7 +1,7 @@
-"""Leaves without torch: Python's scalars and NumPy's scalars and arrays, as (dtype name, shape, little-endian bytes) and back.
+"""Encode Python scalars and NumPy scalars and arrays as (dtype name, shape, little-endian bytes), without torch.
 
-Only exact types are taken: a subclass (Enum, IntEnum, numpy.matrix, ...) would come back as something else, so it is refused.
-Both directions raise ValueError or TypeError with the reason only; the caller knows the path.
+Subclasses such as Enum or numpy.matrix are rejected, because they would be restored as another type. Errors are ValueError or TypeError
+with only the reason; the caller adds the path.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def _array(dtype: np.dtype[Any], shape: tuple[int, ...], data: memoryview) -> np
 
 
 def decode(dtype: str, shape: tuple[int, ...], data: memoryview) -> Any:
-    """The value `encode` was given, owning its memory. ValueError with the reason, before allocating, if the bytes do not fit."""
+    """Decode a result of `encode` into a value that owns its memory. Raises ValueError, before allocating, if the bytes do not fit."""
     if dtype.startswith(_ARRAY):
         return _array(_dtype(dtype.removeprefix(_ARRAY)), shape, data)
     if shape:

@@ -17,7 +17,7 @@ def pointer_of(key: str) -> str:
 
 
 def select(read: Callable[[Callable[[str], bool]], Pieces], wanted: Mapping[str, str]) -> dict[str, Any]:
-    """The wanted parts {key: pointer} of a state. `read` gets the pieces whose pointers it is asked for. KeyError for a part not there."""
+    """Read the `wanted` parts ({key: pointer}) of a state through `read`. Raises KeyError for a missing part."""
     tops = tuple(wanted.values())
     pieces = dict(read(lambda pointer: any(pointer == top or pointer.startswith(top + "/") for top in tops)))
     firsts = {bytes(raw(data)).decode("utf-8", "replace") for piece, data in pieces.values() if piece.dtype == ALIAS} - pieces.keys()
@@ -37,7 +37,7 @@ def _part(builder: Builder, pieces: Pieces, top: str, key: str) -> Any:
 
 
 def assemble(pieces: Pieces) -> Any:
-    """The whole state. Parts flattened apart ("/model/parameters", "/optimizer") become nested dicts. The pieces' memory is taken over."""
+    """Rebuild the whole state, taking over the pieces' memory. Separately flattened parts such as "/optimizer" become nested dicts."""
     builder = Builder(pieces, adopt=True)
     return builder.build("") if "" in pieces else _nested(builder, pieces, "")
 

@@ -119,13 +119,13 @@ def ranks_per_batch(models: Mapping[str, nn.Module], num_ranks: int) -> int:
 
 
 def reshard(models: Mapping[str, nn.Module]) -> None:
-    """Put the sharded parameters back into place: after an evaluation the modules may still hold whole ones. Cost: 5 us per module."""
+    """Reshard the FSDP2 modules, which may still hold full parameters after an evaluation. Costs 5 us per module."""
     for module in fsdp_modules(models):
         module.reshard()
 
 
 def class_name(module: nn.Module) -> str:
-    """Name of the module's class as the user wrote it: `fully_shard` puts one of its own in front."""
+    """Return the name of the user's class, not that of the subclass that `fully_shard` creates."""
     kind = _class("torch.distributed.fsdp", "FSDPModule")
     if kind is not None and isinstance(module, kind):
         return type(module).__mro__[2].__name__
@@ -140,7 +140,7 @@ def placement(tensor: torch.Tensor) -> str:
 
 
 def innermost(tensor: Any) -> str:
-    """How a DTensor is cut along the last dimension of its mesh, in words."""
+    """Describe a DTensor's placement on the last dimension of its mesh."""
     return str(tensor.placements[-1])
 
 

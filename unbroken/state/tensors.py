@@ -1,7 +1,7 @@
-"""Leaves of torch: tensors as little-endian bytes in logical order, and torch's names for dtypes, devices and sizes.
+"""Encode tensors as little-endian bytes in logical order, and torch's dtypes, devices and sizes by name.
 
-A tensor keeps dtype, shape and bits (NaN payloads, -0.0 and denormals included). It does not keep strides (channels_last comes back
-contiguous), device (it comes back on the CPU), requires_grad, or being a Parameter: these belong to the object that holds it.
+A tensor keeps its dtype, shape and bits, including NaN payloads, -0.0 and denormals. Strides, device, requires_grad and being a Parameter
+belong to the object that holds it, and are not stored here.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _is_plain_parameter(kind: type) -> bool:
 
 
 def refusal(tensor: torch.Tensor) -> str | None:
-    """Why this tensor cannot be stored; None if it can."""
+    """Return the reason why this tensor cannot be stored, or None."""
     if torch.nn.parameter.is_lazy(tensor):
         return "an uninitialized tensor of a lazy module; run a forward pass first"
     if type(tensor) not in _PLAIN and not _is_plain_parameter(type(tensor)):
@@ -59,7 +59,7 @@ def refusal(tensor: torch.Tensor) -> str | None:
 
 
 def view_key(tensor: torch.Tensor) -> View | None:
-    """Equal for two tensors that are the same view of the same storage, while both live; None for an empty tensor."""
+    """Return a key that is equal for live tensors that are the same view of the same storage. Returns None for an empty tensor."""
     if tensor.numel() == 0:
         return None
     lazy = (tensor.is_conj(), tensor.is_neg())
@@ -90,7 +90,7 @@ def host_bytes(tensor: torch.Tensor) -> memoryview:
 
 
 def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
-    """ValueError with the reason if the bytes cannot be a tensor of this dtype and shape. Allocates nothing."""
+    """Raise ValueError if the bytes cannot be a tensor of this dtype and shape. Allocates nothing."""
     if dtype not in DTYPES:
         raise ValueError(f"has an unknown dtype {dtype[:40]!r}")
     if len(shape) > _MAX_DIMS or math.prod(max(n, 1) for n in shape) > sys.maxsize // 16:
@@ -150,7 +150,7 @@ def _borrowed(dtype: str, shape: tuple[int, ...], data: memoryview) -> torch.Ten
 
 
 def unwritable(tensor: torch.Tensor) -> str | None:
-    """Why no values can be put into this tensor in place; None if they can."""
+    """Return the reason why this tensor cannot be filled in place, or None."""
     if tensor.is_meta or tensor.is_quantized or tensor.layout is not torch.strided:
         return f"a {tensor.layout} tensor on {tensor.device}, which cannot be filled in place"
     if tensor.is_inference() and not torch.is_inference_mode_enabled():
@@ -172,7 +172,7 @@ def encode(value: Any) -> tuple[str, bytes] | None:
 
 
 def decode(dtype: str, data: memoryview) -> Any:
-    """The value `encode` was given. ValueError with the reason if the bytes say no such thing."""
+    """Decode a result of `encode`. Raises ValueError for invalid bytes."""
     if dtype == "torch.Size":
         try:
             return torch.Size(msgspec.json.decode(data, type=list[int]))

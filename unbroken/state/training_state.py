@@ -44,7 +44,7 @@ Pieces = Mapping[str, tuple[Piece, Buffer]]
 
 @dataclass
 class Parts:
-    """What the user handed over, each under a key; a lone object has the key ""."""
+    """The user's objects, by key. A single object has the key ""."""
 
     models: dict[str, nn.Module]
     optimizers: dict[str, torch.optim.Optimizer]
@@ -61,7 +61,7 @@ class Parts:
 
 
 def keyed_parts(value: Any, what: str) -> dict[str, Any]:
-    """One object, a list or a dict of them as a dict; ValueError where a key cannot stand in a name."""
+    """Normalise one object, a list or a dict to a dict. Raises ValueError for a key that cannot be part of a name."""
     if value is None:
         return {}
     if isinstance(value, Mapping):
@@ -208,7 +208,7 @@ class TrainingState:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """All modules in evaluation mode; afterwards each is in its own mode again."""
+        """Put all modules in evaluation mode, and restore each one's mode afterwards."""
         before = [(module, module.training) for model in self.parts.models.values() for module in model.modules()]
         try:
             for module, _ in before:
@@ -223,14 +223,14 @@ class TrainingState:
         return [(id(p), p._version) for p in self.parameters().values()]
 
     def structure(self) -> dict[str, str]:
-        """Class and options of every module, classes of optimizers and schedulers: no restored state, but a change changes the run."""
+        """Describe the classes and options of all modules, optimizers and schedulers. This is compared at a resume, not restored."""
         found: dict[str, str] = {}
         for what, objects in (("optimizer", self.parts.optimizers), ("scheduler", self.parts.schedulers)):
             found |= {f"({what} {key}".strip() + ")": type(value).__name__ for key, value in objects.items()}
         return found | self.models.structure()
 
     def split(self, degree: int) -> dict[str, str]:
-        """How parameters are cut for tensor parallelism of this degree, which decides the bits of a forward; {} without."""
+        """Describe how tensor parallelism of this degree splits the parameters, which affects the bits of a forward. {} without it."""
         found = {name: sharded.innermost(p) for name, p in self.parameters().items() if sharded.is_distributed(p)}
         return {"ranks": str(degree)} | found if degree > 1 else {}
 

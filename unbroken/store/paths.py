@@ -41,7 +41,7 @@ _PACK = re.compile(r"packs/([0-9a-f]{2})/(\1[0-9a-f]{30})\.pack")
 
 
 class ManifestName(NamedTuple):
-    """What a manifest's name says. `origin` names the generation that wrote it."""
+    """The fields of a manifest's file name. `origin` identifies the generation that wrote it."""
 
     step: int
     generation: int
@@ -50,12 +50,12 @@ class ManifestName(NamedTuple):
 
 
 def is_lineage(name: str) -> bool:
-    """Can this be the name of a lineage?"""
+    """Return True for a valid lineage name."""
     return isinstance(name, str) and _LINEAGE.fullmatch(name) is not None
 
 
 def check_lineage(name: str) -> str:
-    """The name itself; ValueError when it cannot be a folder's name."""
+    """Return the name, or raise ValueError if it cannot be a folder name."""
     if not is_lineage(name):
         raise ValueError(f"lineage {name!r}: use letters, digits, '.', '_' and '-', at most 64, starting with a letter or digit")
     return name
@@ -93,13 +93,13 @@ def removal_mark(lineage: str) -> str:
 
 
 def removed_lineage(folder: str) -> str | None:
-    """The lineage that a folder in `runs` says is being removed; None for any other folder."""
+    """Return the lineage that a marker folder in `runs` marks for removal, or None for any other folder."""
     name = folder.removeprefix(_REMOVED)
     return name if name != folder and is_lineage(name) else None
 
 
 def number(path: str) -> int | None:
-    """The number of a log entry or journal, None for a stray. A name has one spelling: `000000007.json` is a stray."""
+    """Return the number of a log entry or journal, or None for an unknown file. Only the canonical spelling of a number counts."""
     name = path.rsplit("/", 1)[-1]
     match = _NUMBER.fullmatch(name)
     if match is None or f"{int(match[1]):08d}.{match[2]}" != name:
@@ -108,12 +108,12 @@ def number(path: str) -> int | None:
 
 
 def nonce_hex(nonce: str) -> str:
-    """32 hex digits that stand for a generation's nonce: itself when it is that, as ours are, else digits of its digest."""
+    """Return a generation's nonce as 32 hex digits. A nonce in another format is hashed."""
     return nonce if _NONCE.fullmatch(nonce) else text_digest(nonce)[:32]
 
 
 def origin(nonce: str) -> str:
-    """The half of a name's nonce that marks what the generation with this nonce wrote."""
+    """Return the part of an object's name that identifies the generation with this nonce."""
     return nonce_hex(nonce)[:16]
 
 
@@ -122,13 +122,13 @@ def manifest(step: int, generation: int, nonce: str, node: int) -> str:
 
 
 def manifest_name(path: str) -> ManifestName | None:
-    """What the name of a manifest says, None for a stray."""
+    """Parse a manifest's file name. Returns None for an unknown file."""
     match = _MANIFEST.fullmatch(path)
     return None if match is None else ManifestName(int(match[1]), int(match[2]), match[3][:16], int(match[4]))
 
 
 def manifest_node(path: str) -> int:
-    """Which node wrote a manifest, as its name says; -1 for a stray."""
+    """Return the node in a manifest's file name, or -1 for an unknown file."""
     match = _MANIFEST.fullmatch(path)
     return -1 if match is None else int(match[4])
 
@@ -138,13 +138,13 @@ def pack(nonce: str) -> str:
 
 
 def pack_origin(path: str) -> str | None:
-    """Which generation wrote a pack, as its name says; None for a stray."""
+    """Return the origin in a pack's file name, or None for an unknown file."""
     match = _PACK.fullmatch(path)
     return None if match is None else match[2][:16]
 
 
 def origin_of(path: str) -> str | None:
-    """Which generation wrote a manifest or a pack; None for a stray."""
+    """Return the origin in the name of a manifest or pack, or None for an unknown file."""
     name = manifest_name(path)
     return name.origin if name is not None else pack_origin(path)
 

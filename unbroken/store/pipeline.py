@@ -50,7 +50,7 @@ def ahead(items: Iterator[T], depth: int = 2) -> Iterator[T]:
     is_over = threading.Event()
 
     def put(item: T | BaseException) -> bool:
-        """False when nobody wants it any more."""
+        """Queue an item. Returns False if the consumer has stopped."""
         while not is_over.is_set():
             try:
                 waiting.put(item, timeout=LOOK_S)

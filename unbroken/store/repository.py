@@ -103,7 +103,7 @@ class Repository:
 
     @staticmethod
     def exists(tier: Tier) -> bool:
-        """True when a run lies here, False when nothing does. Raises ForeignFolder, and Damaged for a run without its run.json."""
+        """Return True if the tier holds a run, and False if it is empty. Raises ForeignFolder, or Damaged if run.json is missing."""
         with suppress(FileNotFoundError, Permanent):  # a listing walks the whole folder: only where there is no run has one to be made
             tier.size(paths.RUN)
             return True
@@ -121,7 +121,7 @@ class Repository:
 
     @classmethod
     def create(cls, tier: Tier, facts: RunFacts, lineage: str = "main", nonces: Nonces | None = None) -> Repository:
-        """Make a new run in an empty place. Raises ForeignFolder; Fenced when a run is there already."""
+        """Create a run in an empty location. Raises ForeignFolder, or Fenced if a run already exists there."""
         try:
             if not cls.exists(tier):
                 tier.create(paths.RUN, [seal("run", facts, _format_of(facts))])
@@ -132,7 +132,7 @@ class Repository:
 
     @classmethod
     def open(cls, tier: Tier, lineage: str = "main", nonces: Nonces | None = None) -> Repository:
-        """Read a run's facts and the log of one lineage. NoCheckpoint when nothing is there, ForeignFolder, NewerFormat, Damaged."""
+        """Read a run's metadata and one lineage's log. Raises NoCheckpoint if there is no run, ForeignFolder, NewerFormat or Damaged."""
         try:
             facts, _ = read_sealed(tier, paths.RUN, "run", RunFacts)
         except FileNotFoundError:
@@ -149,12 +149,12 @@ class Repository:
             self._basis = newest_number(self.log.state)
 
     def is_there(self) -> bool:
-        """False when the folder does not hold the log that was read here: it was put back to an earlier copy, or replaced."""
+        """Return False if the folder was replaced or reverted to an earlier copy since its log was read."""
         with self._lock:
             return self.log.is_there()
 
     def visible(self, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
-        """The checkpoints that may be used, ascending by step; quantised ones only where `lossy` asks for them."""
+        """Return the usable checkpoints in step order. Quantised ones are included only with `lossy`."""
         return visible(self.log.state, lossy=lossy)
 
     def manifests(self, commit: CommitEntry) -> list[Manifest]:
@@ -294,10 +294,10 @@ class Repository:
     def open_generation(
         self, *, base_step: int, base_root: str, source: str, nonce: str, world_size: int, writer: Writer, clock: Clock
     ) -> Generation:
-        """Open the next generation on a base ("fresh", "memory", "disk", "branch"); from here on all older writers are fenced.
+        """Open the next generation on a base ("fresh", "memory", "disk" or "branch"), and fence all older writers.
 
-        The entry names the end of the journal before, as far as it is on disk: whoever holds lines of it in memory syncs them first.
-        Raises Transient when the base cannot be built on any more: read `visible` again and choose anew.
+        The entry records the durable end of the previous journal, so sync that first. Raises Transient if the base is no longer usable;
+        read `visible` and choose again.
         """
         with self._lock:
             lowest = _first_unused_generation(self.tier, self.lineage)
@@ -365,7 +365,7 @@ class Repository:
             return collector.remove()
 
     def _hand_over(self) -> None:
-        """Another process commits what is written here, or gives it up: nothing of it need be held."""
+        """Release the holds on what was written here, because another process commits or abandons it."""
         with self._lock:
             self.holds.let_go()
             self._catalog.forget_others({key_of(c) for c in self.log.state.commits})
@@ -397,7 +397,7 @@ class Repository:
             self._catalog.put(key_of(commit), manifests)
 
     def _origin(self, generation: int, nonce: str) -> Origin:
-        """Objects carry the generation of their writer: ours, also when what is written was frozen under an older one."""
+        """Return the origin of new objects. It is the writer's generation, even for a snapshot taken in an older one."""
         with self._lock:
             mine = next((g for g in self.log.state.generations if g.number == self._opened), None)
         return Origin(generation, paths.nonce_hex(nonce)) if mine is None else Origin(mine.number, paths.nonce_hex(mine.nonce))
@@ -421,7 +421,7 @@ def _format_of(facts: RunFacts) -> int:
 
 
 def _first_unused_generation(tier: Tier, lineage: str) -> int:
-    """Above every journal's number too: the entry of a generation at the head of the log may have been lost."""
+    """Return a number above all logged generations and all journals, because the newest generation's entry may have been lost."""
     numbers = [paths.number(path) for path in tier.list(paths.journal_folder(lineage))]
     return 1 + max((n for n in numbers if n is not None), default=-1)
 

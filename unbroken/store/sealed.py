@@ -52,7 +52,7 @@ MAX_RATIO = 256
 """Largest accepted compression ratio, so that a small file cannot force a large allocation."""
 
 BROKEN_INPUT = (msgspec.MsgspecError, ValueError, RecursionError)
-"""What decoding hostile JSON may raise."""
+"""The exceptions that decoding malformed JSON can raise."""
 
 _REFUSALS = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENODATA, errno.EUCLEAN, errno.EACCES, errno.EPERM})
 """Read errors caused by the device, file system or permissions. They do not imply damaged data."""
@@ -69,7 +69,7 @@ class _Envelope(Struct, frozen=True, kw_only=True):
 
 
 def seal(kind: str, body: Struct, number: int = PLAIN_FORMAT, squeezed_above: int = MAX_JSON_BYTES) -> bytes:
-    """The file of `body`; readers of formats below `number` refuse it. One larger than `squeezed_above` bytes is made smaller."""
+    """Encode `body` as a sealed file of format `number`. It is compressed if larger than `squeezed_above` bytes."""
     raw = msgspec.json.encode(body)
     magic = f"unbroken/{kind}"
     if len(raw) > squeezed_above and len(small := squeeze(raw)) * MAX_RATIO >= len(raw):
@@ -78,7 +78,7 @@ def seal(kind: str, body: Struct, number: int = PLAIN_FORMAT, squeezed_above: in
 
 
 def unseal(kind: str, raw: bytes, type: type[T], path: str) -> T:
-    """The body of a file; `path` only names it in errors. Raises Damaged, or NewerFormat when this version cannot read it."""
+    """Verify a sealed file and decode its body. `path` is used in errors. Raises Damaged or NewerFormat."""
     if len(raw) > MAX_JSON_BYTES:
         raise Damaged(path, f"larger than {MAX_JSON_BYTES} bytes")
     try:
@@ -102,7 +102,7 @@ def unseal(kind: str, raw: bytes, type: type[T], path: str) -> T:
 
 
 def squeeze(raw: bytes) -> bytes:
-    """A table as one zstd frame that tells its size."""
+    """Compress a table into one zstd frame that records its size."""
     return zstandard.ZstdCompressor(level=1).compress(raw)
 
 
@@ -121,7 +121,7 @@ def unsqueezed(data: bytes, most_bytes: int) -> bytes:
 
 
 def check_format(number: int, min_reader: int, path: str) -> None:
-    """Raises NewerFormat for a file that only a newer version reads. One changed digit cannot look like one: it takes both numbers."""
+    """Raise NewerFormat for a file that needs a newer version. Both numbers must say so, so one corrupt digit cannot cause this."""
     if number > FORMAT and min_reader > FORMAT:
         raise NewerFormat(f"{path}: written by a newer version (format {number}, this reads <= {FORMAT}): upgrade unbroken")
 

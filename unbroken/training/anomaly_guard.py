@@ -67,15 +67,15 @@ class AnomalyGuard:
 
     @property
     def checks_norm(self) -> bool:
-        """Is a step with a non-finite clip norm skipped?"""
+        """True if a step with a non-finite clip norm is skipped."""
         return self.rules.nan != "ignore"
 
     def is_careful(self) -> bool:
-        """Is the coming step part of a careful replay?"""
+        """Return True if the next step is part of a replay that checks every gradient."""
         return self._counters.step < self._careful_until
 
     def passes_over(self, step: int) -> str:
-        """Why this step is to be skipped without being computed; "" if it is not."""
+        """Return the reason to skip this step without computing it, or ""."""
         for window in self._planned:
             if window.first <= step <= window.last:
                 return window.reason
@@ -130,7 +130,7 @@ class AnomalyGuard:
         return True
 
     def committed(self, applied: Applied, action: Action) -> None:
-        """The step has been committed, after `judge` had said `action`. GaveUp after too many in a row that were not applied."""
+        """Record a committed step and the `action` that `judge` chose. Raises GaveUp after too many consecutive skipped steps."""
         step, watch = self._counters.step, self._counters.watch
         if applied.status == "applied":
             watch.applied(applied.loss, self.rules.spike)
@@ -147,7 +147,7 @@ class AnomalyGuard:
         self._say(f"step {step} is not applied: {applied.reason}. Weights stay, its data count as used ({most})", "skipped")
 
     def passed_over(self) -> None:
-        """The step just committed was not computed."""
+        """Record a step that was committed without being computed."""
         step, watch = self._counters.step, self._counters.watch
         for window in self._planned:
             if window.first <= step <= window.last:
@@ -232,7 +232,7 @@ class AnomalyGuard:
 
 
 def _whose(reduced: Reduced) -> str:
-    """Which unit's loss is not finite, and which rank computed it."""
+    """Name the unit whose loss is not finite, and the rank that computed it."""
     units = reduced.facts.units
     found = units[(units["weight"] > 0) & ~np.isfinite(units["loss"])]
     if not len(found):

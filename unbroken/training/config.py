@@ -174,7 +174,7 @@ class RunConfig:
 
     @property
     def copies_to(self) -> str | None:
-        """Where copies of this lineage go."""
+        """The URL of this lineage's backup."""
         return None if self.copy_to is None else place_of(self.copy_to, self.lineage)
 
     def is_milestone(self, step: int) -> bool:
@@ -443,11 +443,11 @@ RUN = Table(
         ),
     ),
 )
-"""Every option of a Run. A new one is a row here, a key of `Options` and a field of `RunConfig`."""
+"""Every option of a run. To add one, add a row here, a key to `Options` and a field to `RunConfig`."""
 
 
 def resolve(lose_at_most: str | timedelta, resume: str, options: Options) -> RunConfig:
-    """Check explicit options; ValueError or TypeError names the first that is wrong and what is accepted."""
+    """Validate explicit options. Raises ValueError or TypeError for the first bad one, with the accepted values."""
     return _config(check(RUN, {"lose_at_most": lose_at_most, "resume": resume, **options}))
 
 
@@ -506,7 +506,10 @@ class InForce(Struct, frozen=True, kw_only=True):
 
 
 class OptionsInForce(Struct, frozen=True, kw_only=True):
-    """Everything that `unbroken doctor --config` shows. `strange_variables`: UNBROKEN_* that nothing reads, each with the nearest name."""
+    """The output of `unbroken doctor --config`.
+
+    `strange_variables` lists unknown UNBROKEN_* variables, each with the closest known name.
+    """
 
     file: str | None
     options: tuple[InForce, ...]

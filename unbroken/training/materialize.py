@@ -213,7 +213,7 @@ def _told(replay: Replay) -> Iterator[None]:
 
 
 def _why(outcome: Outcome, step: int) -> tuple[str, int]:
-    """Why the step was not reached, and the exit code for that."""
+    """Return the reason why the step was not reached, and the exit code."""
     if outcome.exit_code:
         message = f"\n{outcome.failures[-1].message}" if outcome.failures and outcome.failures[-1].message else ""
         where = f" (logs: {outcome.log_dir})" if outcome.log_dir else ""

@@ -32,7 +32,7 @@ class ReplayChecker:
         self._check = Check(Repository.open(startup.start.tier, replay.source), step, replay.step)
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:
-        """A step has been applied or skipped. Refused where it is not what was recorded."""
+        """Check an applied or skipped step against the journal. Raises Refused if it differs."""
         record = StepRecord(
             step=step,
             units=applied.units,
@@ -55,7 +55,7 @@ class ReplayChecker:
             self._part()
 
     def keeps(self, step: int) -> bool:
-        """May this step become a checkpoint?"""
+        """Return True if this step may become a checkpoint."""
         return self._check.keeps(step)
 
     def _part(self) -> NoReturn:

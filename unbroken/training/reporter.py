@@ -18,7 +18,7 @@ from unbroken.training.step.metrics import Metrics
 
 
 class Reporter:
-    """Rank 0's metrics count; other ranks only check what they are given. Sinks run in threads that training does not wait for."""
+    """Sends rank 0's metrics to the sinks, which run in background threads. Other ranks only validate their metrics."""
 
     def __init__(self, startup: Startup, plan: Plan, rank: int) -> None:
         self._rank = rank
@@ -31,7 +31,7 @@ class Reporter:
         self._has_ended = False
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Metrics of the step just completed."""
+        """Add metrics for the step just completed."""
         self._metrics.add(step, metrics)
 
     def send(self, journal: JournalClient, step: int, *, wait: bool) -> None:
@@ -41,7 +41,7 @@ class Reporter:
                 journal.metrics(known, values)
 
     def committed(self, news: Committed | None) -> None:
-        """Wake the sinks where there is something new for them; warn once of each that lags behind."""
+        """Wake the sinks after a commit, and warn once about each sink that lags."""
         step = news.step if news is not None else 0
         if step > self._newest:
             self._newest = step

@@ -33,7 +33,7 @@ from unbroken.store.repository import Repository
 Grade = Literal["exact", "sequence", "inexact", "tolerance", "none"]
 
 _NO_LOSS = 0x7FF8 << 48
-"""Bits of the NaN that stands for a loss which the script did not tell."""
+"""The bits of the NaN that the journal stores when the script did not report a loss."""
 
 _MOVING = (
     "DDP rebuilds its buckets after the first step, so that a resumed process on 3 or more ranks may add in another order; "
@@ -57,7 +57,7 @@ class Condemned(Struct, frozen=True, kw_only=True):
 
 
 class Branched(Struct, frozen=True, kw_only=True):
-    """Where a lineage was branched off, and every value that was changed there on purpose."""
+    """Where a lineage was branched, and the values that were changed there on purpose."""
 
     lineage: str
     parent: str
@@ -208,7 +208,7 @@ def _examine(repository: Repository) -> tuple[History, list[str]]:
 
 
 def _compare(history: History, repository: Repository, reference: Repository) -> tuple[bool | None, bool, list[str]]:
-    """(losses equal, state roots equal, problems) against a reference run that must itself hold."""
+    """Compare with a reference run, which must itself verify. Returns (losses equal, state roots equal, problems)."""
     other, problems = _examine(reference)
     problems = [f"reference: {problem}" for problem in problems]
     losses_equal = _losses_equal(history.losses(), other.losses(), problems)
@@ -235,7 +235,7 @@ def _born_otherwise(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> list[
 
 
 def _differing_pieces(repository: Repository, reference: Repository, steps: Sequence[int]) -> str:
-    """Which pieces differ at the first of `steps` that both runs still hold, in words; "" if there is none."""
+    """Describe the pieces that differ at the first of `steps` that both runs still have, or return ""."""
     mine, theirs = ({commit.step: commit for commit in run.visible()} for run in (repository, reference))
     step = next((step for step in steps if step in mine and step in theirs), None)
     if step is None:

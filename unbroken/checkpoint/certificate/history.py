@@ -49,11 +49,11 @@ class Attempt:
 
     @property
     def last(self) -> int:
-        """The last step this generation's journal speaks of."""
+        """The last step in this generation's journal."""
         return self.base + len(self.losses)
 
     def superseded(self) -> Iterator[tuple[int, int]]:
-        """(step, loss bits) of each step that was done but does not survive."""
+        """Yield the step and loss bits of each step that was computed and later rolled back."""
         first = max(self.base, self.end) + 1
         return zip(range(first, self.last + 1), self.losses[first - self.base - 1 :], strict=False)
 
@@ -87,7 +87,7 @@ class History:
 
     @property
     def attempts(self) -> list[Attempt]:
-        """All generations, those of the lineages that this one descends from first."""
+        """Return all generations, starting with those of ancestor lineages."""
         return [*(self.inherited.attempts if self.inherited else ()), *self.own]
 
     def chain(self) -> list[History]:
@@ -103,7 +103,7 @@ class History:
         return out
 
     def skipped(self) -> dict[int, str]:
-        """Surviving steps that were not applied, ascending, and why; "" after an overflow of the loss scale."""
+        """Return the surviving steps that were skipped, in order, with their reasons. The reason is "" for a loss scale overflow."""
         return {step: reason for a in self.attempts for step, reason in a.skipped.items() if a.base < step <= a.end}
 
     def roots(self) -> dict[int, str]:
@@ -116,9 +116,9 @@ class History:
 
 
 def read_history(repository: Repository, expected: ExpectedUnits | None, at: tuple[int, int] | None = None) -> History:
-    """Read every generation's journal once, checking each line against the log, the clock and `expected`. A million steps: ~10 s.
+    """Read every generation's journal once, checking each line against the log, the clock and `expected`.
 
-    `at`: only what a branch taken from (generation, step) descends from.
+    A million steps take about 10 s. With `at`, read only the ancestry of a branch taken from that (generation, step).
     """
     state = repository.log.state
     visible = repository.visible() if at is None else ()
@@ -144,7 +144,7 @@ def read_history(repository: Repository, expected: ExpectedUnits | None, at: tup
 
 
 def _inherit(history: History, branch: BranchEntry, repository: Repository, expected: ExpectedUnits | None) -> None:
-    """Read what the lineage was branched from; what is wrong there is wrong here."""
+    """Read the history that the lineage was branched from, and inherit its problems."""
     try:
         parent = Repository.open(repository.tier, branch.parent)
     except (Damaged, NoCheckpoint) as error:
@@ -281,7 +281,7 @@ class _Reader:
 
 
 def _check_bases(history: History) -> None:
-    """State loaded == state saved: the root each generation found after loading is the one its ancestor stored at that step."""
+    """Check that each generation loaded the state root that its ancestor saved at that step."""
     by_number = {attempt.generation.number: attempt for attempt in history.own}
     for attempt in history.own:
         begin = attempt.begin
@@ -299,7 +299,7 @@ def _check_bases(history: History) -> None:
 
 
 def _saved_root(attempt: Attempt, by_number: Mapping[int, Attempt]) -> str | None:
-    """Root of `attempt`'s base step as its ancestors stored it, or as the one that started there had found it."""
+    """Return the root of the attempt's base step, as an ancestor saved it or loaded it."""
     number = attempt.generation.parent
     while number is not None and number in by_number and number < attempt.generation.number:
         ancestor = by_number[number]

@@ -22,7 +22,7 @@ from unbroken.store.logs.log import reach
 from unbroken.store.repository import Repository
 
 NO_LOSS = "7ff8000000000000"
-"""In a journal line: the loop did not tell its loss."""
+"""The loss in a journal line when the loop did not report one."""
 
 
 class Replayable(Struct, frozen=True, kw_only=True):
@@ -99,7 +99,7 @@ class Surviving:
             )
 
     def _lines(self, generation: Generation, commits: Sequence[CommitEntry], path: str) -> Iterator[JournalLine]:
-        """A journal's lines, each line that a commit names as its head compared with that."""
+        """Yield a journal's lines, checking each line that a commit references against that commit."""
         heads = {commit.journal_lines: commit for commit in commits}
         lines = read_journal(self._repository.tier, self._repository.lineage, generation.number, generation.nonce)
         for number, line in enumerate(lines, start=1):
@@ -120,7 +120,7 @@ class Recorded(Struct, frozen=True, kw_only=True):
 
 
 def recorded(repository: Repository, after: int, last: int) -> Recorded:
-    """Read what is recorded of the steps `after + 1` to `last`. Damaged where that is not whole. Cost: 5 us per line."""
+    """Read the records of steps `after + 1` to `last`, at 5 us per line. Raises Damaged if they are incomplete."""
     told = Surviving(repository, after, last)
     has_losses = False
     for step in told:
@@ -212,7 +212,7 @@ class Check:
         self.found: Parted | None = None
 
     def step(self, done: StepRecord) -> bool:
-        """Is this step what was recorded of it?"""
+        """Return True if this step matches its record."""
         if self._doubt is None:
             theirs = next(self._steps)
             found = parted(done, theirs)
@@ -224,7 +224,7 @@ class Check:
         return self.found is None
 
     def wants_root(self, step: int) -> bool:
-        """Is the state root after this step recorded?"""
+        """Return True if the journal has a state root for this step."""
         return step in self._roots and self._doubt is None
 
     def boundary(self, step: int, root: str | None) -> bool:
@@ -236,5 +236,5 @@ class Check:
         return self.found is None
 
     def keeps(self, step: int) -> bool:
-        """May a checkpoint of this step be kept? Those whose root was found equal, and the last."""
+        """Return True for steps that may be kept as checkpoints: the last, and those whose root matched."""
         return self._doubt is None and self.found is None and (step in self._roots or step == self._last)

@@ -76,7 +76,7 @@ def expected_units(options: Mapping[str, Any], skips: Mapping[str, Skips]) -> Ex
 
 
 def stored_skips(repository: Repository) -> dict[str, Skips]:
-    """The lists of skipped samples that the newest checkpoint holds, by digest; {} where none can be read."""
+    """Return the skip lists in the newest checkpoint, by digest, or {} if none can be read."""
     for commit in repository.visible()[-1:]:
         try:
             state = StoredState(repository.tier, commit)

@@ -26,10 +26,9 @@ _MAX_DEPTH = 60
 
 
 class Imported(Struct, frozen=True, kw_only=True):
-    """What was written: one checkpoint of `step` in the folder `path`.
+    """The result of an import: a checkpoint of `step` in the folder `path`.
 
-    `taken` names the parts that `Run(start_from=)` would know, `left_over` what is stored, but not understood, `not_stored` what could not
-    be kept.
+    `taken` lists the parts that `Run(start_from=)` can use, `left_over` those stored but not recognised, and `not_stored` the rest.
     """
 
     path: str

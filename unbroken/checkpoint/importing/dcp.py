@@ -1,7 +1,7 @@
-"""Checkpoints of torch.distributed.checkpoint (DCP): a folder of `__*_*.distcp` files and `.metadata`, which is a pickle.
+"""Read torch.distributed.checkpoint (DCP) folders: `__*_*.distcp` files and the pickled `.metadata`.
 
-The metadata are read as a description (`pickles`), in which only the classes that DCP writes are understood; nothing is unpickled.
-Each item is a value of torch.save at some place in a file. Sharded tensors are put together; every element must come exactly once.
+`pickles` parses the metadata as data and accepts only DCP's own classes, so nothing is unpickled. Each item is a torch.save value at an
+offset in a file. Sharded tensors are assembled, and every element must occur exactly once.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class _Reader:
         return _Tensor(dtype, self._sizes_of(fields.get("size")), tuple(boxes))
 
     def _tensor(self, name: str, form: _Tensor) -> torch.Tensor:
-        """A whole tensor from its chunks. What is claimed is compared with what the files hold before anything is allocated."""
+        """Assemble a tensor from its chunks. The declared sizes are checked against the files before anything is allocated."""
         width = tensors.DTYPES[form.dtype].itemsize
         if math.prod(form.shape) != sum(math.prod(sizes) for _, sizes in form.boxes) or len(form.shape) > 64:
             raise self._damaged(f"the chunks of {name!r} are not as large as it is")

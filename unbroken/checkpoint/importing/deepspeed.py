@@ -34,12 +34,12 @@ Shapes = Mapping[str, Sequence[int]]
 
 
 def is_of_deepspeed(names: Iterable[str]) -> bool:
-    """Are these the files of a tag?"""
+    """Return True if these are the files of a DeepSpeed tag."""
     return any(map(_MODEL.fullmatch, names))
 
 
 def tag_folder(folder: str, step: int | None = None) -> str | None:
-    """Where the files of the newest tag, or of the step's, lie; None where the folder is none of DeepSpeed's."""
+    """Return the folder of the step's tag, or of the newest. Returns None if this is not a DeepSpeed folder."""
     names = os.listdir(folder)
     if is_of_deepspeed(names):
         return folder
@@ -97,9 +97,9 @@ def _files(folder: str) -> tuple[list[str], list[str]]:
 
 @dataclass(frozen=True, kw_only=True)
 class _Group:
-    """A parameter group: what is in it, in order, and how the ranks' parts of it become tensors again.
+    """A parameter group's members in order, and how to assemble its tensors from the ranks' partitions.
 
-    numbers: of its flat tensors in each rank's file. paddings: elements behind each parameter, up to ZeRO 2.
+    `numbers` are the indices of its flat tensors in each rank's file. `paddings` are the elements after each parameter, up to ZeRO 2.
     """
 
     stage: int
@@ -109,7 +109,7 @@ class _Group:
     file: str
 
     def whole(self, ranks: Sequence[Any]) -> dict[str, torch.Tensor]:
-        """By name, from the flat tensors of every rank, which are found by number."""
+        """Assemble the group's tensors, by name, from all ranks' flat tensors."""
         cuts = [torch.cat([flats[number].reshape(-1) for number in self.numbers]) for flats in ranks]
         return self._by_row(cuts) if self.stage == 3 else self._by_vector(torch.cat(cuts))
 
@@ -160,7 +160,7 @@ def _joined(models: list[str], told: dict[str, Any], files: list[str], notes: li
 
 
 def _optimizer(groups: list[_Group], saved: list[dict[str, Any]], states: list[Any]) -> dict[str, Any]:
-    """As torch has it: state by number, groups with the numbers and names of their parameters."""
+    """Return the state in torch's layout: by parameter index, with each group's indices and names."""
     state: dict[int, dict[str, Any]] = {}
     param_groups = []
     for group, options in zip(groups, saved, strict=True):
@@ -192,7 +192,7 @@ def _cut(vector: torch.Tensor, offset: int, size: int, name: str, file: str) -> 
 
 
 def _untrained(models: list[str], told: dict[str, Any]) -> dict[str, torch.Tensor]:
-    """Buffers, which every rank's file has in ZeRO 3, and frozen parameters, of which each has a part."""
+    """Return the buffers, which ZeRO 3 stores in every rank's file, and the frozen parameters, which it partitions."""
     out = {name: told["module"][name] for name in told["buffer_names"]}
     shapes = told.get("frozen_param_shapes") or {}
     parts = [told, *(read_torch_file(file, pass_over=True) for file in models[1:] if shapes)]

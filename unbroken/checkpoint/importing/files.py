@@ -25,7 +25,7 @@ def short_name(path: str) -> str:
 
 
 def size_of(path: str) -> int:
-    """Bytes of a regular file. NoCheckpoint where nothing is, Refused for a device, a pipe or a folder."""
+    """Return a regular file's size. Raises NoCheckpoint if it is missing, and Refused for a device, pipe or folder."""
     try:
         found = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -38,7 +38,7 @@ def size_of(path: str) -> int:
 
 
 def member(folder: str, name: Any, *, named_by: str) -> str:
-    """The path of the file `name` of a folder, which something in it (`named_by`) lists. Refused where that is not inside the folder."""
+    """Return the path of a file that `named_by` lists. Raises Refused if it is outside the folder."""
     parts = name.split("/") if isinstance(name, str) else []
     bad = not parts or len(name) > _MAX_NAME_CHARS or "\0" in name or "\\" in name or any(part in ("", ".", "..") for part in parts)
     if bad:
@@ -59,7 +59,7 @@ def read_bytes(path: str, at_most: int = MAX_JSON_BYTES) -> bytes:
 
 
 def read_json(path: str) -> Any:
-    """A JSON file's content; Damaged where it is none."""
+    """Parse a JSON file. Raises Damaged if it is invalid."""
     try:
         return msgspec.json.decode(read_bytes(path))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -29,7 +29,7 @@ _RNG = re.compile(r"rng_state(?:_(\d{1,6}))?\.pth")
 
 @dataclass(frozen=True, kw_only=True)
 class Foreign:
-    """What a source holds. `state` is as it was saved, tensors on the CPU; `step` what it says of itself; `rng` random states by rank."""
+    """The contents of a source: its `state` with tensors on the CPU, the `step` that it records, and the `rng` states by rank."""
 
     path: str
     format: str
@@ -113,7 +113,7 @@ def _from_folder(folder: str) -> Foreign:
 
 
 def _trainer_checkpoint(folder: str, step: int | None) -> str:
-    """The checkpoint-N that is meant, where the folder is a Trainer's output; else the folder itself."""
+    """Return the requested checkpoint-N if the folder is a Trainer's output directory, and otherwise the folder itself."""
     found = {int(match[1]): name for name in os.listdir(folder) if (match := _CHECKPOINT.fullmatch(name))}
     if not found:
         return folder
@@ -155,7 +155,7 @@ def _from_trainer(folder: str, names: list[str]) -> Foreign:
 
 
 def trainer_state(source: str, step: int | None = None) -> dict[str, Any]:
-    """What a Trainer wrote of its own progress into the checkpoint that `open_source` would read; {} where the source is no Trainer's."""
+    """Return the trainer state of the checkpoint that `open_source` would read, or {} if it is not a Trainer's."""
     folder = _trainer_checkpoint(source, step) if os.path.isdir(source) else source
     place = os.path.join(folder, _TRAINER_STATE)
     found = read_json(member(folder, _TRAINER_STATE, named_by=folder)) if os.path.isfile(place) else {}
@@ -163,7 +163,7 @@ def trainer_state(source: str, step: int | None = None) -> dict[str, Any]:
 
 
 def step_of(state: Any) -> int | None:
-    """The step that a state tells of itself."""
+    """Return the step recorded in a state, if any."""
     for name in ("global_step", "step", "iteration", "iter", "iter_num"):
         value = state.get(name) if isinstance(state, dict) else None
         if isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_floating_point() and not value.is_complex():

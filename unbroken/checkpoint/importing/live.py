@@ -32,13 +32,13 @@ from unbroken.store.packs.ranges import join
 
 _MAX_LISTED = 40
 _LOOSE = frozenset({"verbose", "_is_initial", "_get_lr_called_within_step", "_initial_step"})
-"""What a scheduler's state has in some versions of torch and lacks in others."""
+"""Scheduler state keys that only some torch versions have."""
 
 
 class StartReport(Struct, frozen=True, kw_only=True):
-    """What became of a source: `taken` and `missing` by part, `left_over` by name, `notes` on how it was matched.
+    """The result of `start_from`: the parts `taken` and `missing`, the names `left_over`, and `notes` on the matching.
 
-    `lost`: what quantising has changed in it, "" for nothing.
+    `lost` describes the quantisation error, and is "" for an exact source.
     """
 
     source: str

@@ -18,7 +18,7 @@ from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.disk import DiskTier
 
 Own = tuple[Any, int, str, list[str], str]
-"""The state, its step, its root, notes, and in words what it has lost if it is quantised."""
+"""The state, its step, its root, notes, and a description of its quantisation error."""
 
 
 def read_own(source: str, step: int | None, *, lossy: bool = False) -> Own | None:

@@ -22,7 +22,7 @@ _OWN_TEXT = frozenset({"params", "param_names"})
 
 
 class Unfit(Exception):
-    """Why the state cannot be put in, one line each."""
+    """The reasons why the state cannot be loaded, one per line."""
 
     def __init__(self, lines: list[str]) -> None:
         super().__init__("; ".join(lines))
@@ -32,9 +32,10 @@ class Unfit(Exception):
 def fitted(
     optimizer: torch.optim.Optimizer, names: Mapping[int, str], saved: Mapping[str, Any], listed: Sequence[str], notes: list[str]
 ) -> dict[str, Any]:
-    """A state dict for `optimizer.load_state_dict`, numbered as its parameters are. `names` by id; `listed`: names by the source's number.
+    """Return a state dict for `optimizer.load_state_dict`, numbered like its parameters. Nothing is changed.
 
-    Unfit lists every misfit. Nothing is changed. `notes` gets options that the script has otherwise.
+    `names` maps ids to names, and `listed` has the source's names by index. Options that differ from the script's are added to `notes`.
+    Raises Unfit with every mismatch.
     """
     groups, state = saved.get("param_groups"), saved.get("state", {})
     live = optimizer.param_groups
@@ -114,9 +115,9 @@ def _same_names(live: list[str], told: list[str]) -> dict[str, str] | None:
 
 
 def _checked(values: Any, parameter: torch.Tensor, name: str, wrong: list[str]) -> Any:
-    """One parameter's state, as far as can be known without its optimizer: moments have the parameter's shape, a step is a number.
+    """Check one parameter's state without knowing its optimizer: moments have the parameter's shape, and a step is a number.
 
-    Of other names a tensor with as many dimensions as the parameter has its shape, or is 1 wide where it is factored.
+    Any other tensor of the parameter's rank must have its shape, or size 1 in factored dimensions.
     """
     if not isinstance(values, Mapping) or not all(isinstance(key, str) for key in values):
         wrong.append(f"{name}: its state is no dict")
@@ -145,7 +146,7 @@ def _is_fit(key: str, value: Any, parameter: torch.Tensor) -> bool:
 def _options(
     number: int, live: Mapping[str, Any], saved: Mapping[str, Any], notes: list[str], wrong: list[str], *, is_builtin: bool
 ) -> dict[str, Any]:
-    """The live group's options with the source's values; how to compute stays as it is here."""
+    """Return the live group's options with the source's values. Implementation flags such as `fused` stay unchanged."""
     out = {key: value for key, value in live.items() if key not in _OWN_TEXT}
     for key, value in saved.items():
         # Import a scheduler's entry only if a live scheduler uses it. Otherwise a restarted process would lack it and fail to resume.

@@ -16,7 +16,7 @@ _SCHEDULER = ("scheduler", "lr_schedulers", "lr_scheduler", "scheduler_state_dic
 _SCALER = ("scaler", "MixedPrecision", "scaler_state_dict", "grad_scaler", "native_amp_scaling_state")
 _TOLD = ("global_step", "step", "iteration", "iter", "iter_num", "epoch", "trainer_state", "rng_state", "counters", "data")
 _OURS = ("optimizer_parameters", "modes")
-"""What our own export adds, and `Run` does not need: it has the same from the live objects."""
+"""Keys that our own export adds. `Run` ignores them, because the live objects have the same information."""
 
 _VERSIONS = ("pytorch-lightning_version",)
 
@@ -36,7 +36,7 @@ class Parts:
 
 
 def understand(foreign: Foreign) -> Parts:
-    """Sort a state into parts. Never fails: what is not understood is `left_over`, by name."""
+    """Classify a state's parts. Never fails: unrecognised names go into `left_over`."""
     state, parts = foreign.state, Parts(notes=list(foreign.notes))
     if not isinstance(state, Mapping):
         parts.left_over.append(f"the whole state, which is a {type(state).__name__}")
@@ -59,7 +59,7 @@ def understand(foreign: Foreign) -> Parts:
 
 
 def _inside(state: Mapping[Any, Any], parts: Parts) -> Mapping[Any, Any]:
-    """What a single key wraps ({"app": {...}}), as DCP's recipes write it."""
+    """Unwrap a state with a single key, such as {"app": {...}} in DCP's recipes."""
     if len(state) == 1:
         name, value = next(iter(state.items()))
         if (
@@ -115,7 +115,7 @@ def _is_scheduler(value: Any) -> bool:
 
 
 def _keyed(value: Any, into: dict[str, Mapping[str, Any]], is_one: Any) -> bool:
-    """One, a list or a dict of them; nothing at all is fine, too."""
+    """Accept one object, a list or dict of them, or nothing."""
     if value is None or (isinstance(value, dict | list) and not value):
         return True
     if is_one(value) and not (value and all(is_one(one) for one in value.values())):

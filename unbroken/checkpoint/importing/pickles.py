@@ -29,7 +29,7 @@ class Global:
 
 @dataclass(eq=False, slots=True)
 class Made:
-    """What calling (or making) `kind` with `args` would give, and what would be put into it then."""
+    """A recorded call of `kind` with `args`, and the items and state that the pickle would put into its result."""
 
     kind: Any
     args: Any
@@ -50,13 +50,13 @@ class Table:
     pairs: list[tuple[Any, Any]] = field(default_factory=list)
 
     def get(self, key: str) -> Any:
-        """The value under a text; None for none."""
+        """Return the value of a string key, or None."""
         return next((value for name, value in self.pairs if isinstance(name, str) and name == key), None)
 
 
 @dataclass(eq=False, slots=True)
 class Elsewhere:
-    """What is stored beside the pickle, by its id: a tensor's storage."""
+    """A reference by id to data outside the pickle, such as a tensor's storage."""
 
     id: Any
 
@@ -202,7 +202,7 @@ def _in_pairs(values: list[Any]) -> list[tuple[Any, Any]]:
 
 
 def describe_pickle(data: bytes, path: str) -> Any:
-    """What the pickle in `data` describes. Damaged names `path`. Cost: some 3 us per opcode; memory in proportion to `data`."""
+    """Parse a pickle into a description, at about 3 us per opcode and with memory proportional to `data`. Raises Damaged."""
     machine, is_whole = _Machine(path), False
     try:
         for opcode, argument, _ in pickletools.genops(data):
@@ -219,7 +219,7 @@ def describe_pickle(data: bytes, path: str) -> Any:
 
 
 def inner(value: Any) -> Iterator[Any]:
-    """What a description directly contains."""
+    """Yield a description's direct children."""
     if isinstance(value, list | tuple):
         yield from value
     elif isinstance(value, Table):
@@ -250,7 +250,7 @@ def everything(value: Any) -> Iterator[Any]:
 
 
 def _require_small(value: Any, path: str) -> None:
-    """Damaged for a description that holds itself, is nested too deep, or unfolds into too many values."""
+    """Raise Damaged for a description that is cyclic, nested too deeply, or expands to too many values."""
     known: dict[int, int] = {}
     open_now: set[int] = set()
 

@@ -19,16 +19,16 @@ _MAX_HEADER_BYTES = 100_000_000
 
 
 def is_safetensors(path: str) -> bool:
-    """Does it begin like one: the length of a header, then its brace?"""
+    """Return True if the file starts like safetensors: a header length, then a brace."""
     with open(path, "rb") as file:
         head = file.read(9)
     return len(head) == 9 and head[8:] == b"{" and struct.unpack("<Q", head[:8])[0] <= _MAX_HEADER_BYTES
 
 
 def read_safetensors(path: str) -> dict[str, torch.Tensor]:
-    """The tensors of one file by name, mapped. Damaged where the header lies about sizes, places or the file's length; MissingExtra.
+    """Map the tensors of one file, by name. Raises Damaged if the header's sizes or offsets are inconsistent, or MissingExtra.
 
-    The format has no checksums: other bytes of the right length are other values.
+    The format has no checksums, so corrupt values are not detected.
     """
     size = size_of(path)
     try:

@@ -37,7 +37,10 @@ class StartFrom(Struct, frozen=True, kw_only=True):
 
 
 def check_start_from(value: Any) -> StartFrom | None:
-    """A path, or a dict of source, step, take, strict and cast; None for none. ValueError says what is accepted, and nothing else."""
+    """Parse `start_from`: a path, a dict of source, step, take, strict and cast, or None.
+
+    Raises ValueError with only the accepted forms.
+    """
     if value is None or value == "":
         return None
     given = value if isinstance(value, Mapping) else {"source": value}

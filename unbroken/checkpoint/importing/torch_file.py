@@ -60,7 +60,7 @@ def read_torch_file(path: str, *, pass_over: bool = False) -> Any:
 
 
 def read_torch_bytes(data: bytes, path: str) -> Any:
-    """The same for bytes out of a larger file, which messages call `path`."""
+    """Like `read_torch_file`, for bytes from a larger file. `path` is used in errors."""
     if data[:4] != MAGIC:
         raise Damaged(path, "is nothing that torch.save has written")
     return _read(io.BytesIO(data), torch.frombuffer(bytearray(data), dtype=torch.uint8).untyped_storage(), path)
@@ -148,7 +148,7 @@ def _check_zip(infos: list[zipfile.ZipInfo], size: int, path: str) -> None:
 
 
 def _check_storage(told: Any, members: dict[str, range], path: str) -> None:
-    """What a tensor says of its storage against the member that holds it."""
+    """Check a tensor's declared storage against the archive member that holds it."""
     if not (isinstance(told, tuple) and len(told) == 5 and told[0] == "storage" and isinstance(told[1], Global)):
         raise Damaged(path, "refers to something other than a tensor's storage")
     _, kind, key, _, num = told
@@ -160,7 +160,7 @@ def _check_storage(told: Any, members: dict[str, range], path: str) -> None:
 
 
 def _check_call(made: Made, path: str) -> None:
-    """Calls that are safe by name, with arguments as their own writers give them."""
+    """Check that an allowed call has the arguments that its library writes."""
     name, args = made.name, made.args
     if name not in BUILDERS or not isinstance(args, tuple):
         raise Refused(f"{path}: wants to call {name or 'something computed'}, which plain data do not need")
@@ -249,7 +249,7 @@ def _needs_code(described: Any) -> bool:
 
 
 def _resaving(path: str, culprits: list[str]) -> str:
-    """Two lines of Python for the user's own environment."""
+    """Return two lines of Python with which the user can save the file again in a readable form."""
     new = re.sub(r"(\.\w{1,5})?$", ".plain.pt", path, count=1)
     if culprits:
         what = f"{{key: value for key, value in state.items() if key not in {culprits!r}}}"

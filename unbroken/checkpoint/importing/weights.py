@@ -31,14 +31,14 @@ class Pairing:
 
 @dataclass
 class Live:
-    """Live tensors by all their names. `needed`: names of one tensor together, of which a source must have one; others may be there."""
+    """Live tensors under all their names. Each entry of `needed` lists one tensor's names, of which a source must have at least one."""
 
     tensors: dict[str, torch.Tensor]
     needed: list[list[str]]
 
     @classmethod
     def of(cls, stack: TrainingState) -> Live:
-        """Parameters and buffers; those that state_dict leaves out need not come."""
+        """Collect parameters and buffers. Non-persistent buffers are optional."""
         found: dict[str, torch.Tensor] = {}
         for key, model in stack.parts.models.items():
             for name, value in (names.parameters(model) | names.buffers(model)).items():
@@ -109,7 +109,7 @@ def _matched(live: Live, mine: Mapping[str, str], other: Mapping[str, str]) -> P
 
 
 def form(tensor: torch.Tensor) -> str:
-    """ "float32[4, 3]"."""
+    """Format a tensor's dtype and shape, such as "float32[4, 3]"."""
     return f"{tensors.name_of(tensor.dtype)}{list(tensor.shape)}"
 
 

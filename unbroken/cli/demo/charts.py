@@ -166,7 +166,7 @@ def _dots(axis: _Axis, scene: Scene, curve: Curve, y: float) -> list[str]:
 
 
 def _points(curve: Curve, first: int, last: int) -> dict[int, float]:
-    """Step -> loss of those of the curve's steps that lie in first..last."""
+    """Return the curve's losses for steps first..last, by step."""
     return {step: loss for step, loss in enumerate(curve.losses, curve.first_step) if first <= step <= last}
 
 

@@ -67,7 +67,7 @@ class Job:
                 )
 
     def finish(self) -> None:
-        """Wait until the job ends by itself; GaveUp with the end of its output if it fails or hangs."""
+        """Wait for the job to finish. Raises GaveUp, with the end of its output, if it fails or hangs."""
         self._wait(lambda: all(process.poll() is not None for process in self._launchers), JOB_TIMEOUT_S, "did not end")
         self.narrator.look()
         if code := next((process.returncode for process in self._launchers if process.returncode), 0):

@@ -92,7 +92,7 @@ def _interrupted(directory: Path, plan: Plan, tell: Tell) -> PowerLoss:
 
 
 def damage_newest(directory: Path, seed: int) -> str:
-    """Change one byte of a chunk that only the newest checkpoint uses; what was done, in words."""
+    """Change one byte of a chunk that only the newest checkpoint uses, and return a description."""
     repository = Repository.open(DiskTier(str(directory)))
     visible = repository.visible()
     if len(visible) < 2:

@@ -55,7 +55,7 @@ class Narrator:
         self._told: set[tuple[str, int, int]] = set()
 
     def look(self) -> None:
-        """Tell what is new. Costs a listing of the log folder when nothing is."""
+        """Print new events. Costs one listing of the log folder if there are none."""
         for told in (*self._strikes(), *self._log(), *self._progress()):
             self.tell(told.kind, told.text)
 

@@ -50,7 +50,7 @@ PHASE_WORDS = {
 
 
 class Pages(Struct, frozen=True, kw_only=True):
-    """All that the report shows."""
+    """The contents of the report."""
 
     seed: int
     scene: Scene

@@ -37,7 +37,7 @@ class Curve(Struct, frozen=True, kw_only=True):
 
 
 class Account(Struct, kw_only=True):
-    """One generation as its journal tells it: what it started from, its events, and when each step was applied (monotonic seconds)."""
+    """One generation's starting point, events and step times (in monotonic seconds), from its journal."""
 
     world_size: int
     base_step: int
@@ -56,14 +56,14 @@ class Account(Struct, kw_only=True):
 
 
 class PowerLoss(Struct, frozen=True, kw_only=True):
-    """How many processes died at once, and when it was noticed: no launcher was left to see it."""
+    """The number of processes that were killed together, and when that was noticed. No launcher survived to record it."""
 
     num_killed: int
     noticed_s: float
 
 
 class Spread(Struct, frozen=True, kw_only=True):
-    """Seconds: median and maximum of `n` measurements."""
+    """The median and maximum of `n` measurements, in seconds."""
 
     median: float
     max: float
@@ -97,7 +97,7 @@ class Recovery(Struct, frozen=True, kw_only=True):
 
 
 def moment(at: str) -> str:
-    """A failpoint's name in the words of the story: forward, backward, reduce, optimizer, capture, drain."""
+    """Return the display name of a failpoint."""
     return at.removeprefix("step.").removesuffix(".copied")
 
 
@@ -117,7 +117,7 @@ def curves(history: History) -> list[Curve]:
 
 
 def read_accounts(repository: Repository) -> dict[int, Account]:
-    """What each generation's journal says; a damaged journal gives what stands before the damage (certify names it)."""
+    """Read each generation's journal. A corrupt one is read up to the damage, which `certify` reports."""
     found: dict[int, Account] = {}
     for generation in repository.log.state.generations:
         account = found.setdefault(generation.number, Account(world_size=generation.world_size, base_step=generation.base_step))
@@ -128,7 +128,7 @@ def read_accounts(repository: Repository) -> dict[int, Account]:
 
 
 def spread(accounts: Mapping[int, Account], name: str, fact: str) -> Spread:
-    """How `fact` of the events called `name` spreads over a run; all zero when there are none."""
+    """Summarise the value `fact` over the events called `name`. All fields are zero if there are none."""
     events = [event for account in accounts.values() for event in account.events]
     values = [float(event.facts[fact]) for event in events if event.name == name and fact in event.facts]
     return Spread(median=statistics.median(values) if values else 0.0, max=max(values, default=0.0), n=len(values))
@@ -164,7 +164,7 @@ def recoveries(strikes: Sequence[Struck], accounts: Mapping[int, Account], power
 
 
 def _moments(account: Account, step: int, lost: PowerLoss | None) -> dict[str, float]:
-    """The end of each phase on the host's monotonic clock: as launcher ("recovery") and trainer ("start", each step) noted it."""
+    """Return when each recovery phase ended on the monotonic clock, from the launcher's and the trainer's events."""
     at = {} if lost is None else {"detect": lost.noticed_s}
     for event in account.events:
         if event.name in ("recovery", "start"):

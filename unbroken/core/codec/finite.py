@@ -14,10 +14,10 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 
 _BLOCK_BYTES = 256 << 10
-"""Read twice, so it has to stay in a core's cache."""
+"""Each block is read twice, so it must fit in a core's cache."""
 
 NUMBERS_ONLY = frozenset({"parameter", "optimizer_state"})
-"""Kinds of pieces in which infinity is as bad as NaN. In buffers and frozen parameters it is legal: a mask of -inf."""
+"""Kinds of pieces in which infinity is an error. Buffers and frozen parameters may hold it, for example as an attention mask."""
 
 NO_NAN = NUMBERS_ONLY | {"buffer", "frozen"}
 """Kinds of pieces that must not contain NaN.
@@ -28,7 +28,7 @@ uninitialised memory.
 
 
 class _Bits(NamedTuple):
-    """`infinity` and `nan`: the first pattern without sign that means it. A type without infinity has one value for both."""
+    """The lowest unsigned bit patterns that mean infinity and NaN. They are equal for a type without infinity."""
 
     width: int
     infinity: int
@@ -52,7 +52,7 @@ _ONE_NAN = {"float8_e4m3fnuz": 0x80, "float8_e5m2fnuz": 0x80, "float8_e8m0fnu": 
 
 
 def fault(dtype: str, data: Buffer) -> str:
-    """ "NaN" or "inf", the worse of what is among these little-endian elements; "" if there is neither, or the type has neither."""
+    """Return "NaN" if any of these little-endian elements is NaN, else "inf" if any is infinite, else ""."""
     if dtype in _ONE_NAN:
         found = any(_ONE_NAN[dtype] in bytes(data[i : i + _BLOCK_BYTES]) for i in range(0, len(data), _BLOCK_BYTES))
         return "NaN" if found else ""
@@ -72,7 +72,7 @@ def poison(piece: Piece, data: Buffer) -> str:
 
 
 def _largest(data: Buffer, width: int) -> int:
-    """The largest bit pattern, signs left out."""
+    """Return the largest bit pattern, ignoring the sign bit."""
     signed, unsigned = np.frombuffer(data, f"<i{width}"), np.frombuffer(data, f"<u{width}")
     sign, count = 1 << (8 * width - 1), _BLOCK_BYTES // width
     worst = 0

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from unbroken.core.ports import Buffer
 
 BLOCK = 64 << 10
-"""Numbers that are converted together, so that they and what is made of them stay in the cache."""
+"""Elements to convert at a time, so that input and output stay in the cache."""
 
 _SAMPLES = 64
 
@@ -68,7 +68,7 @@ def halve(rule: str, master: Buffer, out: memoryview[Any]) -> None:
 
 
 def is_copy(rule: str, master: Buffer, copy: Buffer) -> bool:
-    """Is `copy` what `halve` makes, in every bit? The first block that differs ends it."""
+    """Return True if `copy` equals the result of `halve` bit for bit. Stops at the first block that differs."""
     _, make = RULES[rule]
     bits, words = np.frombuffer(master, "<u4"), np.frombuffer(copy, "<u2")
     if len(bits) != len(words):
@@ -77,13 +77,13 @@ def is_copy(rule: str, master: Buffer, copy: Buffer) -> bool:
 
 
 def sample(copy: Buffer) -> bytes:
-    """Some of the numbers of a copy, evenly spread: equal for equal copies."""
+    """Return evenly spaced elements of a copy, as a cheap fingerprint."""
     words = np.frombuffer(copy, "<u2")
     return words[_spread(len(words))].tobytes()
 
 
 def sample_of(rule: str, master: Buffer) -> bytes:
-    """The sample of the copy that this rule makes of `master`."""
+    """Return the fingerprint of the copy that this rule would make from `master`."""
     _, make = RULES[rule]
     bits = np.frombuffer(master, "<u4")
     return make(bits[_spread(len(bits))]).tobytes()

@@ -29,7 +29,7 @@ _NUMBERS = {name: number for number, name in _DTYPES.items()}
 
 
 class Quantised(NamedTuple):
-    """A chunk as it is stored, the bytes that it will be read as, and the largest error of any element."""
+    """An encoded chunk, the bytes that it decodes to, and the largest error of any element."""
 
     codec: int
     data: bytes
@@ -46,7 +46,7 @@ def encode(data: Buffer, dtype: str, scheme: Scheme, domain: Domain, base: Buffe
 
 
 def decode(codec: int, stored: Buffer, size_bytes: int, base: Buffer | None = None) -> Buffer:
-    """A chunk of any codec: `size_bytes` bytes. ValueError, before anything large is allocated, unless `stored` is what is written."""
+    """Decode a chunk of any codec to `size_bytes` bytes. Raises ValueError for malformed input, before any large allocation."""
     if codec not in LOSSY:
         return planes.decode(codec, stored, size_bytes, base)
     view = memoryview(stored).cast("B")
@@ -74,7 +74,7 @@ class Layer(NamedTuple):
 
 
 def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> planes.Unpacked | Layer:
-    """A chunk of any codec that is not stored as it is, ready to be applied to its base. ValueError as `planes.unpack`."""
+    """Unpack an encoded chunk so that it can be applied to its base. Raises ValueError for malformed input."""
     return Layer(codec, stored) if codec in LOSSY else planes.unpack(codec, stored, size_bytes, room)
 
 
@@ -89,7 +89,7 @@ class Meter:
         self._last = ""
 
     def add(self, name: str, dtype: str, exact: Buffer, restored: Buffer) -> None:
-        """Another chunk of the tensor `name`; chunks of one tensor follow each other."""
+        """Measure the next chunk of the tensor `name`. The chunks of one tensor must be consecutive."""
         if name != self._last:
             self._close()
             self._last = name
@@ -108,7 +108,7 @@ class Meter:
         self._worst, self._top = max(self._worst, float(apart.max())), max(self._top, float(np.abs(values).max()))
 
     def measured(self) -> Deviation:
-        """What was measured so far."""
+        """Return the errors measured so far."""
         self._close()
         return Deviation(
             scheme=self._scheme, num=self._num, largest=self._largest, rms=_ratio(math.sqrt(self._errors), math.sqrt(self._values))

@@ -15,12 +15,12 @@ from typing import Any
 from unbroken.core.limits import MAX_METRIC_NAME_CHARS, MAX_METRIC_TEXT_CHARS, MAX_METRICS_BYTES
 
 EVENT = "metrics"
-"""Name of the journal event that holds them."""
+"""The name of the journal event that holds metrics."""
 
 Value = float | int | bool | str
 
 NUMBERS = ("loss", "samples")
-"""Metrics that every row has, and that stay numbers when the loop gives others."""
+"""Metrics that every row has. They stay numeric even if the loop logs another type under these names."""
 
 _NAME = re.compile(r"[^_./ ](.*[^./ ])?")
 _INT64 = range(-(1 << 63), 1 << 63)
@@ -40,7 +40,7 @@ def check_name(name: str) -> None:
 
 
 def check_value(name: str, value: Any) -> Value:
-    """The value itself; TypeError naming the metric unless it is a float, a bool, an int of 64 bits or a short text."""
+    """Return the value if it is a float, a bool, a 64-bit int or a short string. Raises TypeError otherwise."""
     if isinstance(value, float) or (isinstance(value, int) and value in _INT64):
         return value
     if isinstance(value, int):
@@ -53,7 +53,7 @@ def check_value(name: str, value: Any) -> Value:
 
 
 def checked(values: Mapping[str, Any]) -> dict[str, Value]:
-    """Metrics as a user gives them, 0-dim arrays and tensors too; ValueError or TypeError naming the first that cannot be kept."""
+    """Validate a user's metrics and convert 0-dim arrays and tensors. Raises ValueError or TypeError for the first bad one."""
     for name in values:
         if not isinstance(name, str):
             raise TypeError(f"metric {name!r}: its name must be a string")
@@ -65,7 +65,7 @@ def checked(values: Mapping[str, Any]) -> dict[str, Value]:
 
 
 def num_bytes(name: str, value: Value) -> int:
-    """What one metric takes in the journal, or a little more."""
+    """Return an upper bound on a metric's size in the journal."""
     return 2 * len(name.encode()) + (2 * len(value.encode()) if isinstance(value, str) else 28)
 
 

@@ -34,7 +34,7 @@ _PLANE = struct.Struct("<BI")
 _WIDTHS = (1, 2, 4, 8)
 _SAMPLES, _SAMPLE_BYTES = 8, 1 << 10
 _BLOCK = 1 << 16
-"""Numbers that are worked on at a time: what is made of them stays in the core's cache."""
+"""Elements to process at a time, so that intermediate results stay in the cache."""
 
 _ALIGNED_BYTES = 1 << 20
 """Scratch buffers from this size on start at a page boundary, so that direct I/O can fill them."""
@@ -54,7 +54,7 @@ Numbers = npt.NDArray[np.unsignedinteger]
 
 
 class Encoded(NamedTuple):
-    """A chunk as it is stored, and by which codec."""
+    """An encoded chunk and its codec."""
 
     codec: int
     data: Buffer
@@ -75,7 +75,7 @@ class Room(threading.local):
         return memoryview(self._kept[name])[:size]
 
     def numbers(self, name: str, count: int, width: int) -> Numbers:
-        """Room for so many numbers."""
+        """Return a scratch array of `count` elements."""
         return np.frombuffer(self.take(name, count * width), f"<u{width}")
 
     def compressor(self, level: int) -> zstandard.ZstdCompressor:
@@ -88,7 +88,7 @@ class Room(threading.local):
 
 
 def choose(data: Buffer, width: int, base: Buffer | None = None) -> int:
-    """By which codec a chunk becomes smallest, as a sample says. `base`, of the same size, need not be verified for that."""
+    """Choose the codec that compresses a sample of the chunk best. `base` has the same size and need not be verified yet."""
     width = width if width in _WIDTHS else 1
     codec, share = _choose(_sample(data, width), None if base is None or len(base) != len(data) else _sample(base, width), width)
     return IDENTITY if share > _WORTH_IT else codec
@@ -118,7 +118,7 @@ def encode_as(codec: int, data: Buffer, width: int, base: Buffer | None = None, 
 
 
 def decode(codec: int, stored: Buffer, size_bytes: int, base: Buffer | None = None) -> Buffer:
-    """The chunk's `size_bytes` bytes. ValueError, before anything large is allocated, unless `stored` is what `encode` makes."""
+    """Decode a chunk to `size_bytes` bytes. Raises ValueError for malformed input, before any large allocation."""
     if codec == IDENTITY:
         if len(stored) != size_bytes:
             raise ValueError(f"{len(stored)} bytes, expected {size_bytes}")
@@ -179,7 +179,7 @@ def _numbers(data: Buffer, width: int) -> Numbers:
 
 
 def _sample(data: Buffer, width: int) -> Numbers:
-    """Some blocks, evenly spread."""
+    """Return evenly spaced blocks."""
     numbers = _numbers(data, width)
     block, step = _SAMPLE_BYTES // width, len(numbers) // _SAMPLES
     if step <= block:
@@ -188,7 +188,7 @@ def _sample(data: Buffer, width: int) -> Numbers:
 
 
 def _choose(sample: Numbers, base: Numbers | None, width: int) -> tuple[int, float]:
-    """The best codec, and the share of the bytes that it would leave."""
+    """Return the best codec and its estimated compression ratio."""
     if not len(sample):
         return IDENTITY, 1.0
     ways = (PLANES,) if base is None else (PLANES, DIFFERENCE, XOR)
@@ -210,14 +210,14 @@ def _transformed(codec: int, numbers: Numbers, base: Numbers | None) -> Numbers:
 
 
 def _entropy(numbers: Numbers) -> float:
-    """Bytes that single bytes of each plane carry."""
+    """Return the zero-order entropy of all byte planes, in bytes."""
     planes = numbers.view(np.uint8).reshape(-1, numbers.itemsize)
     counts = np.array([np.bincount(planes[:, k], minlength=256) for k in range(numbers.itemsize)])
     return float((counts * np.log2(len(numbers) / np.maximum(counts, 1))).sum()) / 8 if len(numbers) else 0.0
 
 
 def _split(codec: int, numbers: Numbers, base: Numbers | None, room: Room) -> list[npt.NDArray[np.uint8]]:
-    """The planes of the numbers, or of what they differ by, lowest first."""
+    """Split the elements, or their differences from `base`, into byte planes, least significant first."""
     count, width = len(numbers), numbers.itemsize
     planes = room.numbers("planes", count * width, 1).reshape(width, count)
     change, shifted = (room.numbers(name, min(count, _BLOCK), width) for name in ("change", "shifted"))
@@ -240,7 +240,7 @@ def _split(codec: int, numbers: Numbers, base: Numbers | None, room: Room) -> li
 
 
 def _fold(z: Numbers, t: Numbers) -> None:
-    """Small differences of both signs become small numbers, in place."""
+    """Zigzag-encode in place, so that small differences of either sign become small unsigned numbers."""
     signed = f"<i{z.itemsize}"
     np.right_shift(z.view(signed), 8 * z.itemsize - 1, out=t.view(signed))
     np.left_shift(z, 1, out=z)

@@ -29,13 +29,13 @@ Scheme = Literal["fp8", "int8", "int7", "int4", "int3"]
 Domain = Literal["plain", "difference", "root", "root_difference"]
 
 BLOCK = 128
-"""Numbers that share a scale: 4 bytes for 128 are a quarter of a bit each."""
+"""Elements that share a 4-byte scale, which costs a quarter of a bit each."""
 
 DTYPES = frozenset({"float16", "bfloat16", "float32", "float64"})
-"""What can be quantised; anything else is stored exactly by other codecs."""
+"""The dtypes that can be quantised. Others are stored exactly."""
 
 SECOND_MOMENTS = frozenset({"exp_avg_sq", "max_exp_avg_sq", "square_avg", "exp_inf"})
-"""Names of optimizer states, as torch's optimizers give them, by which an update is divided."""
+"""Names of the optimizer states that torch's optimizers divide the update by."""
 
 DIFFERENCES: frozenset[Domain] = frozenset({"difference", "root_difference"})
 """Domains that need a base."""
@@ -68,7 +68,7 @@ class _Way(NamedTuple):
 
 
 class Quantised(NamedTuple):
-    """A tensor as it is stored. `bound`: no element is restored with a larger error; `num_exact` have none."""
+    """A quantised tensor. `bound` is the largest possible error, and `num_exact` elements are stored exactly."""
 
     data: bytes
     bound: float
@@ -230,7 +230,7 @@ def _scales(rounded: Floats, way: _Way) -> Floats:
 
 
 def _codes(rounded: Floats, scales: Floats, way: _Way) -> Codes:
-    """The nearest code of each number. Under a root none but zero gets the code of zero."""
+    """Return the nearest code of each element. In a square-root domain, only zero gets the zero code."""
     each = np.repeat(scales, BLOCK)[: len(rounded)]
     with np.errstate(all="ignore"):
         small = np.where(each > 0, np.abs(rounded) / each, 0.0)
@@ -267,7 +267,7 @@ def _decode(codes: Codes, scales: Floats, old: planes.Numbers | None, way: _Way)
 
 
 def floats(raw: planes.Numbers, dtype: str) -> Floats:
-    """Bit patterns as numbers."""
+    """Reinterpret bit patterns as floats."""
     with np.errstate(all="ignore"):  # a signalling NaN
         if dtype == "bfloat16":
             return (raw.astype(np.uint32) << 16).view(np.float32).astype(np.float64)
@@ -275,7 +275,7 @@ def floats(raw: planes.Numbers, dtype: str) -> Floats:
 
 
 def _patterns(numbers: Floats, dtype: str) -> planes.Numbers:
-    """Rounded to the dtype; what is too large becomes infinite."""
+    """Round to the dtype and return the bit patterns. Values out of range become infinite."""
     if dtype != "bfloat16":
         return numbers.astype(f"<f{ITEM_BYTES[dtype]}").view(f"<u{ITEM_BYTES[dtype]}")
     bits = numbers.astype(np.float32).view(np.uint32)
@@ -309,7 +309,7 @@ _FP8 = _fp8_table()
 
 
 def _fp8_codes(small: Floats) -> npt.NDArray[np.int64]:
-    """The nearest codes of numbers that are not negative, even ones at ties."""
+    """Return the nearest FP8 codes of non-negative numbers, rounding ties to even."""
     exponent = np.clip(np.frexp(np.maximum(small, 2.0**-6))[1] - 1, -6, 8)
     steps = np.rint(np.ldexp(np.minimum(small, _SIGNED["fp8"]), 3 - exponent))
     codes: npt.NDArray[np.int64] = np.minimum((exponent + 7) * 8 + steps.astype(np.int64) - 8, 126)

@@ -15,14 +15,14 @@ from unbroken.core.order.permutation import Permutation
 from unbroken.core.order.skips import NO_SKIPS, Skips
 
 _AHEAD = 4096
-"""Numbers looked up at once: a call costs 0.3 to 1 ms however few they are, 1 to 2 ms for this many, so units share one."""
+"""Positions to look up at once. A lookup costs 0.3 to 1 ms however small it is, and 1 to 2 ms at this size, so units share one."""
 
 _CHUNK = 1 << 16
-"""Skipped ids looked up at once: bounds the memory beside the result."""
+"""Skipped ids to look up at once. Bounds temporary memory."""
 
 
 class Span(NamedTuple):
-    """Numbers [start, stop) of one epoch, counted over the samples that are not skipped."""
+    """The range [start, stop) of one epoch, counting only samples that are not skipped."""
 
     epoch: int
     start: int
@@ -30,9 +30,9 @@ class Span(NamedTuple):
 
 
 class Epochs:
-    """A pure function of (num_samples, seed, shuffle, skips); `length` samples make an epoch. Used by one thread.
+    """The sample order over all epochs, as a pure function of (num_samples, seed, shuffle, skips). Not thread-safe.
 
-    Memory: nothing for the samples, 8 bytes per skipped id and for the epoch in use 8 more.
+    An epoch has `length` samples. Memory is 16 bytes per skipped id, and nothing per sample.
     """
 
     def __init__(self, num_samples: int, *, seed: int, shuffle: bool = True, skips: Skips = NO_SKIPS) -> None:
@@ -49,11 +49,11 @@ class Epochs:
         self._ahead = (-1, 0, np.empty(0, dtype=np.int64), np.empty(0, dtype=np.int64))
 
     def locate(self, consumed: int) -> tuple[int, int]:
-        """(epoch, number in it) of the sample that comes after `consumed` samples of the walk."""
+        """Return the epoch, and the index in it, of the sample that follows `consumed` samples."""
         return divmod(consumed, self.length)
 
     def spans(self, positions: range) -> list[Span]:
-        """Positions of the walk as numbers in epochs, in order."""
+        """Split a range of stream positions into spans within epochs."""
         found: list[Span] = []
         at = positions.start
         while at < positions.stop:
@@ -68,7 +68,7 @@ class Epochs:
         return self._look_up(span)[0]
 
     def places(self, span: Span) -> NDArray[np.int64]:
-        """Where the samples stand in the epoch's order over all samples, skipped ones included."""
+        """Return the samples' positions in the epoch's order over all samples, including skipped ones."""
         return self._look_up(span)[1]
 
     def _look_up(self, span: Span) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -83,7 +83,7 @@ class Epochs:
         return ids[inside].copy(), places[inside].copy()
 
     def _kept_before(self, epoch: int) -> NDArray[np.int64]:
-        """For each skipped sample, in the order of the epoch, how many kept ones come before it."""
+        """For each skipped sample in epoch order, count the samples before it that are not skipped."""
         if self._before[0] != epoch:
             places = self._skips.ids.astype(np.int64)
             if self.shuffle:

@@ -22,13 +22,13 @@ ORDER_VERSION = 3
 """Version of the ordering rules, frozen by golden values. 1: one data set without skips. 2: adds mixtures and skips. 3: drop_last."""
 
 RECOMPUTABLE = ("batches", "sampler")
-"""Kinds of data whose order these rules know. Any other kind ("foreign") keeps its order to itself."""
+"""Kinds of data whose order can be recomputed. The order of a "foreign" loader is unknown."""
 
 SKIPS = "/skips"
 """Key under which lists of skipped ids are stored by digest. They are too long for run.json but needed to verify the order."""
 
 MAX_NAMED = 16
-"""Differing facts that one refusal names."""
+"""Differences to list in one error."""
 
 MAX_LISTED_UNITS = 64
 """The journal lists the digests of up to this many units of a step. Part of the format."""
@@ -38,7 +38,7 @@ _WHERE = "run.json"
 
 
 def unit_digest(ids: NDArray[np.int64]) -> str:
-    """32 hex digits: BLAKE3-128 over the unit's sample ids as little-endian int64, in the order they came out of the loader."""
+    """Return the BLAKE3-128 of a unit's sample ids, as little-endian int64 in loading order, in hex."""
     return blake3(np.ascontiguousarray(ids, dtype="<i8").tobytes()).hexdigest(length=_DIGEST_BYTES)
 
 
@@ -78,9 +78,9 @@ def lists(order: SampleOrder) -> dict[str, Skips]:
 
 
 def parse(options: Mapping[str, Any], skips: Mapping[str, Skips] = MappingProxyType({})) -> SampleOrder | None:
-    """The order that stored options describe, None when it cannot be recomputed (foreign loader, no data at all, a list not in `skips`).
+    """Return the order that stored options describe, or None for a foreign loader, no data, or a skip list missing from `skips`.
 
-    Raises Damaged naming the field, NewerFormat when a newer version made the order.
+    Raises Damaged for a bad field, and NewerFormat for an order from a newer version.
     """
     data = options.get("data")
     if data is None:
@@ -162,14 +162,14 @@ def expected(options: Mapping[str, Any], step: int) -> tuple[str, ...] | None:
 
 
 def digests(order: SampleOrder, step: int) -> tuple[str, ...]:
-    """As `expected`, for an order that is parsed once and asked for many steps."""
+    """Like `expected`, for an order that has already been parsed."""
     if order.num_steps is not None and step > order.num_steps:
         return ()
     return tuple(unit_digest(order.unit_ids(step, unit)) for unit in range(order.units))
 
 
 def check_same(stored: Mapping[str, Any], live: Mapping[str, Any]) -> None:
-    """Refuse to continue a run with other data: LayoutMismatch that names each differing fact with both values."""
+    """Raise LayoutMismatch, listing both values of each difference, if the data differs from the stored description."""
     if not isinstance(stored, Mapping):
         raise Damaged(_WHERE, "options.data is not a record")
     before, now = dict(_flat(stored)), dict(_flat(live))

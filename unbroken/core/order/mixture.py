@@ -22,7 +22,7 @@ from unbroken.core.order.streams import key_bytes
 
 @dataclass(frozen=True)
 class Part:
-    """One data set of a stream: its name ("" where it is the only one), samples, whole-numbered weight, and what is skipped of it."""
+    """One dataset of a stream: its name ("" if it is the only one), size, integer weight and skipped ids."""
 
     name: str
     num_samples: int
@@ -31,7 +31,7 @@ class Part:
 
 
 class Interleaving:
-    """Whose turn it is at each position, a pure function of (shares, seed). O(1) memory in the length of the stream."""
+    """Assigns each stream position to a dataset, as a pure function of (shares, seed). Memory does not grow with the stream."""
 
     def __init__(self, shares: Sequence[int], seed: int) -> None:
         if not 1 <= len(shares) <= MAX_DATASETS:
@@ -49,11 +49,11 @@ class Interleaving:
         return self._counts(0, len(self._below) - 1, position)
 
     def turns(self, positions: range) -> NDArray[np.int16]:
-        """Number of the data set of each position. Some 10 ns per position and split."""
+        """Return the dataset index of each position. Costs about 10 ns per position and split."""
         return self._turns(0, len(self._below) - 1, positions.start, len(positions))
 
     def _split(self, low: int, high: int) -> tuple[int, int, int, int]:
-        """Data sets [low, high) are split at `middle`: (middle, weight of the left, of both, phase)."""
+        """Split datasets [low, high) in two. Returns (middle, left weight, total weight, phase)."""
         middle = (low + high) // 2
         left, both = self._below[middle] - self._below[low], self._below[high] - self._below[low]
         if (low, high) not in self._phases:

@@ -1,8 +1,8 @@
-"""A shuffled epoch without a table: a keyed permutation of range(n) that computes any entry by itself.
+"""A keyed permutation of range(n) that computes any entry directly, without a table.
 
-A Feistel network permutes the smallest power of two >= n; entries that fall outside range(n) are sent through again until they lie
-inside (cycle walking, fewer than two passes on average). Any entry of an order over 10**12 samples costs 0.3-0.5 microseconds in a large
-array and no memory, so a resumed run looks its position up instead of replaying a shuffle.
+A Feistel network permutes the smallest power of two >= n. Results outside range(n) are permuted again until they fall inside (cycle
+walking, under two passes on average). An entry costs 0.3 to 0.5 us in a large array, even for 10**12 samples, so a resumed run looks up its
+position instead of replaying a shuffle.
 """
 
 from __future__ import annotations

@@ -27,11 +27,11 @@ class Skips:
         return len(self.ids)
 
     def facts(self) -> dict[str, int | str]:
-        """How many, and 32 hex digits: BLAKE3-128 over the ids as little-endian int64."""
+        """Return the number of ids, and their BLAKE3-128 as little-endian int64."""
         return {"num": len(self), "digest": self.digest}
 
     def gaps(self) -> NDArray[np.unsignedinteger]:
-        """From each id to the next, the first from -1, in the narrowest type that holds them: 2 MB for 10^6 of 10^9 samples."""
+        """Return the differences between consecutive ids, starting from -1, in the narrowest type: 2 MB for 10^6 of 10^9 samples."""
         gaps = np.diff(self.ids, prepend=-1).astype(np.uint64)
         return gaps.astype(np.min_scalar_type(int(gaps.max(initial=0))))
 

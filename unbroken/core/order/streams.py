@@ -14,7 +14,7 @@ MAX_SEED = 2**64 - 1
 
 
 def check_seed(seed: int) -> int:
-    """The seed itself, or a ValueError: seeds are integers in [0, 2**64)."""
+    """Return the seed if it is an integer in [0, 2**64). Raises ValueError otherwise."""
     seed = as_int(seed)
     if isinstance(seed, bool) or not isinstance(seed, int) or not 0 <= seed <= MAX_SEED:
         raise ValueError(f"seed must be an integer from 0 to 2**64 - 1, not {seed!r}")
@@ -22,7 +22,7 @@ def check_seed(seed: int) -> int:
 
 
 def key_bytes(purpose: str, *numbers: int, name: str = "", length: int = 8) -> bytes:
-    """`length` bytes that depend on all arguments; numbers lie in [0, 2**127). Cost: about 2 microseconds."""
+    """Derive `length` bytes from all arguments, in about 2 us. Integers must be in [0, 2**127)."""
     packed = b"".join(number.to_bytes(_INT_BYTES, "little") for number in numbers)
     return blake3(b"unbroken.order.1/" + purpose.encode() + b"\0" + packed + name.encode()).digest(length=length)
 
@@ -37,7 +37,7 @@ def stream_seed(seed: int, step: int, unit: int, stream: str) -> int:
 
 
 def sample_seed(seed: int, epoch: int, position: int) -> int:
-    """64-bit seed of everything random in loading the sample that stands at `position` of `epoch`'s order."""
+    """Return the 64-bit seed for loading the sample at `position` of the order of `epoch`."""
     return _seed("sample", seed, epoch, position)
 
 
@@ -47,5 +47,5 @@ def rank_seed(seed: int, generation: int, rank: int, stream: str) -> int:
 
 
 def part_seed(seed: int, name: str) -> int:
-    """64-bit seed of the walk over one data set of several, so that two of one size are not walked alike."""
+    """Return the 64-bit shuffle seed of one dataset in a mixture, so that datasets of equal size get different orders."""
     return _seed("part", seed, name=name)

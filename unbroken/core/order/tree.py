@@ -1,8 +1,8 @@
-"""The fixed binary tree over units: what makes a sum independent of who computed which unit (I14).
+"""The fixed binary tree over units, which makes a sum independent of the rank that computed each unit (I14).
 
-Node (level, index) stands for units [index << level, (index + 1) << level), clipped at the number of units U. Floating-point addition
-does not associate, so the tree, not the ranks, says what is added to what: siblings only, the left operand always the lower index.
-A node whose sibling lies wholly beyond U passes upward unchanged.
+Node (level, index) covers units [index << level, (index + 1) << level), clipped at the number of units U. Floating-point addition is not
+associative, so the tree fixes the order: only siblings are added, with the lower index on the left. A node whose sibling lies entirely
+beyond U moves up unchanged.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Node(NamedTuple):
 
 
 def root(num_units: int) -> Node:
-    """The node that stands for all units."""
+    """Return the node that covers all units."""
     if num_units < 1:
         raise ValueError(f"a tree needs at least one unit, not {num_units}")
     return Node((num_units - 1).bit_length(), 0)
@@ -65,10 +65,10 @@ def cover(block: range, num_units: int) -> list[Node]:
 
 
 def merge(nodes: Mapping[Node, T], add: Callable[[T, T], T], num_units: int) -> dict[Node, T]:
-    """Merge siblings upward wherever both are there; what remains are the maximal nodes.
+    """Add siblings wherever both are present, and return the maximal nodes that remain.
 
-    `nodes` stand for disjoint units. From all units, or from the covers of all blocks, the single root remains. `add(left, right)` may
-    reuse its operands' memory: each is used once. Cost besides the additions: O(len(nodes) * log2 U).
+    `nodes` must cover disjoint units. If they cover all units, only the root remains. `add(left, right)` may reuse its operands' memory.
+    The cost besides the additions is O(len(nodes) * log2 U).
     """
     top = root(num_units)
     merged: dict[Node, T] = {}

@@ -48,7 +48,7 @@ def blocks(num_units: int, world_size: int, interleave: int = 1) -> list[range]:
 
 
 def default_units(world_size: int, global_batch: int) -> int:
-    """The smallest power of two >= `world_size` that divides `global_batch`; ValueError that says what to change."""
+    """Return the smallest power of two >= `world_size` that divides `global_batch`. Raises ValueError if there is none."""
     units = 1 << (world_size - 1).bit_length()
     if global_batch % units:
         above = -(-global_batch // units) * units
@@ -65,7 +65,7 @@ def _check_count(name: str, value: int, most: int) -> None:
 
 
 class _Share(NamedTuple):
-    """What one data set gives to a stretch of the stream: `walk` positions, at `turns` of the stretch (None: all of it)."""
+    """One dataset's part of a stream range: its own positions (`walk`), and their indices in the range (`turns`; None means all)."""
 
     part: int
     walk: range
@@ -195,7 +195,7 @@ class SampleOrder:
         return last_step + (self.end_epoch - end // self.walks[0].length) * self.steps_per_epoch
 
     def positions(self, step: int, unit: int) -> range:
-        """The unit's stretch of the stream; empty for a unit without samples."""
+        """Return the unit's range of stream positions. It is empty for a unit without samples."""
         if step < 1 or not 0 <= unit < self.units:
             raise ValueError(f"steps count from 1 and units from 0 to {self.units - 1}: there is no unit ({step}, {unit})")
         first, last = self._batch(step)
@@ -205,7 +205,7 @@ class SampleOrder:
         return range(first + inside.start, first + inside.stop)
 
     def ids(self, positions: range) -> NDArray[np.int64]:
-        """Sample ids at a stretch of the stream, in order."""
+        """Return the sample ids at a range of stream positions."""
         out = np.empty(len(positions), dtype=np.int64)
         for share in self._shares(positions):
             walk = self.walks[share.part]
@@ -214,7 +214,7 @@ class SampleOrder:
         return out
 
     def keys(self, positions: range) -> list[tuple[int, int, int]]:
-        """Of each sample of a stretch (seed of its walk, epoch, place): what everything random in loading it depends on."""
+        """Return (seed, epoch, position) for each sample of a range. These determine all randomness in loading it."""
         out: list[tuple[int, int, int]] = [(0, 0, 0)] * len(positions)
         for share in self._shares(positions):
             walk = self.walks[share.part]

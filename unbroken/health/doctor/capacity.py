@@ -20,12 +20,12 @@ class Capacity(Struct, frozen=True, kw_only=True):
     stored_bytes: int
 
     def judge(self, needs: Needs) -> list[Finding]:
-        """Memory and disk."""
+        """Check that memory and disk space suffice."""
         return [judge_memory(needs, self.available_bytes, self.held_bytes), judge_disk(needs, self.free_bytes, self.stored_bytes)]
 
 
 def look_around(directory: str, held_bytes: int) -> Capacity:
-    """Measure. Cost: a look at each file below packs/, one per 256 MiB."""
+    """Measure the free memory and disk space. Costs one stat per pack file."""
     free_bytes, _, _ = space(existing(directory))
     return Capacity(
         available_bytes=available_memory_bytes(), held_bytes=held_bytes, free_bytes=free_bytes, stored_bytes=_stored_bytes(directory)

@@ -25,7 +25,7 @@ MIN_PYTHON = (3, 11)
 
 
 def python(version: tuple[int, ...], system: str) -> Finding:
-    """Interpreter and platform."""
+    """Check the interpreter and the platform."""
     seen = f"Python {'.'.join(map(str, version))} on {system}"
     if system != "Linux":
         return judged("python", seen, problem="runs need Linux; reading commands may work elsewhere")
@@ -45,7 +45,7 @@ def packages(versions: Mapping[str, str | None]) -> Finding:
 
 
 def threads(cores: int, quota: float | None, asked: str) -> Finding:
-    """Processors that may be used, the container's share of them, and OMP_NUM_THREADS as it is set ("": not)."""
+    """Check the usable CPUs, the container's quota and OMP_NUM_THREADS ("" if unset)."""
     share = f", of which the container gets {quota:g}" if quota is not None and quota < cores else ""
     seen = f"{cores} cores{share}; OMP_NUM_THREADS {f'is {asked}' if asked else 'is not set'}"
     usable = min(cores, quota or cores)
@@ -75,7 +75,7 @@ def shared_memory(total_bytes: int | None, free_bytes: int) -> Finding:
 
 
 def memory_files(error: str) -> Finding:
-    """Anonymous memory files with seals: where snapshots lie."""
+    """Check for sealed memory files, which hold the snapshots."""
     remedy = "snapshots need memfd_create: use Linux 3.17 or newer, and allow that call in the container"
     return judged("memory files", error or "can be made, sealed and mapped", problem=remedy if error else "")
 
@@ -145,7 +145,7 @@ def clock(year: int, newest_file_ahead_s: float) -> Finding:
 
 
 def fork_safety(dropped: Mapping[str, str], error: str) -> Finding:
-    """What the warm fork server said of the modules to be imported in it."""
+    """Check the fork server's report on the modules that it would import."""
     if error:
         return judged("warm start", error, warning="workers are started without the fork server, seconds later after each failure")
     seen = "; ".join(f"{name} is left out: {why}" for name, why in dropped.items()) or "all preloaded modules can be forked"
@@ -153,7 +153,7 @@ def fork_safety(dropped: Mapping[str, str], error: str) -> Finding:
 
 
 def loopback(addresses: Sequence[str], error: str) -> Finding:
-    """Where `localhost` leads, and whether a port can be opened there: ranks meet on it."""
+    """Check that `localhost` resolves and accepts connections, because ranks meet there."""
     if error:
         return judged("loopback", error, problem="the loopback interface must be up (ip link set lo up) and allow connections")
     right = any(address.startswith("127.") or address == "::1" for address in addresses)
@@ -209,7 +209,7 @@ def disk_promises(link_error: str, sync_s: float, direct: bool, has_locks: bool 
 
 
 def bandwidth(bytes_per_s: float, state_bytes: int | None) -> Finding:
-    """Measured writing, and what that means for a checkpoint of this size."""
+    """Report the measured write speed, and the time for a checkpoint of this size."""
     one = f"; a checkpoint of {size(state_bytes)} takes {state_bytes / bytes_per_s:.1f} s" if state_bytes and bytes_per_s > 0 else ""
     remedy = "snapshots stay in memory only when the disk cannot keep up: use a faster disk, or a longer lose_at_most"
     seen = f"{size(bytes_per_s)}/s written and synced{one}"
@@ -217,7 +217,7 @@ def bandwidth(bytes_per_s: float, state_bytes: int | None) -> Finding:
 
 
 def folder(kind: str, error: str) -> Finding:
-    """What is at the path; `error` why it cannot be used."""
+    """Report what is at the path. `error` says why it cannot be used."""
     return judged("run folder", error or kind, problem="choose another folder, or repair this one" if error else "")
 
 

@@ -33,7 +33,7 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def examine(directory: str | None, preload: Sequence[str], clock: Clock, settings: Sequence[Finding] = ()) -> Report:
-    """Check this host and, if given, a run folder's place. Takes as long as importing the `preload` modules and writing 64 MiB."""
+    """Check this host and, if given, the location of a run folder. Imports the `preload` modules and writes 64 MiB."""
     findings = [*_software(preload), *_machine(), *_limits(), *_meeting(clock), *settings]
     if directory is not None:
         findings += _place(os.path.abspath(directory), clock)
@@ -87,7 +87,7 @@ def _meeting(clock: Clock) -> list[Finding]:
 
 
 def _place(directory: str, clock: Clock) -> list[Finding]:
-    """The run folder, or where it would be made."""
+    """Check the run folder, or the directory in which it would be created."""
     finding, needs = _what_is_there(directory)
     there = existing(directory)
     free_bytes, all_bytes, names = space(there)

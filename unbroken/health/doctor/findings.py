@@ -22,12 +22,12 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 
 def judged(name: str, seen: str, *, problem: str = "", warning: str = "") -> Finding:
-    """A finding whose status follows from which remedy there is; a problem's comes before a warning's."""
+    """Return a finding whose status is a problem if `problem` has a remedy, else a warning if `warning` has one."""
     return Finding(name=name, status="problem" if problem else "warning" if warning else "ok", seen=seen, remedy=problem or warning)
 
 
 def size(num_bytes: float) -> str:
-    """Bytes for people."""
+    """Format a size for display."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if num_bytes < 1024:
             return f"{num_bytes:.0f} {unit}" if unit == "B" else f"{num_bytes:.1f} {unit}"

@@ -22,7 +22,7 @@ RETRY_S = 5.0
 
 
 def examine_place(url: str, clock: Clock, nonces: Nonces | None = None) -> Report:
-    """Try what a run needs of the store: some 40 requests, 17 MiB up and 2 MiB down. ValueError for a URL that is none."""
+    """Test the operations that a run needs, with about 40 requests, 17 MiB up and 2 MiB down. Raises ValueError for an invalid URL."""
     try:
         tier = tier_at(url, RETRY_S)
     except MissingExtra as error:
@@ -31,7 +31,7 @@ def examine_place(url: str, clock: Clock, nonces: Nonces | None = None) -> Repor
 
 
 def examine_tier(url: str, tier: Tier, clock: Clock, nonces: Nonces) -> Report:
-    """The same for an open tier."""
+    """Like `examine_place`, for an open tier."""
     findings: list[Finding] = []
     try:
         began_s = clock.monotonic()
@@ -62,7 +62,7 @@ def _promises(found: Probe, seconds: float) -> Iterator[Finding]:
 
 
 def _large(tier: Tier, path: str, clock: Clock) -> Finding:
-    """An upload in parts, read back at two places."""
+    """Test a multipart upload, and read it back at two offsets."""
     block = bytes(range(256)) * (BLOCK_BYTES // 256)
     blocks = [block[n:] + block[:n] for n in range(LARGE_BYTES // BLOCK_BYTES)]
     began_s = clock.monotonic()

@@ -120,7 +120,7 @@ def try_memory_file() -> str:
 
 
 def try_fork_server(modules: list[str]) -> tuple[dict[str, str], str]:
-    """Import modules as the warm fork server does, in a process of its own: (what it leaves out and why, what went wrong or "")."""
+    """Import modules in a new process, as the fork server does. Returns the skipped modules with reasons, and an error or ""."""
     command = [sys.executable, "-c", WARM_UP, *modules]
     environment = whole_environment() | ONE_THREAD
     try:
@@ -142,7 +142,7 @@ def addresses(name: str) -> list[str]:
 
 
 def try_loopback() -> str:
-    """Listen on the loopback interface and connect to it; what went wrong, or ""."""
+    """Listen on the loopback interface and connect to it. Returns an error or ""."""
     try:
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), timeout=5.0):
             return ""
@@ -200,7 +200,7 @@ def _temporary(folder: str) -> Iterator[str]:
 
 
 def _write(fd: int, num_bytes: int, clock: Clock) -> tuple[bool, float]:
-    """(does O_DIRECT work, bytes per second with fsync). Random bytes: some file systems compress."""
+    """Return whether O_DIRECT works, and the bytes per second with fsync. The data is random, because some file systems compress."""
     block = os.urandom(BLOCK_BYTES)
     began_s = clock.monotonic()
     writer = BlockWriter(fd)

@@ -21,12 +21,12 @@ class Needs(Struct, frozen=True, kw_only=True):
 
     @property
     def disk_bytes(self) -> int:
-        """Without milestones."""
+        """The disk space needed, without milestones."""
         return (self.keep + 1) * self.state_bytes
 
 
 def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Finding:
-    """Does it fit? `held_bytes` of the slots exist already and are not in `available_bytes` any more."""
+    """Check that the slots fit in memory. `held_bytes` are already allocated, and excluded from `available_bytes`."""
     room = available_bytes + held_bytes
     seen = f"{size(needs.memory_bytes)} of memory for snapshots, {size(room)} are available"
     fits = needs.memory_bytes <= room
@@ -34,7 +34,7 @@ def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Fin
 
 
 def judge_disk(needs: Needs, free_bytes: int, stored_bytes: int = 0) -> Finding:
-    """Does it fit? `stored_bytes` lie in the folder already; at most what is needed of them makes room."""
+    """Check that the checkpoints fit on disk. `stored_bytes` already in the folder count as free, up to the amount needed."""
     room = free_bytes + min(stored_bytes, needs.disk_bytes)
     seen = f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (milestones come on top), {size(room)} are free"
     remedy = (

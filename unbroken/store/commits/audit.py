@@ -24,10 +24,10 @@ from unbroken.store.sealed import read_sealed
 
 
 class VerifyReport(Struct, frozen=True, kw_only=True):
-    """`bad` lists (path, what is wrong); `condemned` (step, generation, reason) of commits known to be damaged, which do not count.
+    """The result of `verify`. `bad` lists (path, problem).
 
-    `num_chunks` is the number of distinct chunks of uncondemned checkpoints that were read and found right. `num_quantised` of the
-    checkpoints are near what was saved, not equal to it.
+    `condemned` lists (step, generation, reason) of commits already known to be corrupt, which are not checked. `num_chunks` counts the
+    distinct chunks that verified. `num_quantised` counts the checkpoints that only approximate the saved state.
     """
 
     ok: bool
@@ -39,9 +39,9 @@ class VerifyReport(Struct, frozen=True, kw_only=True):
 
 
 def verify(tier: Tier, *lineages: str) -> VerifyReport:
-    """Read everything reachable from uncondemned commits once, and all log entries and journals. A living run may go on meanwhile.
+    """Verify all log entries, journals and objects of uncondemned commits, in all lineages.
 
-    Of several lineages one report; what they share is read once.
+    Shared objects are read once. The run may keep training meanwhile.
     """
     read = _Read()
     reports = [_verify(tier, lineage, read) for lineage in lineages]
@@ -86,7 +86,7 @@ def _verify(tier: Tier, lineage: str, read: _Read) -> VerifyReport:
 
 
 class _Audit:
-    """Findings so far. Those about a commit's objects count only while the commit is in the log: it may be pruned meanwhile."""
+    """The findings so far. Those about a commit count only if it is still in the log, because it may be pruned during the audit."""
 
     def __init__(self, tier: Tier, lineage: str, read: _Read) -> None:
         self.by_commit: dict[Key, tuple[CommitEntry, dict[str, str]]] = {}
@@ -121,7 +121,7 @@ class _Audit:
         return log
 
     def journals(self, state: LogState) -> None:
-        """Each generation's chain from its nonce on, the place of every commit in it, and the end that the next generation found."""
+        """Check each journal's hash chain, every commit's position in it, and the end that the next generation recorded."""
         for generation in state.generations:
             commits = [c for c in state.commits if c.generation == generation.number and key_of(c) not in self._condemned]
             try:
@@ -224,7 +224,10 @@ class _Audit:
         return found
 
     def _pieces(self, manifest: Manifest) -> None:
-        """Each piece from the leaves of its verified chunks; it is read when it shares a chunk, lies in a condemned pack, or is derived."""
+        """Check each piece against the leaf digests of its chunks.
+
+        A piece is read only if it shares a chunk, is in a condemned pack or is derived.
+        """
         to_read, new = [], set()
         masters = {(stored.rank, stored.piece.pointer): stored for stored in manifest.pieces if stored.derived_from is UNSET}
         for stored in manifest.pieces:
@@ -248,7 +251,7 @@ class _Audit:
         self._read.pieces |= new
 
     def _pack(self, path: str) -> dict[Packed, list[bytes]] | None:
-        """The chunks of a pack verified byte by byte; None when it is bad."""
+        """Verify every byte of a pack and return its chunks, or None if it is corrupt."""
         read = self._read
         if path not in read.packs:
             try:

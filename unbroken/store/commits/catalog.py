@@ -19,7 +19,7 @@ from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.manifests import load_manifest
 
 _WAITING = 4
-"""Manifests that were written here and may be committed by another process."""
+"""Manifests to cache that were written here and may be committed by another process."""
 
 
 class Known(NamedTuple):
@@ -31,7 +31,7 @@ class Known(NamedTuple):
 
 @dataclass
 class Seen:
-    """What was last seen of packs: the size of each, -1 for none there, and what other lineages condemn (None: not looked yet)."""
+    """The last known size of each pack (-1 if missing), and the objects that other lineages condemn (None if not yet read)."""
 
     sizes: dict[str, int] = field(default_factory=dict)
     condemned: Collection[str] | None = None
@@ -81,7 +81,7 @@ class Catalog:
         self._tables.setdefault(key, {}).update({path: locate(manifest.chunks) for path, manifest in manifests.items()})
 
     def wrote(self, path: str, manifest: Manifest) -> None:
-        """Remember a manifest that was written here, before anybody commits it; the last few are kept."""
+        """Cache a manifest that was written here and is not committed yet. Only the last few are kept."""
         self._written[path] = locate(manifest.chunks)
         for chunk in manifest.chunks:  # durable and whole, else there would be no manifest
             self._seen.sizes[chunk.pack] = max(self._seen.sizes.get(chunk.pack, -1), _end(chunk))
@@ -89,7 +89,7 @@ class Catalog:
             del self._written[next(iter(self._written))]
 
     def forget_others(self, keys: Collection[Key]) -> None:
-        """Drop what belongs to none of these commits."""
+        """Drop the cached tables of all other commits."""
         self._tables = {key: tables for key, tables in self._tables.items() if key in keys}
         self._packs = {name: packs for name, packs in self._packs.items() if name[0] in keys}
 
@@ -190,7 +190,7 @@ def manifests_of(commit: CommitEntry, node: int) -> list[ManifestRef]:
 
 
 def _size(tier: Tier, path: str) -> int:
-    """Bytes there, -1 for nothing."""
+    """Return an object's size, or -1 if it is missing."""
     try:
         return tier.size(path)
     except FileNotFoundError:
@@ -198,7 +198,7 @@ def _size(tier: Tier, path: str) -> int:
 
 
 def _end(chunk: ChunkRef) -> int:
-    """How long its pack must be at least."""
+    """Return the minimum size of the pack that holds this chunk."""
     return chunk.offset + chunk.stored_bytes
 
 

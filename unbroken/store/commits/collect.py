@@ -43,7 +43,7 @@ def withdrawn(state: LogState, keep: Keep, values: Values, spared: Mapping[Key, 
 
 
 def spare(borrowed: Iterable[Key], in_grace: Iterable[Key]) -> dict[Key, str]:
-    """What stays whatever the rules say, and why."""
+    """Return the commits that must stay regardless of the rules, with reasons."""
     return {key: "damaged; kept until a newer one is intact" for key in in_grace} | {key: "a save under way needs it" for key in borrowed}
 
 
@@ -104,7 +104,7 @@ class Collector:
         return gone if packs is None else gone + self._remove(packs) + self._tier.sweep()
 
     def foresee(self, keep: Keep, values: Values, in_grace: set[Key]) -> Forecast:
-        """What `run` would do. Changes nothing."""
+        """Return what `run` would do, without changing anything."""
         state = self._log.state
         verdicts = judge(state, keep, values, spare(self._holds.borrowed(), in_grace))
         going = [verdict.commit for verdict in verdicts if not verdict.stays]
@@ -139,7 +139,7 @@ class Collector:
         return {path for path in self._tier.list(folder) if path in rubbish or paths.origin_of(path) in older}
 
     def _needed_packs(self, state: LogState) -> set[str]:
-        """Packs of every commit left in the log; a condemned one in its grace whose manifest is damaged needs none."""
+        """Return the packs of every commit left in the log. A condemned commit whose manifest is corrupt needs none."""
         condemned = {key_of(c) for c in state.condemned}
         needed: set[str] = set()
         for commit in state.commits:

@@ -33,7 +33,7 @@ from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, Origin, read_stored
 from unbroken.store.sealed import ENCODED_FORMAT, PLAIN_FORMAT
 
 Place = tuple[str, int]
-"""Where a chunk lies: pack and offset."""
+"""A chunk's pack and offset."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class Plan:
 
     @property
     def freed_bytes(self) -> int:
-        """Of the packs that go, less what is written in their place."""
+        """The size of the packs to delete, minus the size of their replacements."""
         return sum(self.packs.values()) - self.written_bytes
 
     @property
@@ -131,7 +131,7 @@ class _Surveyor:
         return plan if plan.freed_bytes > 0 else Plan(self._held)
 
     def _upto(self, top: Place, whole: Iterable[Place]) -> Iterator[Located]:
-        """A chunk and what it is built on, down to what is stored whole."""
+        """Yield a chunk and its delta bases, down to one that is stored in full."""
         for one in self._chunks[top].chain():
             yield one
             if _place(one.ref) in whole:
@@ -221,7 +221,7 @@ class Compactor:
 
 
 def _rewritten(manifest: Manifest, moved: dict[Place, ChunkRef], plan: Plan) -> Manifest:
-    """The same manifest with its chunks where they are now."""
+    """Return the manifest with the new locations of its chunks."""
 
     def now(one: Located) -> Located:
         place = _place(one.ref)
@@ -265,6 +265,6 @@ def _aligned(num_bytes: int) -> int:
 
 
 def _width(stored: StoredPiece) -> int:
-    """Bytes of one number of a piece, for the encoding."""
+    """Return a piece's element size, for the codec."""
     width = min(8, ITEM_BYTES.get(stored.piece.dtype, 1))
     return width // 2 if stored.piece.dtype.startswith("complex") else width

@@ -102,7 +102,7 @@ def require_log(log: Log) -> None:
 
 
 def require_lineage(log: Log) -> None:
-    """NoCheckpoint when this lineage is not `main` and was never begun; it names those that are there. Refused if it is being removed."""
+    """Raise NoCheckpoint, listing the existing lineages, for an unknown branch. Raises Refused if it is being removed."""
     require_unmarked(log.tier, log.lineage)
     if log.lineage == paths.MAIN or is_begun(log.state) or log.damage:
         return
@@ -113,7 +113,7 @@ def require_lineage(log: Log) -> None:
 
 
 class OtherLineages:
-    """What the lineages besides one's own need. Logs stay open between looks: a look costs one listing and two reads for each."""
+    """The objects that other lineages need. Their logs stay open, so a refresh costs one listing and two reads each."""
 
     def __init__(self, tier: Tier, lineage: str) -> None:
         self._tier = tier
@@ -142,7 +142,7 @@ class OtherLineages:
         return found
 
     def condemned(self) -> set[str]:
-        """Objects that another lineage has found to be bad: no chunk of theirs is to be used again. What cannot be read says nothing."""
+        """Return the objects that another lineage has condemned, whose chunks must not be reused. Unreadable logs are ignored."""
         found: set[str] = set()
         with suppress(UnbrokenError):  # safe: a bad chunk is found when it is read, and a save must not fail for another lineage's sake
             for log in self._look():
@@ -197,7 +197,7 @@ class OtherLineages:
 
 
 def base_commit(step: int, generation: int, state_root: str, manifests: tuple[ManifestRef, ...]) -> CommitEntry:
-    """The commit that a branch entry speaks of, as far as it says."""
+    """Reconstruct the commit that a branch entry refers to, from the fields that the entry records."""
     return CommitEntry(
         step=step, generation=generation, manifests=manifests, state_root=state_root, size_bytes=0, journal_head="", journal_lines=0
     )

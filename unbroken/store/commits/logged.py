@@ -26,9 +26,9 @@ _FIRST_LINES = 4
 
 
 class LoggedValues:
-    """A metric's value at checkpoints. Each call reads what the journals have got since the one before: some 8 us per step.
+    """Reads a metric's values at checkpoints from the journals, incrementally, at about 8 us per step.
 
-    `loss` is the step's own unless the loop has logged another under that name.
+    `loss` is the step's loss unless the loop logged another value under that name.
     """
 
     def __init__(self, tier: Tier, lineage: str, metric: str) -> None:

@@ -45,10 +45,10 @@ LINKS = 24
 """Length of a delta chain. Loading its last weights reads all links; its first weights are exact and four times as large."""
 
 FIRST_MOMENTS = frozenset({"exp_avg", "exp_avg_diff", "grad_avg", "momentum_buffer"})
-"""Names of optimizer states that averages of gradients have in torch's optimizers."""
+"""Names of the gradient averages in torch's optimizers."""
 
 _STATE_DICTS = frozenset({"py:state_dict", "py:OrderedDict"})
-"""What holds weights in a Store's state: a module, or what its `state_dict()` gave."""
+"""The types that hold weights in a Store's state: a module, or the result of its `state_dict()`."""
 
 Group = Literal["weights", "moments"]
 _Class = tuple[Group, bool]
@@ -140,14 +140,14 @@ def in_words(loss: Loss) -> str:
 
 
 def told(commit: CommitEntry, place: str) -> list[str]:
-    """What is to be shown where a quantised checkpoint was loaded."""
+    """Return the notes to show after loading a quantised checkpoint."""
     if not isinstance(commit.loss, Loss) or is_exact(commit):
         return []
     return [f"step {commit.step} of {place} is quantised: {in_words(commit.loss)}"]
 
 
 def why_not(commit: CommitEntry) -> str:
-    """Why a quantised checkpoint is not used as it is, and what can be done."""
+    """Explain why a quantised checkpoint is not loaded by default, and how to allow it."""
     what = in_words(commit.loss) if isinstance(commit.loss, Loss) else "its error is not recorded"
     return (
         f"step {commit.step} is quantised, not what was saved ({what}). Pass allow_lossy=True, or --allow-lossy, to use it, or"
@@ -253,7 +253,7 @@ class Quantiser:
 
 
 class _Quantising(Encoder):
-    """Gives the parts of a checkpoint as they will be read, and keeps what is stored of them until their chunks are asked for."""
+    """Yields a checkpoint's parts with their quantised values, and keeps their encoded chunks until the writer asks for them."""
 
     format = QUANTISED_FORMAT
     is_parallel = False  # reading the next piece discards the chunks of this one

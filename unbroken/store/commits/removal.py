@@ -39,10 +39,10 @@ def mark(tier: Tier, lineage: str, writer: Writer) -> None:
 
 
 def only_of(tier: Tier, lineage: str) -> list[str]:
-    """Manifests, then packs, that this lineage has written or names, and no other one needs.
+    """Return the manifests, then the packs, that only this lineage needs.
 
-    Raises Damaged or Transient when it cannot be known what another one needs. The others are asked after the listing: what one of them
-    has begun to need by then is seen.
+    Raises Damaged or Transient if another lineage's needs cannot be read. Those are read after the listing, so that a reference added in
+    between is seen.
     """
     log = Log.open(tier, lineage)
     named: set[str] = set()

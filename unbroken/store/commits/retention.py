@@ -25,7 +25,7 @@ from unbroken.core.settings import whole
 from unbroken.store.logs.log import Key, is_exact, key_of, reach, visible
 
 Values = Mapping[Key, float | None]
-"""What a metric was at each checkpoint. One that is not there was not logged; None: that cannot be known, and so the checkpoint stays."""
+"""A metric's value at each checkpoint. A missing key means that it was not logged. None means unknown, and keeps the checkpoint."""
 
 Why = dict[Key, list[str]]
 
@@ -33,7 +33,7 @@ _BEST = re.compile(r"(.+?)(?:\s+((?i:min|max)))?(?:\s+(\d{1,9}))?")
 
 
 class Verdict(NamedTuple):
-    """What becomes of one commit, and why."""
+    """Whether a commit is kept, and why."""
 
     commit: CommitEntry
     stays: bool
@@ -41,9 +41,9 @@ class Verdict(NamedTuple):
 
 
 def judge(state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]) -> tuple[Verdict, ...]:
-    """The verdict on every commit of a log, in the order of steps. `values`: of the metric of `keep.best`; `spared`: must stay anyway.
+    """Decide which commits to keep, in step order. `values` are those of the `keep.best` metric, and `spared` commits always stay.
 
-    Commits from before a fresh start are another history: they stay until somebody removes them on purpose.
+    Commits from before a fresh start belong to another history, and stay until the user removes them.
     """
     seen = visible(state, lossy=True)
     why: Why = {key_of(commit): [] for commit in state.commits}
@@ -97,7 +97,7 @@ def _every(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
 
 
 def _hourly(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
-    """From the newest step back: steps are in order whatever the clocks said. One without a time belongs to no hour."""
+    """Keep one commit per hour, going back in step order, which does not depend on clocks. Commits without a time are skipped."""
     hours: set[str] = set()
     for commit in reversed(seen):
         hour = _hour(commit.time)
@@ -107,7 +107,7 @@ def _hourly(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
 
 
 def _hour(time: str) -> str:
-    """Such as 2026-01-31T13Z; "" for what is no time."""
+    """Return the hour of a timestamp, such as 2026-01-31T13Z, or "" if it is invalid."""
     try:
         at = datetime.fromisoformat(time)
         return f"{at if at.tzinfo is None else at.astimezone(timezone.utc):%Y-%m-%dT%HZ}"
@@ -153,7 +153,7 @@ def hours(value: Any) -> int:
 
 
 def best(value: Any) -> Best:
-    """A check of `keep_best`: a metric's name, then "min" (if left out) or "max", then how many."""
+    """Parse `keep_best`: a metric's name, then optionally "min" (the default) or "max", then a count."""
     match = _BEST.fullmatch(value.strip()) if isinstance(value, str) else None
     if match is None or match[1] in ("min", "max") or (match[3] is not None and int(match[3]) < 1):
         raise ValueError('give the name of a logged metric, then "min" or "max", then how many, such as "val_loss" or "accuracy max 3"')
@@ -169,7 +169,7 @@ CHECKS: Mapping[str, Callable[[Any], Any]] = {"keep": newest, "keep_every": to_s
 
 
 def rules(given: Mapping[str, Any]) -> Keep:
-    """The rules from options by name; None is not given. ValueError names the option and the remedy."""
+    """Build retention rules from options, ignoring None. Raises ValueError for a bad option."""
     found: dict[str, Any] = {}
     for name, value in given.items():
         if value is None:

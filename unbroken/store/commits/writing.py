@@ -43,7 +43,7 @@ AHEAD_BYTES = 16 << 20
 
 
 class ShareWriter:
-    """The writing half of a repository. Each call ends the hold that it is given, which the repository has begun."""
+    """The writing side of a repository. Each call ends the hold that the repository passes to it."""
 
     def __init__(self, tier: Tier, nonces: Nonces, holds: Holds, lock: threading.RLock) -> None:
         self._tier = tier
@@ -215,7 +215,7 @@ def _manifest(
 
 
 def _moved(stored: StoredPiece, by: int) -> StoredPiece:
-    """The same piece where its chunks have numbers that are greater by `by`."""
+    """Return the piece with its chunk indices shifted by `by`."""
     if not by:
         return stored
     return msgspec.structs.replace(stored, extents=tuple(Extent(e.chunk + by, e.offset, e.length) for e in stored.extents))

@@ -36,7 +36,7 @@ class Ends:
 
     @property
     def newest(self) -> CommitEntry | None:
-        """The newest checkpoint there, as far as is known."""
+        """The newest checkpoint known to be at the destination."""
         return next(reversed(visible(self._there.state)), None)
 
     def due(self, cadence: Cadence, *, at_once: bool) -> CommitEntry | None:

@@ -50,18 +50,18 @@ _OBJECTS_AT_ONCE, _BLOCKS_AT_ONCE = 3, 4
 
 
 class Passed(Exception):
-    """There is nothing to copy any more: the checkpoint is there already, or its history has been left behind."""
+    """The copy is unnecessary: the destination already has the checkpoint, or its history was abandoned."""
 
 
 @dataclass(frozen=True)
 class Cadence:
-    """How often a checkpoint is copied: all of them as far as it keeps up, or after so many steps, or seconds between their commits."""
+    """The interval between backups, in steps or in seconds between commits. Without one, every checkpoint is copied if time allows."""
 
     steps: int | None = None
     seconds: float | None = None
 
     def is_due(self, commit: CommitEntry, last: CommitEntry | None) -> bool:
-        """Is it time to copy `commit`, when `last` is the newest there?"""
+        """Return True if `commit` is due for a backup, given the `last` one at the destination."""
         if last is None or (self.steps is None and self.seconds is None):
             return True
         if self.steps is not None:
@@ -74,9 +74,9 @@ class Cadence:
 
 
 def next_to_copy(source: LogState, there: LogState, cadence: Cadence, *, at_once: bool = False) -> CommitEntry | None:
-    """The checkpoint to copy next: the newest if it is due, else the newest milestone that is missing there. None: nothing.
+    """Return the newest checkpoint if it is due, else the newest milestone missing at the destination, else None.
 
-    What a newer one has overtaken is not copied any more. `at_once`: the newest is due whatever the cadence says.
+    Older ordinary checkpoints are skipped. With `at_once`, the newest is due regardless of the interval.
     """
     commits = visible(source)
     done = {key_of(commit): commit.milestone for commit in there.commits}
@@ -373,7 +373,7 @@ def candidates(local: LogState, copy: LogState) -> list[CommitEntry]:
 
 
 def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
-    """Do the manifests verify, and are the packs there and long enough? Reads no data."""
+    """Return True if the manifests verify and the packs exist with sufficient sizes. Reads no data."""
     try:
         manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
         check_cut(manifests)
@@ -388,7 +388,7 @@ def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
 
 
 def fault_of_pack(tier: Tier, path: str, manifests: Iterable[Manifest]) -> str:
-    """What is wrong with a pack or with what manifests expect of it, "" if nothing. Cost: one read of it."""
+    """Read a pack and check it against the manifests. Returns the problem, or ""."""
     try:
         parts = PackParts(tier, path)
         _require_chunks(parts, path, manifests)

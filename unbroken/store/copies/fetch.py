@@ -82,7 +82,7 @@ def bring_back(folder: Folder, url: str, say: Callable[[str], None]) -> Found:
 
 
 def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]) -> Found:
-    """Repair one damaged checkpoint of the folder from the copy; no notes where that cannot be done."""
+    """Repair one corrupt checkpoint from the backup. The result has no notes if that is impossible."""
     say(f"step {commit.step} is damaged and is being repaired from the copy in {url}")
     work = Repair(tier_at(folder.directory), tier_at(url, RETRY_S), folder.lineage, folder.writer, folder.clock)
     try:
@@ -99,7 +99,7 @@ def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], Non
 
 
 def _look(folder: Folder) -> _Local:
-    """What lies in the folder. ForeignFolder, NewerFormat as for any start."""
+    """Inspect the folder. Raises ForeignFolder or NewerFormat, as any start does."""
     tier: Tier = tier_at(folder.directory)
     facts: RunFacts | None = None
     with suppress(Damaged):  # run.json is bad or missing, and its checkpoints are there: it can be brought back, too

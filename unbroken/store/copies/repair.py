@@ -20,7 +20,7 @@ from unbroken.store.tiers.choose import name_of
 
 
 class Fault(Struct, frozen=True, kw_only=True):
-    """A damaged or missing object, and what is wrong with it. `why` it could not be repaired, "" if it was or, in a dry run, would be."""
+    """A corrupt or missing object and its problem. `why` explains a failed repair, and is "" otherwise."""
 
     path: str
     reason: str
@@ -51,7 +51,7 @@ class Repair:
 
     @property
     def written_bytes(self) -> int:
-        """Bytes put back so far."""
+        """Bytes repaired so far."""
         return self._carrier.sent_bytes
 
     def mend(self, commit: CommitEntry) -> bool:

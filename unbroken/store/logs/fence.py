@@ -13,7 +13,7 @@ from unbroken.store.logs.log import Key, branch_of, key_of, newest_number, reach
 
 
 class Base(NamedTuple):
-    """What a new generation continues from."""
+    """The state that a new generation resumes from."""
 
     source: str
     step: int
@@ -47,14 +47,14 @@ def check_writer(state: LogState, share: Share, opened: int | None) -> None:
 
 
 def check_borrowed(state: LogState, step: int, borrowed: set[Key]) -> None:
-    """Are the commits whose chunks a snapshot reuses still there? Raises Transient."""
+    """Raise Transient if a commit whose chunks a snapshot reuses is no longer visible."""
     lost = borrowed - {key_of(c) for c in visible(state)}
     if lost:
         raise Transient(f"step {step} reuses chunks of step {min(lost)[0]}, which was withdrawn meanwhile: write it again")
 
 
 def check_base(state: LogState, base: Base, basis: int, seen: tuple[CommitEntry, ...]) -> None:
-    """May a generation be opened on this base, chosen when `seen` was visible? Raises Transient when the choice has to be made again."""
+    """Raise Transient if this base, chosen when `seen` was visible, must be chosen again."""
     newest, now = newest_number(state), visible(state, lossy=True)  # whether a quantised one may be the base is asked before
     if base.source == "branch":
         branch = branch_of(state)
@@ -84,7 +84,7 @@ def check_basis(state: LogState, basis: int, what: str) -> None:
 
 
 def check_collector(state: LogState, opened: int | None) -> None:
-    """May this process delete? Raises Fenced unless it opened the newest generation."""
+    """Raise Fenced unless this process opened the newest generation. Only that process may delete."""
     newest = newest_number(state)
     if opened is None or newest != opened:
         mine = "has opened no generation" if opened is None else f"opened generation {opened}"

@@ -21,7 +21,7 @@ class Hold:
 
 
 class Holds:
-    """Writes under way and written manifests that wait for their commit; `doomed` are objects that no commit will ever name."""
+    """Tracks writes in progress and manifests that await their commit. `doomed` objects will never be committed."""
 
     def __init__(self) -> None:
         self.doomed: set[str] = set()
@@ -30,7 +30,7 @@ class Holds:
         self._abandoned: set[str] = set()
 
     def begin(self, hold: Hold) -> None:
-        """A write starts; until it ends it may borrow from every commit in `hold.borrowed`."""
+        """Start a write. Until it ends, it may reuse chunks of every commit in `hold.borrowed`."""
         self._under_way.append(hold)
 
     def end(self, hold: Hold, manifest: str | None) -> None:
@@ -69,7 +69,7 @@ class Holds:
         self._abandoned.update(objects)
 
     def give_up(self, manifests: Iterable[str]) -> None:
-        """These manifests will not be committed."""
+        """Record that these manifests will not be committed."""
         for path in manifests:
             hold = self._written.pop(path, None)
             if hold is not None:
@@ -85,7 +85,7 @@ class Holds:
         return {key for hold in self._all() for key in hold.borrowed}
 
     def own(self) -> set[str]:
-        """Objects that must stay though no commit names them."""
+        """Return the objects that must stay although no commit references them yet."""
         return {path for hold in self._all() for path in hold.own}
 
     def _all(self) -> list[Hold]:

@@ -60,7 +60,7 @@ def next_chain(chain: str, record: bytes) -> str:
 
 
 class JournalWriter:
-    """The one writer of a generation's journal. `add` is memory only and never waits for a `sync` that another thread has begun."""
+    """The only writer of a generation's journal. `add` only buffers, and never waits for another thread's `sync`."""
 
     def __init__(self, tier: Tier, lineage: str, generation: int, nonce: str) -> None:
         self.head = first_chain(generation, nonce)
@@ -73,7 +73,7 @@ class JournalWriter:
         self._is_sure = False
 
     def add(self, record: Record) -> None:
-        """Append one record. ValueError when it is longer than a line may be; Permanent when 64 MiB wait because no sync succeeds."""
+        """Append one record. Raises ValueError if it is too long, and Permanent if 64 MiB are buffered because syncs keep failing."""
         raw = msgspec.json.encode(record)
         if len(raw) > MAX_JOURNAL_LINE_BYTES - 128:
             raise ValueError(f"a journal record of {len(raw)} bytes; at most {MAX_JOURNAL_LINE_BYTES - 128}: shorten its facts")
@@ -105,7 +105,7 @@ class JournalWriter:
             self._is_sure = True
 
     def _compare_size(self) -> None:
-        """Lines must join exactly where the last durable one ended: not onto another writer's file, not onto half a line."""
+        """Check that the file ends where the last durable line did, and not in a partial line or another writer's lines."""
         try:
             there = self._tier.size(self._path)
         except FileNotFoundError:
@@ -208,7 +208,7 @@ def clone_journal(tier: Tier, lineage: str, target: str, generation: int, nonce:
 
 
 def _before_zeros(tier: Tier, path: str, size_bytes: int) -> int:
-    """Where the first zero byte lies in what the last append may have written; the size where there is none."""
+    """Return the offset of the first zero byte in the range that the last append may have written, or the size if there is none."""
     for offset in range(max(0, size_bytes - _MAX_WAITING_BYTES - 2 * MAX_JOURNAL_LINE_BYTES), size_bytes, _BLOCK_BYTES):
         found = tier.read(path, offset, min(_BLOCK_BYTES, size_bytes - offset)).find(b"\0")
         if found >= 0:

@@ -38,10 +38,10 @@ RECENT_GENERATIONS = 16
 _MAX_LOST_SLOTS = 1000
 _MAX_PRUNED = 1024
 _NEVER = 10**17
-"""No log has so many entries."""
+"""An entry number that no log reaches."""
 
 Key = tuple[int, int]
-"""(step, generation): what names a commit."""
+"""A commit's (step, generation)."""
 
 
 def key_of(entry: CommitEntry | CondemnEntry) -> Key:
@@ -55,7 +55,7 @@ def newest_generation(state: LogState) -> Generation | None:
 
 
 def newest_number(state: LogState) -> int:
-    """Its number, -1 when none was opened."""
+    """Return the newest generation's number, or -1 if there is none."""
     newest = newest_generation(state)
     return -1 if newest is None else newest.number
 
@@ -72,9 +72,9 @@ def replay_of(state: LogState) -> int | None:
 
 
 def reach(state: LogState, newest: int | None = None, limit: int = sys.maxsize) -> dict[int, int]:
-    """For each generation of the surviving lineage, the last step that counts: a child's base cuts off what its ancestors did later.
+    """Return the last valid step of each generation in the surviving lineage. A child's base step cuts off its ancestors' later steps.
 
-    With `newest` and `limit`, as it was when generation `newest` stood at step `limit`: what a branch taken there descends from.
+    With `newest` and `limit`, return the ancestry of a branch taken from generation `newest` at step `limit`.
     """
     by_number = {g.number: g for g in state.generations}
     current = newest_generation(state) if newest is None else by_number.get(newest)
@@ -92,11 +92,11 @@ def is_exact(commit: CommitEntry) -> bool:
 
 
 def visible(state: LogState, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
-    """The commits a reader may use, ascending by step: on the surviving lineage, not condemned, not pruned, one per step.
+    """Return the usable commits in step order: one per step, in the surviving lineage, and neither condemned nor pruned.
 
-    What is not exact only where `lossy` asks for them: whoever does not know of them must not take one for the state that was saved.
-    The order of entries does not matter: a commit of an ancestor up to its child's base counts also when it was written after the child
-    was opened. Within one step the newest generation wins.
+    Quantised commits are included only with `lossy`, so that no caller mistakes one for the saved state. The order of log entries does not
+    matter: an ancestor's commit up to its child's base counts even if it was written after the child opened. Within a step, the newest
+    generation wins.
     """
     gone = {key_of(c) for c in state.condemned} | set(state.pruned)
     limits = reach(state)
@@ -110,7 +110,7 @@ def visible(state: LogState, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
 
 
 def fold(state: LogState, line: LogEntry) -> LogState:
-    """The state after one more entry. The lineage table that each entry carries makes up for lost generation entries."""
+    """Apply one entry to the state. Each entry carries the lineage table, which makes up for lost generation entries."""
     entry = line.entry
     generations = {g.number: g for g in (*line.lineage, *state.generations)}
     commits, condemned, pruned, branch = state.commits, state.condemned, state.pruned, state.branch
@@ -139,7 +139,7 @@ class Heads:
         self._found: dict[int, str] = {}
 
     def see(self, line: LogEntry) -> None:
-        """Note what one entry says; of several for one generation the first counts."""
+        """Record one entry. The first entry for a generation counts."""
         if isinstance(line.entry, GenerationEntry):
             self._found.setdefault(line.entry.generation.number, line.entry.parent_head)
 
@@ -182,7 +182,7 @@ class Log:
                 self._pass_over(e)
 
     def is_there(self) -> bool:
-        """False when the newest entry read is not in the folder any more, or is another: the log was put back to an earlier copy."""
+        """Return False if the newest entry read is missing or different now, because the log was reverted to an earlier copy."""
         if not self._previous:
             return True
         try:
@@ -191,9 +191,9 @@ class Log:
             return False
 
     def append(self, entry: Entry, *, writer: Writer, clock: Clock, check: Callable[[LogState], None]) -> LogEntry:
-        """Write `entry` after `check` has agreed to it; it is durable on return.
+        """Append `entry` durably, if `check` does not raise Fenced.
 
-        A slot lost to another writer is read, and `check` (raises Fenced when the entry may no longer be written) is asked again.
+        If another writer takes the position first, its entry is read and `check` is called again.
         """
 
         def make(state: LogState) -> Entry:
@@ -219,7 +219,7 @@ class Log:
         raise Transient(f"{self._path(self.head + 1)}: lost {_MAX_LOST_SLOTS} slots to other writers")
 
     def audit(self, see: Callable[[LogEntry], None] = lambda line: None) -> list[tuple[str, str]]:
-        """Read every entry and compare each with what its successor says of it: (path, what is wrong). `see` gets the whole ones."""
+        """Check every entry against its successor's digest, and return (path, problem) pairs. Valid entries are passed to `see`."""
         bad: dict[str, str] = {}
         before: str | None = None
         for n in self._numbers(bad):
@@ -251,7 +251,7 @@ class Log:
             following = span.stop
 
     def journal_heads(self) -> dict[int, str]:
-        """For each generation but the newest, the end of its journal as the next one found it; "" if that is not recorded. Reads all."""
+        """Return the end of each journal but the newest, as the next generation recorded it, or "". Reads the whole log."""
         heads = Heads()
         self.audit(heads.see)
         return heads.by_generation(self.state)
@@ -321,7 +321,7 @@ class Log:
                     self._pass_over(e)
 
     def _start(self, spans: list[range]) -> None:
-        """Begin at the newest entry whose summary can be read; what precedes it is not read."""
+        """Start from the newest entry with a readable summary, without reading earlier entries."""
         for span in reversed(spans):
             head = span.stop - 1
             for n in range(head - head % LOG_SUMMARY_EVERY, max(span.start - 1, 0), -LOG_SUMMARY_EVERY):

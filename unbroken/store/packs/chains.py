@@ -21,7 +21,7 @@ class Located(NamedTuple):
     base: Located | None = None
 
     def chain(self) -> Iterator[Located]:
-        """This one, then its base, and so on."""
+        """Yield this chunk, then its delta base, and so on."""
         at: Located | None = self
         while at is not None:
             yield at
@@ -29,7 +29,7 @@ class Located(NamedTuple):
 
     @property
     def depth(self) -> int:
-        """How many others have to be read first."""
+        """The number of bases that must be read first."""
         return sum(1 for _ in self.chain()) - 1
 
     @property

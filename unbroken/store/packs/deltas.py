@@ -86,7 +86,7 @@ class Remembered:
 
 
 class _Old(NamedTuple):
-    """A piece of the checkpoint before: its chunks by number, and where each begins in it."""
+    """A piece of the previous checkpoint: its chunk indices, and each chunk's offset in it."""
 
     stored: StoredPiece
     numbers: list[int]
@@ -137,7 +137,7 @@ class Encoder:
         return chunk._replace(codec=encoded.codec, stored=encoded.data), located
 
     def base(self, place: Place) -> tuple[Located, memoryview] | tuple[None, None]:
-        """The chunk of the same place in the checkpoint before, and its bytes, which the next call overwrites; none where there is none."""
+        """Return the previous checkpoint's chunk at the same position and its bytes, or None. The next call overwrites the bytes."""
         found = self._base(place)
         data = None if found is None else found.exact()
         return (None, None) if found is None or data is None else (found.located, data)
@@ -153,7 +153,7 @@ class Encoder:
 
 
 class _Base:
-    """One chunk of the checkpoint before, to be made a difference from."""
+    """A chunk of the previous checkpoint that serves as a delta base."""
 
     def __init__(self, old: _Old, nth: int, remembered: Remembered | None, room: Room) -> None:
         self.number = old.numbers[nth]

@@ -20,16 +20,16 @@ LEAST_BYTES = 256
 """A smaller copy is not worth its record."""
 
 _MAX_TRIES = 4
-"""Masters that are compared with one copy as a whole: more than one have the same sample where numbers are constant, or zero."""
+"""Masters to compare in full with one copy. Several can have the same fingerprint if their values are constant."""
 
 Place = tuple[int | None, str]
 """Rank and pointer."""
 
 
 class Copies:
-    """Finds the masters of copies while their pieces are laid out: `look` at each piece, then ask for the `late` ones.
+    """Finds the float32 masters of half-precision copies. Call `look` for each piece, then read the `late` ones.
 
-    Cost: 10 us per piece of a shape of which there is a copy; 0.2 s (bfloat16) to 0.5 s per GB of master.
+    Costs 10 us per piece whose shape matches a copy, and 0.2 s (bfloat16) to 0.5 s per GB of masters.
     """
 
     def __init__(self, parts: Iterable[tuple[int | None, AnyPart]]) -> None:
@@ -67,7 +67,7 @@ def _is_master(piece: Piece) -> bool:
 
 
 def by_master(pieces: Iterable[StoredPiece]) -> dict[Place, list[StoredPiece]]:
-    """Those of the pieces that are copies, by their masters."""
+    """Group the derived pieces by their master."""
     found: dict[Place, list[StoredPiece]] = {}
     for stored in pieces:
         if stored.derived_from is not UNSET:
@@ -76,7 +76,7 @@ def by_master(pieces: Iterable[StoredPiece]) -> dict[Place, list[StoredPiece]]:
 
 
 def check_derived(manifest: Manifest, path: str) -> None:
-    """Raises Damaged for a copy whose record cannot be right: without master, of another shape or type, or with bytes of its own."""
+    """Raise Damaged for a derived piece that has no master, a different shape, a wrong dtype, or bytes of its own."""
     copies = by_master(manifest.pieces)
     if not copies:
         return

@@ -21,7 +21,7 @@ _MANY_CHUNKS = 1000
 
 
 def is_large(size_bytes: int) -> bool:
-    """Has a piece of this size chunks of its own?"""
+    """Return True if a piece of this size gets chunks of its own."""
     return size_bytes > SMALL_PIECE_BYTES
 
 
@@ -30,10 +30,10 @@ Look = Callable[[Piece, Buffer], str]
 
 
 class Layout:
-    """Iterating yields each distinct chunk once, in order; afterwards `pieces` tells where every piece went.
+    """Lays pieces out in chunks. Iterating yields each distinct chunk once, in order.
 
-    `faults` are then the findings of `look`, each once. `is_fine`: there are so many chunks that tables of them take room. With `derive`
-    exact half-precision copies of float32 pieces get no chunks.
+    Afterwards, `pieces` has each piece's location and `faults` the distinct findings of `look`. `is_fine` is True if the chunk tables are
+    large. With `derive`, exact half-precision copies of float32 pieces get no chunks.
     """
 
     def __init__(

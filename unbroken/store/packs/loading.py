@@ -34,7 +34,7 @@ AHEAD_BYTES = 16 << 20
 """From this size on chunks are read by several threads."""
 
 OWN_PAGES_BYTES = 256 << 10
-"""From this size on a piece gets memory of its own, in whole pages, and nothing is copied afterwards."""
+"""A piece of at least this size is read into pages of its own, so that it needs no further copy."""
 
 _CACHED_CHUNKS = 2
 
@@ -72,7 +72,7 @@ def _name(stored: StoredPiece) -> Place:
 
 
 def _halved(copy: StoredPiece, master: StoredPiece, data: Buffer, chunks: Sequence[ChunkRef]) -> Buffer:
-    """A copy made of its master's bytes, verified by its own digest."""
+    """Derive a copy from its master's bytes, and verify it against its own digest."""
     assert copy.derived_from is not UNSET
     memory = fresh(copy.size_bytes) if copy.size_bytes >= OWN_PAGES_BYTES else bytearray(copy.size_bytes)
     view = memoryview(memory)[: copy.size_bytes]
@@ -186,7 +186,7 @@ class Chunks:
                 self._tier = tier
 
     def get(self, number: int) -> Read:
-        """The chunk; one that is a difference costs its whole chain, bases first."""
+        """Read a chunk. For a delta, this reads its whole chain, bases first."""
         if number not in self._kept:
             self._keep(number, self._read(number))
         self._kept.move_to_end(number)
@@ -239,7 +239,7 @@ class Chunks:
 
 
 def _chain(refs: Sequence[ChunkRef], number: int) -> list[ChunkRef]:
-    """A chunk and what it is a difference from, bases first."""
+    """Return a chunk's delta chain, bases first."""
     chain = [refs[number]]
     while (base := chain[-1].base) is not UNSET:
         chain.append(refs[base])
@@ -247,7 +247,7 @@ def _chain(refs: Sequence[ChunkRef], number: int) -> list[ChunkRef]:
 
 
 def _ranges(refs: Sequence[ChunkRef], numbers: Iterable[int]) -> Iterator[Range]:
-    """What is read for these chunks; those that claim too much are refused when their turn comes."""
+    """Yield the byte ranges to read for these chunks. An oversized chunk is rejected when it is reached."""
     for number in numbers:
         for ref in _chain(refs, number):
             if 0 < ref.stored_bytes <= MAX_CHUNK_BYTES:
@@ -284,7 +284,7 @@ def _is_repeating(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
 
 
 def _streamed_digest(stored: StoredPiece, chunks: Chunks) -> str:
-    """The digest of a piece without its bytes in one place."""
+    """Compute a piece's digest without assembling it in memory."""
     leaves, rest = [], bytearray()
     for extent in stored.extents:
         rest += memoryview(chunks.get(extent.chunk).data)[extent.offset : extent.offset + extent.length]

@@ -172,7 +172,7 @@ def kind_of_manifests(manifests: Sequence[Manifest]) -> Literal["full", "increme
 
 
 def is_cut_at_leaves(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
-    """True when the piece is a row of whole chunks, all but the last of whole leaves: then their leaves are the piece's."""
+    """Return True if the piece consists of whole chunks that end at leaf boundaries, so that their leaves are the piece's leaves."""
     sizes = [chunks[e.chunk].raw_bytes for e in stored.extents]
     whole = all(e.length == size for e, size in zip(stored.extents, sizes, strict=True))
     return bool(sizes) and whole and all(size % LEAF_BYTES == 0 for size in sizes[:-1])

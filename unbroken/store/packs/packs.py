@@ -32,7 +32,7 @@ from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, SQUEEZED_FORMAT, c
 
 ALIGN_BYTES = 4096
 MAX_CHUNK_BYTES = 32 << 20
-"""No chunk is larger, in memory or stored: a lying size must not make us allocate."""
+"""The largest chunk, raw or stored. Bounds the allocation that a corrupt size can cause."""
 
 _MAGIC = b"unbroken/pack\0\0\0"
 _END = b"unbr/end"
@@ -42,7 +42,7 @@ _MAX_FOOTER_BYTES = 64 << 20
 
 
 class Place(NamedTuple):
-    """Where a chunk belongs: the `nth` of a piece of one rank, or of all (None)."""
+    """The position of a chunk: the `nth` of a piece that belongs to one rank, or to all (None)."""
 
     rank: int | None
     piece: Piece
@@ -50,9 +50,9 @@ class Place(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """Bytes on their way into a pack. `number` is the chunk's place in its manifest; `place` None: small pieces share it.
+    """A chunk to write. `number` is its index in the manifest, and `place` is None if small pieces share it.
 
-    `stored` is what is written in place of `data`, by `codec`; None: `data` itself. `raw_bytes`: size of `data` where that is not at hand.
+    `stored` is the encoding of `data` by `codec`, or None to write `data` itself. `raw_bytes` gives the size if `data` is absent.
     """
 
     number: int
@@ -94,7 +94,7 @@ class Read(NamedTuple):
 
 
 def chunk_leaves(data: Buffer) -> list[bytes]:
-    """Leaf digests of a chunk; `join_leaves` makes its id of them."""
+    """Return a chunk's leaf digests. `join_leaves` turns them into its id."""
     view = memoryview(data).cast("B")
     return [leaf_digest(view[i : i + LEAF_BYTES]) for i in range(0, max(1, len(view)), LEAF_BYTES)]
 
@@ -102,9 +102,9 @@ def chunk_leaves(data: Buffer) -> list[bytes]:
 def write_packs(
     tier: Tier, chunks: Iterator[Chunk], origin: Origin, new_path: Callable[[], str], number: int = PLAIN_FORMAT
 ) -> dict[int, ChunkRef]:
-    """Store all chunks, in packs of about PACK_BYTES, durable on return; where each lies, by number. Memory: one chunk at a time.
+    """Write all chunks durably, in packs of about PACK_BYTES, and return their locations by index. Holds one chunk at a time.
 
-    `number`: the format of the packs; encoded chunks need sealed.ENCODED_FORMAT, and from SQUEEZED_FORMAT on footers are small.
+    `number` is the packs' format. Encoded chunks need sealed.ENCODED_FORMAT, and footers are compressed from SQUEEZED_FORMAT on.
     """
     refs: dict[int, ChunkRef] = {}
     waiting = next(chunks, None)
@@ -154,9 +154,9 @@ class _Body:
 
 
 def read_chunk(tier: Tier, ref: ChunkRef, base: Buffer | None = None) -> Read:
-    """A chunk's raw bytes, verified; `base` are those of the chunk that it is a difference from.
+    """Read and verify a chunk's raw bytes. For a delta, `base` holds the bytes of its base.
 
-    Raises Damaged naming the pack; Transient when trying again may help.
+    Raises Damaged with the pack's name, or Transient if a retry may help.
     """
     if not (0 < ref.raw_bytes <= MAX_CHUNK_BYTES and 0 < ref.stored_bytes <= MAX_CHUNK_BYTES):
         raise Damaged(ref.pack, f"chunk at {ref.offset} claims {ref.stored_bytes} stored and {ref.raw_bytes} raw bytes")
@@ -182,20 +182,20 @@ def read_stored(tier: Tier, ref: ChunkRef) -> Buffer:
 
 
 BLOCK_BYTES = 4 << 20
-"""Chunks of a whole pack are read together up to this size: small ones must not cost a request each."""
+"""When reading a whole pack, chunks are fetched together up to this size, so that small ones do not cost a request each."""
 
 
 def audit_pack(tier: Tier, path: str) -> dict[Packed, list[bytes]]:
-    """Verify every byte of a pack; its chunks and the leaf digests of their stored bytes. Raises Damaged at the first fault."""
+    """Verify every byte of a pack, and return its chunks with the leaf digests of their stored bytes. Raises Damaged at the first fault."""
     frame = _Frame(tier, path)
     return {line: read.leaves for line, read in _verified(tier, path, frame)}
 
 
 class PackParts:
-    """The bytes of a pack in order, as often as one iterates, each verified before it is given. Damaged at the first fault.
+    """A reusable iterable over a pack's bytes, which verifies each part before yielding it and raises Damaged otherwise.
 
-    Every fault of header or footer is found before the first byte is given. `lines` are those of the footer. Memory: `at_once` + 1 times
-    BLOCK_BYTES, or the largest chunk; so many reads are made at once.
+    The header and footer are verified before the first byte. `lines` are the footer's entries. Up to `at_once` reads run concurrently, and
+    memory is `at_once + 1` times BLOCK_BYTES or the largest chunk.
     """
 
     def __init__(self, tier: Tier, path: str, at_once: int = 1) -> None:
@@ -227,7 +227,7 @@ class _Frame:
 
 
 def _verified(tier: Tier, path: str, frame: _Frame, at_once: int = 1) -> Iterator[tuple[Packed, Read]]:
-    """Each chunk as it is stored, and what lies between them is zero."""
+    """Yield each stored chunk after verifying it, and check that the padding between chunks is zero."""
     blocks = _blocks(path, frame)
     for start, lines, data in side_by_side(blocks, lambda block: (*block, memoryview(_read(tier, path, *_span(*block)))), at_once):
         end = start
@@ -264,7 +264,7 @@ def _blocks(path: str, frame: _Frame) -> list[tuple[int, list[Packed]]]:
 
 
 def _span(start: int, lines: list[Packed]) -> tuple[int, int]:
-    """Offset and length of what holds these chunks."""
+    """Return the offset and length of the range that holds these chunks."""
     return start, lines[-1].offset + lines[-1].stored_bytes - start
 
 

@@ -13,9 +13,9 @@ from unbroken.store.packs.packs import ALIGN_BYTES
 
 @dataclass(frozen=True)
 class Part:
-    """A piece and its bytes, little-endian and contiguous, which must not change while they are written.
+    """A piece and its little-endian, contiguous bytes, which must not change during the write.
 
-    `ready` returns when they are there, or raises; None: they are.
+    If `ready` is set, it blocks until the bytes are available, or raises.
     """
 
     piece: Piece
@@ -56,8 +56,9 @@ class Grain(NamedTuple):
     shared_bytes: int = CHUNK_BYTES
 
     def own_bytes(self, size: int) -> int:
-        """Size of the chunks of a piece of `size` bytes: `most`, or below that a power of two, or where that is too fine the piece in equal
-        parts of at least `least`.
+        """Return the chunk size for a piece of `size` bytes.
+
+        It is `most` or a smaller power of two. If that would be too small, the piece is split into equal parts of at least `least`.
         """
         wanted = 1 << (-(-size // self.num) - 1).bit_length()
         if wanted > self.least_bytes or self.least_bytes == self.most_bytes:
@@ -67,10 +68,10 @@ class Grain(NamedTuple):
 
 
 FINE = Grain(30 * ALIGN_BYTES, LEAF_BYTES, 32, 2 * SMALL_PIECE_BYTES)
-"""For shards: a rank of another mesh needs some rows of them, and can verify nothing smaller than a chunk. Tables: 100 bytes each."""
+"""For shards. A rank on another mesh reads only some rows, and a chunk is the smallest unit that it can verify."""
 
 LEAVES = Grain(LEAF_BYTES, LEAF_BYTES)
-"""For whole tensors of which ranks read some rows: as fine as differences and reading into place allow."""
+"""For whole tensors of which ranks read some rows. This is the smallest size that deltas and in-place reads allow."""
 
 
 AnyPart = Part | LatePart

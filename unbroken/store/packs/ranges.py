@@ -16,7 +16,7 @@ Array = np.ndarray[Any, Any]
 
 
 def spans(stored: StoredPiece, place: Box, box: Box) -> Iterator[tuple[int, int, int]]:
-    """(chunk, start, end) of the bytes of those rows of a piece, which lies at `place`, that hold `box`, in order."""
+    """Yield (chunk, start, end) for the rows that contain `box`, in a piece that covers the box `place`."""
     size = stored.size_bytes
     first, last = 0, size
     if place.shape:
@@ -32,9 +32,9 @@ def spans(stored: StoredPiece, place: Box, box: Box) -> Iterator[tuple[int, int,
 
 
 def cut(rows: bytearray, place: Box, box: Box, item: int) -> Array:
-    """Out of the bytes of the rows that hold `box`, with `item` bytes per element, those of the box itself.
+    """Copy `box` out of the rows that contain it, with `item` bytes per element.
 
-    An array of the box's shape with one more dimension for the bytes of an element; it owns its memory.
+    The result has the box's shape, and one more dimension for the bytes of an element.
     """
     if not place.shape:
         return np.frombuffer(rows, np.uint8)

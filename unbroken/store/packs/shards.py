@@ -22,7 +22,7 @@ _MAX_ELEMENTS = 1 << 62
 
 
 def box_of(piece: Piece) -> Box | None:
-    """Where a shard lies in its tensor; None for a piece that is no shard."""
+    """Return a shard's box in its tensor, or None if the piece is not a shard."""
     return None if piece.offsets is UNSET else Box(piece.offsets, piece.shape)
 
 
@@ -53,7 +53,7 @@ def shard_pointer(tensor: str, offsets: Sequence[int]) -> str:
 
 
 def check_shard(stored: StoredPiece, path: str) -> None:
-    """Raises Damaged for a shard that lies outside its tensor or is named otherwise."""
+    """Raise Damaged for a shard that lies outside its tensor or whose name does not match its offsets."""
     piece = stored.piece
     if piece.offsets is UNSET and piece.global_shape is UNSET:
         return

@@ -20,16 +20,16 @@ from unbroken.store.tiers.responses import ANSWERS, explained
 T = TypeVar("T")
 
 PART_BYTES = 8 << 20
-"""One request of a large upload."""
+"""Size of one part of a multipart upload."""
 
 IN_FLIGHT = 4
-"""Requests of a large upload at once: memory is this many parts, and one that is being filled."""
+"""Concurrent parts of a multipart upload. Memory holds these and one more that is being filled."""
 
 UPLOAD_TIMEOUT_S = 30.0
-"""At least, for the answer to one part of a large upload: 4 parts of 8 MiB in it need 1.1 MB/s."""
+"""The minimum timeout for one part of an upload. Four parts of 8 MiB need 1.1 MB/s to meet it."""
 
 _MARK = "unbrokenwriter"
-"""Metadata that tells whose object it is. Letters only: Azure takes nothing else."""
+"""The metadata key that identifies an object's writer. Azure allows only letters."""
 
 _FIRST_PAUSE_S = 0.1
 
@@ -88,7 +88,7 @@ class Bucket:
             pause_s *= 2
 
     def upload(self, path: str, parts: Iterable[Buffer], mark: str) -> int:
-        """Put a large object, whatever was there before; bytes. What `parts` raises is raised, and nothing is there then."""
+        """Upload a large object, replacing any existing one, and return its size. If `parts` raises, nothing is stored."""
         feed = _Feed(parts)
         try:
             self._call(
@@ -113,12 +113,12 @@ class Bucket:
         return feed.num_bytes
 
     def is_ours(self, path: str, data: bytes, mark: str) -> bool:
-        """Was the object put with this mark? In a store that keeps no marks: does it hold the same?"""
+        """Return True if the object was written with this mark. If the store keeps no metadata, compare the contents."""
         found = self._mark_of(path)
         return self.read(path, 0, None)[0] == data if found is None else found == mark
 
     def read(self, path: str, offset: int, length: int | None) -> tuple[bytes, int]:
-        """Bytes from `offset` on, at most `length` (positive) of them, and the size of the object. One request; one more beyond the end."""
+        """Return up to `length` bytes from `offset`, and the object's size. Costs one request, or two beyond the end."""
         options: Any = None
         if length is not None:
             options = {"range": (offset, offset + length)}
@@ -160,7 +160,7 @@ class Bucket:
         return {str(path).rpartition("/")[2] for path in found["common_prefixes"]}
 
     def delete(self, path: str) -> None:
-        """Remove; no error when it is not there."""
+        """Delete an object. A missing one is ignored."""
         try:
             self._call(path, lambda: obstore.delete(self._asking, path))
         except FileNotFoundError:

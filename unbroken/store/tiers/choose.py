@@ -15,7 +15,7 @@ from unbroken.store.tiers.retry import RetryTier
 OBJECT_SCHEMES = ("s3", "gs", "az")
 TIMEOUT_S = 15.0
 RETRY_S = 30.0
-"""Calls of an object store that fail for a while are made again for so long, beyond what its client does by itself."""
+"""How long to retry failed object store calls, in addition to the client's own retries."""
 
 
 def scheme_of(url: str | os.PathLike[str]) -> str:
@@ -25,12 +25,12 @@ def scheme_of(url: str | os.PathLike[str]) -> str:
 
 
 def is_object(url: str | os.PathLike[str]) -> bool:
-    """Does it name a place in an object store?"""
+    """Return True for an object store URL."""
     return scheme_of(url) in OBJECT_SCHEMES
 
 
 def shown(url: object) -> str:
-    """A URL as it may be shown: without user, password, query and fragment. Text that cannot be taken apart is not shown at all."""
+    """Return a URL without user, password, query and fragment, for display. An unparsable one is hidden entirely."""
     try:
         text = os.fspath(url)  # type: ignore[call-overload]
         scheme, separator, rest = text.partition("://")
@@ -45,7 +45,7 @@ def shown(url: object) -> str:
 
 
 def check_place(value: object) -> str:
-    """The URL of a copy as it is used: s3://bucket/prefix and the like, or file:///folder. ValueError with the remedy alone."""
+    """Normalise the URL of a backup, such as s3://bucket/prefix or file:///folder. Raises ValueError with only the fix."""
     if not isinstance(value, (str, os.PathLike)) or not os.fspath(value):
         raise ValueError('give a URL such as "s3://bucket/run" or "file:///other/disk/run"')
     url = os.fspath(value)
@@ -70,12 +70,12 @@ def check_place(value: object) -> str:
 
 
 def place_of(copy_to: str, lineage: str) -> str:
-    """Where the copy of a lineage is: that of a branch in a place of its own, beside the run's."""
+    """Return the location of a lineage's backup. Each branch has its own, beside the run's."""
     return copy_to if lineage == MAIN_LINEAGE else f"{copy_to}-branch-{lineage}"
 
 
 def require_apart(copy_to: str | None, directory: str) -> None:
-    """ValueError for a copy in the very folder that it is to be a copy of, or in one that holds the other."""
+    """Raise ValueError if the backup and the run are the same folder, or one contains the other."""
     if copy_to:
         place, own = identity_of(named(copy_to)), identity_of(directory)
         if place == own or place.startswith(own + os.sep) or own.startswith(place + os.sep):
@@ -83,7 +83,7 @@ def require_apart(copy_to: str | None, directory: str) -> None:
 
 
 def named(url: str | os.PathLike[str]) -> str:
-    """What `tier_at` takes, as it is used: a folder's path, or the URL of a place in an object store. ValueError as there."""
+    """Normalise a folder path or object store URL as `tier_at` does. Raises the same ValueError."""
     if is_object(url):
         return check_place(url)
     if scheme_of(url) not in ("", "file"):
@@ -116,7 +116,7 @@ def local_folder(place: str, run_id: str) -> str:
 
 
 def identity_of(place: str) -> str:
-    """Equal for all names of one place: a folder's real path, or the URL."""
+    """Return a key that is equal for all names of one location: a folder's real path, or the URL."""
     return place if is_object(place) else os.path.realpath(place)
 
 

@@ -18,11 +18,11 @@ from unbroken.store.tiers import aws_profile
 from unbroken.store.tiers.responses import Secrets
 
 Credentials = Callable[[], Mapping[str, Any]]
-"""Gives what obstore's providers give: for S3 access_key_id, secret_access_key, token, expires_at (with a time zone, None for never)."""
+"""Returns credentials like an obstore provider. For S3: access_key_id, secret_access_key, token and expires_at (aware, or None)."""
 
 SCHEMES = ("s3", "gs", "az", "file", "memory")
 REFRESH_S = 60.0
-"""Credentials are asked for again so long before they expire: the longest call must end with those it began with."""
+"""Credentials are refreshed this long before they expire, so that they outlast the longest call."""
 
 _SECRET_VARIABLES = (
     "AWS_ACCESS_KEY_ID",
@@ -44,7 +44,7 @@ _memories: dict[str, MemoryStore] = {}
 
 @dataclass(frozen=True)
 class Place:
-    """A place in an object store. Nothing of it that is shown holds a secret."""
+    """A location in an object store. Its displayed form contains no secret."""
 
     url: str
     scheme: str
@@ -54,7 +54,7 @@ class Place:
     secrets: Secrets = field(default_factory=Secrets, repr=False, compare=False)
 
     def opened(self, *, timeout_s: float, retry_s: float) -> Any:
-        """A store of obstore that waits `timeout_s` for an answer, and asks again for up to `retry_s` (0: never). Any: obstore's union."""
+        """Return an obstore store with a timeout of `timeout_s` that retries for up to `retry_s` (0 means never)."""
         if self.scheme == "memory":
             return _memories.setdefault(self.url, MemoryStore())
         if self.scheme == "file":

@@ -20,16 +20,16 @@ from unbroken.core.ports import Buffer
 from unbroken.store.tiers.into import ReadInto
 
 BLOCK_BYTES = 8 << 20
-"""One write: large enough for the device's full bandwidth, small enough to be kept."""
+"""Size of one write: enough for the device's full bandwidth, and small enough to keep as a buffer."""
 
 REFER_BYTES = 256 << 10
-"""Parts from this size on are not copied, if they lie at whole pages of memory and of the file. Smaller ones are read as usual."""
+"""Parts of at least this size are written without a copy, if they are page-aligned in memory and in the file."""
 
 
 class BlockWriter:
-    """Writes a new file in large aligned writes with O_DIRECT where the file system can do that; the end of it goes through the cache.
+    """Writes a new file in large aligned blocks, with O_DIRECT if the file system supports it. The tail goes through the page cache.
 
-    A large part is not copied, so it must not change until `finish`. Cost: one copy of everything else, and the device's time.
+    A large part is not copied, so it must not change until `finish`. Everything else is copied once.
     """
 
     def __init__(self, fd: int) -> None:
@@ -42,7 +42,7 @@ class BlockWriter:
 
     @property
     def is_direct(self) -> bool:
-        """Has the file system done without its cache so far?"""
+        """True if all writes so far have bypassed the page cache."""
         return self._may_be_direct
 
     def add(self, part: Buffer) -> None:
@@ -58,13 +58,13 @@ class BlockWriter:
                 self._flush(direct=self._may_be_direct)
 
     def finish(self) -> int:
-        """Write the rest; the file's size. Not durable yet."""
+        """Write the remainder and return the file's size. The file is not durable yet."""
         self._flush(direct=False)
         self._block.release()
         return self._size
 
     def _refer(self, view: memoryview) -> int:
-        """Queue the whole pages of a large part where they are; how many bytes that were."""
+        """Queue the whole pages of a large part without copying, and return their size."""
         if len(view) < REFER_BYTES or (self._queued + self._filled - self._start) % mmap.PAGESIZE or _address(view) % mmap.PAGESIZE:
             return 0
         whole = len(view) // mmap.PAGESIZE * mmap.PAGESIZE
@@ -101,7 +101,7 @@ class BlockWriter:
         self._queue, self._queued, self._start, self._filled = [], 0, 0, 0
 
     def _use_direct(self, wanted: bool) -> bool:
-        """Set or clear O_DIRECT; whether it is set."""
+        """Set or clear O_DIRECT. Returns True if it is set."""
         flags = fcntl.fcntl(self._fd, fcntl.F_GETFL)
         if bool(flags & os.O_DIRECT) != wanted:
             with contextlib.suppress(OSError):  # tmpfs and others do without
@@ -139,12 +139,12 @@ def past_cache(fd: int) -> Iterator[ReadInto]:
 
 
 def _is_shared() -> bool:
-    """Does a launcher say that there are more workers on this host?"""
+    """Return True if the launcher runs several workers on this host."""
     return os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
 
 
 def _address(view: memoryview) -> int:
-    """Where the bytes lie in memory."""
+    """Return the view's memory address."""
     return int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
 
 

@@ -47,7 +47,7 @@ def local_path(url: str | os.PathLike[str]) -> str:
 
 
 def _checked(path: str) -> str:
-    """The path itself: its name stands in messages, logs and addresses, which are UTF-8."""
+    """Return the path if it is valid UTF-8, which messages, logs and addresses require."""
     absolute = os.path.abspath(path)
     try:
         absolute.encode()
@@ -106,7 +106,7 @@ class DiskTier:
 
     @contextmanager
     def reading(self, path: str) -> Iterator[ReadInto]:
-        """One object, open: `tiers.into.reading`."""
+        """Open an object for reading into buffers. See `tiers.into.reading`."""
         with _explained(path), self._opened(path) as fd, past_cache(fd) as read_pages:
             _regular_size(fd, path)
 
@@ -124,7 +124,7 @@ class DiskTier:
             return _regular_size(fd, path)
 
     def sweep(self) -> list[str]:
-        """Remove temporaries of this host's processes that have ended; those of other hosts may still be written and stay."""
+        """Remove the temporary files of this host's exited processes. Those of other hosts may still be in use, and stay."""
         removed = []
         for path in self.temporaries():
             with suppress(OSError):  # safe to go on: a temporary that stays is never listed, the next sweep meets it again
@@ -165,7 +165,7 @@ class DiskTier:
             os.unlink(self._locate(path))
 
     def remove_empty(self, prefix: str) -> None:
-        """Remove the folder `prefix` and those in it, as far as nothing is in them; durable on return, as is what was deleted there."""
+        """Remove the empty folders at and under `prefix`, and make this and earlier deletions there durable."""
         with _explained(prefix):
             start = self._locate(prefix)
             for folder, _, _ in os.walk(start, topdown=False):
@@ -176,7 +176,7 @@ class DiskTier:
                     sync_directory(folder)
 
     def forget(self, path: str) -> None:
-        """Drop an object's pages from the cache, so that who reads it next reads the disk."""
+        """Evict an object from the page cache, so that the next read comes from the disk."""
         with _explained(path), self._opened(path) as fd:
             forget_pages(fd)
 
@@ -264,7 +264,7 @@ def _link(temporary: str, final: str) -> None:
 
 
 def _append_whole(fd: int, data: Buffer) -> None:
-    """All of `data` or nothing: a half-written line would be glued to the next one."""
+    """Append all of `data` or nothing. A partial line would merge with the next one."""
     before = os.fstat(fd).st_size
     try:
         _write_all(fd, data)
@@ -315,7 +315,7 @@ def _regular_size(fd: int, path: str) -> int:
 
 
 def _files(folder: str) -> Iterator[str]:
-    """All regular files below a folder; what vanishes meanwhile is passed over, symbolic links are not followed."""
+    """Yield all regular files under a folder. Files that vanish are skipped, and symbolic links are not followed."""
     try:
         entries = list(os.scandir(folder))
     except (FileNotFoundError, NotADirectoryError):

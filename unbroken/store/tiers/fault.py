@@ -65,7 +65,7 @@ class FaultTier(WrappedTier):
         """(call, path, kind) of every injected fault, in order."""
 
     def add(self, fault: Fault) -> None:
-        """One more fault, from now on."""
+        """Add a fault."""
         with self._lock:
             self._faults.append(fault)
             self._matched.append(0)
@@ -126,7 +126,7 @@ class FaultTier(WrappedTier):
         _lose_answer(fault, path)
 
     def _due(self, call: Call, path: str) -> Fault | None:
-        """The fault of this call, with its delay over; its error is raised here when nothing is to be done before."""
+        """Return the fault for this call, after its delay. Raises its error here if the call must have no effect."""
         fault = self._struck(call, path)
         if fault is None:
             return None
@@ -151,7 +151,7 @@ class FaultTier(WrappedTier):
         return struck
 
     def _hidden(self, call: Call, prefix: str) -> set[str]:
-        """What a listing does not know yet."""
+        """Return the paths that a lagging listing omits."""
         fault = self._due(call, prefix)
         if not _is(fault, "lag"):
             return set()

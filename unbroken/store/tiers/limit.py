@@ -52,7 +52,7 @@ class LimitTier(WrappedTier):
                 yield block
 
     def _pay(self, num_bytes: int) -> None:
-        """Take tokens, into debt if need be, and wait until the debt is worked off: so waiting is first come, first served."""
+        """Take tokens, going into debt if necessary, and wait until it is repaid. Callers are therefore served in order."""
         with self._lock:
             now = self._clock.monotonic()
             self._tokens = min(self._rate, self._tokens + (now - self._at) * self._rate) - num_bytes

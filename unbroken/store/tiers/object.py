@@ -30,9 +30,9 @@ except ModuleNotFoundError as error:
     raise MissingExtra("obstore", "object") from error
 
 CONDITIONAL_BYTES = 16 << 20
-"""Objects up to this size are held in memory and put in one conditional request, which must arrive within a third of `timeout_s`.
+"""Objects up to this size, which include all log entries, are buffered and written in one conditional request.
 
-Log entries and all that is raced for are far smaller.
+That request must complete within a third of `timeout_s`.
 """
 
 _MAX_KEY_BYTES = 1024
@@ -125,7 +125,7 @@ class ObjectTier:
         return self._bucket.size(path) or sum(self._part_sizes(path))
 
     def sweep(self) -> list[str]:
-        """Nothing: uploads that were broken off cannot be seen through obstore. A lifecycle rule of the bucket removes them (format.md)."""
+        """Do nothing, because obstore cannot list aborted uploads. A bucket lifecycle rule removes them; see format.md."""
         return []
 
     def list(self, prefix: str) -> list[str]:
@@ -142,7 +142,7 @@ class ObjectTier:
         return sorted(name for name in self._bucket.folders(prefix) if is_inside(name) and not _is_part(name))
 
     def delete(self, path: str) -> None:
-        """The object itself goes last, so that what a killed delete leaves is still seen, and removed by the next one."""
+        """Delete an object's parts and then the object, so that an interrupted delete can be seen and repeated."""
         self._check(path)
         failpoint("store.delete")
         size = self._bucket.size_if_there(path)
@@ -174,7 +174,7 @@ class ObjectTier:
                 raise Permanent(f"{path}: another writer adds to it: part {n} is there already, and was left as it is") from error
 
     def _take_back(self, path: str, sizes: tuple[int, ...], done_bytes: int) -> None:
-        """Remove the parts that a failed append has put, the last first."""
+        """Remove the parts that a failed append wrote, last first."""
         n = len(sizes)
         with suppress(StoreError):  # the first error is the one to report
             while done_bytes > 0:
@@ -183,9 +183,9 @@ class ObjectTier:
                 done_bytes -= sizes[n]
 
     def _part_sizes(self, path: str) -> tuple[int, ...]:
-        """Sizes of the parts: those known (a part never changes), and those that came since. One request when none did.
+        """Return the sizes of an appended object's parts. Parts never change, so this costs one request if none were added.
 
-        A listing may lag: what it does not name is asked for. Permanent when a part is missing before one that is there.
+        A listing may lag, so unlisted parts are requested directly. Raises Permanent if a part is missing before an existing one.
         """
         known = list(self._sizes.get(path, ()))
         following = self._bucket.size_if_there(_part(path, len(known)))
@@ -257,7 +257,7 @@ def _is_part(path: str) -> bool:
 
 
 def _up_to(parts: Iterator[Buffer], limit: int) -> tuple[builtins.list[memoryview], int]:
-    """Parts until they are more than `limit` bytes together, or until there are none; how many bytes they are."""
+    """Take parts until their total exceeds `limit` bytes or none remain. Returns them and their total size."""
     found: list[memoryview] = []
     num_bytes = 0
     while num_bytes <= limit:
@@ -270,6 +270,6 @@ def _up_to(parts: Iterator[Buffer], limit: int) -> tuple[builtins.list[memoryvie
 
 
 def _drained(parts: builtins.list[memoryview]) -> Iterator[memoryview]:
-    """Each part once, held no longer than it is needed."""
+    """Yield each part once, and drop the reference to it."""
     while parts:
         yield parts.pop(0)

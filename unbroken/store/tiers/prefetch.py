@@ -16,7 +16,7 @@ Range = tuple[str, int, int]
 """An object's path, an offset and a length."""
 
 BLOCK_BYTES = 8 << 20
-"""At most so much in one request, unless one range is larger."""
+"""The largest request, unless a single range is larger."""
 
 _GAP_BYTES = 64 << 10
 """Read across a gap of up to this size to save a request."""
@@ -75,7 +75,7 @@ class _Early(WrappedTier):
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _place(self, path: str, offset: int, length: int) -> None:
-        """Into the last block, where it follows there and there is room."""
+        """Add a range to the last block if it is contiguous and fits, and otherwise start a new block."""
         if self._blocks:
             same, start, size = self._blocks[-1]
             if same == path and 0 <= offset - start - size <= _GAP_BYTES and offset + length - start <= BLOCK_BYTES:
@@ -86,7 +86,7 @@ class _Early(WrappedTier):
         self._block_of[path, offset, length] = len(self._blocks) - 1
 
     def _begin(self, end: int) -> None:
-        """Ask for all blocks before `end`, as far as that has not been done."""
+        """Request all blocks before `end` that have not been requested yet."""
         while self._next < min(end, len(self._blocks)):
             self._coming[self._next] = self._pool.submit(self._tier.read, *self._blocks[self._next])
             self._next += 1

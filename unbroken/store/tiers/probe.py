@@ -15,7 +15,7 @@ _WAIT_S = 120.0
 
 @dataclass(frozen=True)
 class Probe:
-    """What was found. `faults` says in words what does not hold; empty when a run may be kept here."""
+    """The result of a probe. `faults` describes the failed checks, and is empty if the store can hold a run."""
 
     conditional_put: bool
     faults: tuple[str, ...]

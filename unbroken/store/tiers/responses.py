@@ -62,11 +62,11 @@ class Secrets:
         self.add(values)
 
     def add(self, values: Iterable[str | None]) -> None:
-        """Remember; what is too short to be a secret would only garble words."""
+        """Remember secrets to redact. Very short values are ignored, because they would garble ordinary words."""
         self._values |= {value for value in values if value and len(value) >= _MIN_SECRET_CHARS}
 
     def without(self, text: str) -> str:
-        """The text, with every secret and signature replaced, and cut to what a person reads."""
+        """Return the text with all secrets and signatures redacted, shortened for display."""
         for value in sorted(self._values, key=len, reverse=True):
             text = text.replace(value, "***")
         text = _TAGGED.sub(r"<\1>***</\1>", _SIGNED.sub(r"\1***", text.partition("\n\nDebug source")[0]))

@@ -119,14 +119,14 @@ class RetryTier(WrappedTier):
             pause_s = min(2 * pause_s, self._max_s)
 
     def _size_or_none(self, path: str) -> int:
-        """Bytes there; -1 for no object."""
+        """Return the object's size, or -1 if it is missing."""
         try:
             return self._tier.size(path)
         except FileNotFoundError:
             return -1
 
     def _has_been_added(self, path: str, before: int, data: Buffer) -> bool:
-        """Did an append that failed add its data all the same? Permanent when neither: to add it again would tear what is there."""
+        """Return True if a failed append took effect. Raises Permanent if it did so partly, because a retry would corrupt the object."""
         now = self._size_or_none(path)
         start = max(0, before)
         if now == start + len(memoryview(data).cast("B")) and self._tier.read(path, start) == bytes(data):

@@ -16,7 +16,7 @@ LOWER_LEVEL = "this store does not put if absent, so that two writers at one mom
 
 
 class SingleWriterTier(WrappedTier):
-    """`tier`, where `create` of a name that is there is refused although the store would replace it. Cost: one `size` per `create`."""
+    """Wraps a store without conditional writes, and rejects `create` for an existing name. Costs one `size` per `create`."""
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
         try:

@@ -11,10 +11,10 @@ from unbroken.core.ports import Tier
 
 @dataclass(frozen=True)
 class Traits:
-    """Facts about one tier; the defaults are those of one that states none."""
+    """The capabilities of a tier. The defaults apply to a tier that declares none."""
 
     listed_sizes: bool = False
-    """It has a method `sizes(prefix)`: as `list`, of objects that `create` made, each path with its size, for no more requests."""
+    """The tier has `sizes(prefix)`, which lists the objects that `create` made with their sizes, for no more requests than `list`."""
 
     reads_at_once: int = 1
     """The number of concurrent reads that improves throughput."""

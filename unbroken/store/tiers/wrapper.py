@@ -40,7 +40,7 @@ class WrappedTier:
         return self._tier.list(prefix)
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        """As the tier within tells them; only where `traits.listed_sizes`."""
+        """Return the wrapped tier's sizes. Available only with `traits.listed_sizes`."""
         tier: Any = self._tier
         found: dict[str, int] = tier.sizes(prefix)
         return found

@@ -28,13 +28,13 @@ class _Line(Struct, frozen=True):
 
 
 def attempt() -> int:
-    """How often the launcher has started these processes again; 0 without a launcher."""
+    """Return the launcher's restart count, or 0 without a launcher."""
     text = environment("TORCHELASTIC_RESTART_COUNT")
     return int(text) if text.isdigit() else 0
 
 
 def set_attempt(number: int) -> None:
-    """This process goes on as part of a later attempt."""
+    """Record that this process continues as part of a later attempt."""
     set_environment("TORCHELASTIC_RESTART_COUNT", str(number))
 
 
@@ -47,7 +47,7 @@ def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int =
 
 
 def opened_so_far() -> list[Opened] | None:
-    """Every run that this launch has opened, in order; None without our launcher: nobody knows then."""
+    """Return the runs that this launch has opened, in order. Returns None under another launcher, which does not record them."""
     path = environment("UNBROKEN_LAUNCH_FILE")
     if not path:
         return None

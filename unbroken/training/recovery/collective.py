@@ -27,7 +27,7 @@ class _Outcome(Struct, frozen=True):
 
 
 def together(exchange: Exchange, action: Callable[[], T]) -> T:
-    """Run `action` on this rank, then learn how all others fared. Cost: one small gather; for start and recovery only."""
+    """Run `action` on this rank, then gather every rank's outcome. Use it only for start-up and recovery."""
     outcome, failure, result = _Outcome(), None, None
     try:
         result = action()

@@ -30,7 +30,7 @@ MAX_UNCOVERED = 1 << 16
 
 
 class JournalClient:
-    """The journal as one generation of a run writes it. On other ranks than 0 every call does nothing."""
+    """Writes one generation's journal. On ranks other than 0, every call does nothing."""
 
     def __init__(self, link: AgentClient, plan: Plan, rank: int, world_size: int) -> None:
         self._link = link
@@ -62,12 +62,12 @@ class JournalClient:
         return journal
 
     def start(self, moments: dict[str, float], **facts: float | None) -> None:
-        """The phases of the start; `moments` are when each ended, on the last rank, in monotonic seconds."""
+        """Record the start-up phases. `moments` has the monotonic time at which each ended on the slowest rank."""
         self._aligned_s = self._compensated_s = moments["align"]
         self.write(EventRecord(name="start", step=self._plan.step, at=moments, facts={"source": self._plan.source, **facts}))
 
     def step(self, step: int, attempt: int, applied: Applied, now_s: float) -> None:
-        """One step applied by all ranks; after a failure also the moment at which the lost step was done again."""
+        """Record a step that all ranks applied. After a failure, also record when the lost step has been recomputed."""
         record = StepRecord(
             step=step,
             attempt=attempt,
@@ -88,14 +88,14 @@ class JournalClient:
         self.write(record, *self._caught_up(step, now_s))
 
     def metrics(self, step: int, values: Mapping[str, Value]) -> None:
-        """What the loop logged for a step, in time for the snapshot of that step."""
+        """Record the loop's metrics for a step. Call before that step's snapshot."""
         event = EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values))
         if self._rank == 0:
             self._uncovered_metrics.append(event)
         self.write(event)
 
     def captured(self, taken: Taken) -> None:
-        """One snapshot frozen: seconds of copying, seconds that training waited."""
+        """Record a snapshot's copy time and the time that training stalled."""
         numbers = {"capture_s": taken.capture_s, "stall_s": taken.stall_s, "size_bytes": taken.size_bytes}
         self.write(EventRecord(name="captured", step=taken.step, facts=numbers))
 
@@ -126,7 +126,7 @@ class JournalClient:
 
 
 def _parts(records: tuple[Record, ...]) -> Iterator[tuple[Record, ...]]:
-    """The records in order, as many together as one message holds."""
+    """Split records into batches that fit in one message."""
     part: list[Record] = []
     size_bytes = 0
     for record in records:

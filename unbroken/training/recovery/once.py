@@ -16,13 +16,13 @@ POINTER = "/once"
 
 
 class Once:
-    """The keys asked for so far on the surviving lineage; kept on rank 0."""
+    """The keys that `run.once` has used in the surviving lineage. Kept on rank 0."""
 
     def __init__(self) -> None:
         self._keys: dict[str, None] = {}
 
     def first(self, key: str) -> bool:
-        """True when this key is new. ValueError for more than MAX_ONCE_KEYS of them."""
+        """Return True if this key is new. Raises ValueError beyond MAX_ONCE_KEYS keys."""
         if key in self._keys:
             return False
         if len(self._keys) >= MAX_ONCE_KEYS:
@@ -31,7 +31,7 @@ class Once:
         return True
 
     def pieces(self) -> list[Item]:
-        """The keys as they stand, nothing where there are none."""
+        """Return the keys as pieces, or nothing if there are none."""
         return flatten("\n".join(self._keys), POINTER, kind="once", scope="rank", layer="scheduling") if self._keys else []
 
     def restore(self, pieces: Mapping[str, tuple[Piece, Buffer]]) -> None:
@@ -40,7 +40,7 @@ class Once:
 
 
 def check_key(key: str) -> None:
-    """TypeError or ValueError unless this can be a key."""
+    """Raise TypeError or ValueError for an invalid key."""
     if not isinstance(key, str):
         raise TypeError(f"run.once() got a {type(key).__name__}: give a text, such as run.once('config')")
     if not 0 < len(key) <= MAX_ONCE_KEY_CHARS or not key.isprintable():

@@ -1,1 +1,1 @@
-"""One training step as a transaction: units set aside, gradients reduced in unit order, the update applied by all ranks or by none."""
+"""One training step as a transaction: gradients are reduced in unit order, and the update is applied by all ranks or by none."""

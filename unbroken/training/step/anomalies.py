@@ -22,7 +22,7 @@ SpikeAction = Literal["warn", "skip", "rollback"]
 Action = Literal["apply", "warn", "skip", "rollback", "stop"]
 
 _NORMAL = 1.4826
-"""Median absolute deviations of a normal distribution that make its standard deviation."""
+"""The ratio of a normal distribution's standard deviation to its median absolute deviation."""
 
 _FLOOR = 1e-3
 """Minimum deviation as a fraction of the median, so that rounding noise in a flat loss is not a spike."""
@@ -147,12 +147,12 @@ class Watch:
 
     @classmethod
     def restored(cls, kept: Mapping[str, Any]) -> Watch:
-        """From what `as_dict` gave."""
+        """Rebuild the object from the result of `as_dict`."""
         windows = [(int(first), int(last)) for first, last in kept.get("windows", ())]
         return cls(int(kept.get("streak", 0)), [float(loss) for loss in kept.get("losses", ())], windows)
 
     def applied(self, loss: float, spike: Spike | None) -> None:
-        """A step was applied."""
+        """Record an applied step."""
         self.streak = 0
         if spike is None:
             self.losses = []
@@ -160,15 +160,15 @@ class Watch:
             self.losses = [*self.losses, loss][-spike.window :]
 
     def entered(self, window: Window) -> None:
-        """A step of this window was passed over."""
+        """Record that a step of this window was skipped."""
         if (window.first, window.last) not in self.windows:
             self.windows = [*self.windows, (window.first, window.last)][-MAX_SKIPPED_WINDOWS:]
 
 
 def judge(loss: float | None, losses: Sequence[float], rules: Anomalies) -> tuple[Action, str]:
-    """What becomes of a step with this loss (None: the script did not tell it) that was computed from a finite state, and why.
+    """Decide what to do with a step that was computed from a finite state, and return the reason.
 
-    Cost: 6 us; 30 us with a spike rule and its default window.
+    `loss` is None if the script did not report it. Costs 6 us, or 30 us with a spike rule and its default window.
     """
     if loss is None:
         return "apply", ""
@@ -187,7 +187,7 @@ def judge(loss: float | None, losses: Sequence[float], rules: Anomalies) -> tupl
 
 
 def spike_height(loss: float, losses: Sequence[float], spike: Spike) -> float | None:
-    """By how many robust standard deviations this loss lies above the median of `losses`; None if it is no spike."""
+    """Return the loss's distance above the median of `losses` in robust standard deviations, or None if it is not a spike."""
     if len(losses) < spike.warmup:
         return None
     middle = _median(losses)

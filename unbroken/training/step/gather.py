@@ -15,7 +15,7 @@ from unbroken.core.boxes import Box
 from unbroken.training.step.exchange import Exchange
 
 ROUND_BYTES = 64 << 20
-"""A rank puts together about so many bytes at a time; a larger tensor alone takes its size."""
+"""Approximate bytes that a rank assembles per round. A larger tensor takes a round of its own."""
 
 
 class Place(NamedTuple):
@@ -89,7 +89,7 @@ def _first_holders(boxes: Sequence[Box]) -> dict[Box, int]:
 
 
 def _rounds(sizes: Sequence[int], world_size: int) -> list[list[list[int]]]:
-    """Which rank owns which tensors, round by round. Owners are balanced over all; a round has a bounded number of bytes per owner."""
+    """Assign tensors to ranks in rounds. The total is balanced across ranks, and each rank's bytes per round are bounded."""
     owned: list[list[int]] = [[] for _ in range(world_size)]
     totals = [0] * world_size
     for index in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):

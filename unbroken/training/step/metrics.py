@@ -17,18 +17,18 @@ from unbroken.core.limits import MAX_METRICS_BYTES
 
 
 class Later(Protocol):
-    """A number on its way from a device."""
+    """A scalar that is being copied from a device."""
 
     @property
     def is_here(self) -> bool:
-        """Has it arrived? Never waits."""
+        """Return True if the copy has finished. Never blocks."""
 
     def read(self) -> Any:
-        """The number; waits for it."""
+        """Wait for the copy and return the value."""
 
 
 class Fetched:
-    """One 0-dim tensor on its way into pinned memory: what it holds now counts, whatever is written into it later."""
+    """An asynchronous copy of a 0-dim tensor into pinned memory. Later writes to the tensor do not affect it."""
 
     def __init__(self, value: torch.Tensor) -> None:
         self._host = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
@@ -46,15 +46,15 @@ class Fetched:
 
 
 class Metrics:
-    """Metrics that have not been sent yet, by step: those of the step just completed, and where values are on their way of one more."""
+    """Unsent metrics, by step: those of the step just completed, and of the one before if its values are still being copied."""
 
     def __init__(self) -> None:
         self._by_step: dict[int, dict[str, Value | Later]] = {}
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Merge into what the step has; of two values under one name the later one counts. All or nothing.
+        """Merge metrics into the step's, all or nothing. A later value replaces an earlier one of the same name.
 
-        TypeError names what is no metric; ValueError a name that a sink would refuse, and too many of them.
+        Raises TypeError for a bad value, and ValueError for too many metrics or a name that a sink would reject.
         """
         if not metrics:
             return
@@ -71,7 +71,7 @@ class Metrics:
         self._by_step[step] = merged
 
     def take(self, step: int, *, wait: bool) -> Iterator[tuple[int, dict[str, Value]]]:
-        """The steps whose values are here, in order, once each. Waits for earlier steps than `step`, and with `wait` for all."""
+        """Yield each step whose values have arrived, once and in order. Waits for steps before `step`, or for all if `wait` is set."""
         for known in sorted(self._by_step):
             values = self._by_step[known]
             if wait or known < step or all(_is_here(value) for value in values.values()):

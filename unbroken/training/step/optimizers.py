@@ -19,9 +19,9 @@ Applying = Literal["no", "with a closure", "yes"]
 
 
 class Optimizers:
-    """Cost in the step path: two Python calls per optimizer.
+    """Steps the optimizers, at a cost of two Python calls each.
 
-    reads_norm: a clip norm is looked at at once; else it is kept in `unread`, to be read with the losses of the next step.
+    With `reads_norm`, the clip norm is read at once. Otherwise it is kept in `unread` and read with the next step's losses.
     """
 
     def __init__(self, stack: TrainingState, *, reads_norm: bool) -> None:
@@ -46,19 +46,19 @@ class Optimizers:
         return [p for optimizer in self._sparse for group in optimizer.param_groups for p in group["params"]]
 
     def close(self) -> None:
-        """Leave the optimizers as they were found. Idempotent."""
+        """Remove our hooks from the optimizers. Idempotent."""
         while self._undone:
             self._undone.pop()()
 
     def permit(self, applying: Applying) -> None:
-        """May the loop call `optimizer.step()` itself from now on?"""
+        """Allow or forbid the loop to call `optimizer.step()` itself."""
         if self._applying[0] == "no":
             self._forget_ran()
         self._applying[0] = applying
 
     @property
     def have_run(self) -> bool:
-        """Has the loop's own update moved anything? False if a GradScaler has kept all optimizers back."""
+        """Return True if any optimizer stepped in the loop's own update. A GradScaler may have skipped all of them."""
         return self._stack.parts.scaler is None or any(self._ran.values())
 
     def run(self, clip_grad_norm: float | None, *, check_norm: bool, careful: bool) -> tuple[bool, str]:
@@ -155,7 +155,7 @@ def _has_gradient(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _skipped_inside(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:
-    """Did a fused optimizer, whose `step` always runs, leave all untouched because of an overflow?"""
+    """Return True if a fused optimizer skipped its update because of an overflow. Its `step` is called either way."""
     return getattr(optimizer, "_step_supports_amp_scaling", False) and _has_overflown(scaler, optimizer)
 
 

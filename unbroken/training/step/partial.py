@@ -18,14 +18,14 @@ NO_SHIFT = -(1 << 12)
 
 
 class Partial(NamedTuple):
-    """2^shift times `sums` is what some units give to the step."""
+    """The contribution of some units to the step, which is `sums` times 2^shift."""
 
     shift: int
     sums: Sums
 
 
 def shift_of(weight: int, samples: int) -> int:
-    """The power of two that stays out of a unit's loss: the largest that is at most weight / samples."""
+    """Return the exponent of the largest power of two <= weight / samples. That factor is kept out of the unit's loss."""
     if weight < 1:
         return NO_SHIFT
     samples = max(samples, 1)

@@ -1,8 +1,7 @@
-"""A plain loop under the user's own DDP: gradients are reduced by DDP in backward, Run only applies them (`reduce="ring"`).
+"""`reduce="ring"`: the user's DDP reduces gradients during backward, and `Run` only applies them.
 
-The claim is smaller: a resumed run has the same bits only at the same world size, and only if DDP keeps its buckets in one order. By
-default DDP rebuilds them after the first backward, so that a resumed process adds in another order on 3 and more ranks;
-`find_unused_parameters=True` keeps them.
+A resumed run is bit-identical only at the same world size, and only if DDP keeps its bucket order. By default DDP rebuilds its buckets
+after the first backward, so on 3 or more ranks a resumed process adds in a different order. `find_unused_parameters=True` prevents that.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from unbroken.training.step.update import Update, scaled
 
 
 def require_fixed_buckets(models: Mapping[str, nn.Module], world_size: int) -> None:
-    """ValueError with the line to change where a model's gradients would not be reduced in a fixed order, or not at all."""
+    """Raise ValueError, with the line to change, if a model's gradients would not be reduced in a fixed order."""
     for key, model in models.items():
         label = f"model {key!r}" if key else "the model"
         if isinstance(model, DistributedDataParallel):
@@ -39,7 +38,7 @@ def require_fixed_buckets(models: Mapping[str, nn.Module], world_size: int) -> N
 
 
 def require_equal_shares(units: int, world_size: int) -> None:
-    """ValueError unless every rank has equally many units: each backward is a collective of DDP's, which all ranks must enter."""
+    """Raise ValueError unless all ranks have the same number of units. Each backward is a DDP collective."""
     if units % world_size:
         raise ValueError(
             f'reduce="ring": units={units} cannot be shared out equally to {world_size} ranks, so that DDP would wait forever; '
@@ -48,34 +47,34 @@ def require_equal_shares(units: int, world_size: int) -> None:
 
 
 class RingUpdate(Update):
-    """The transaction of a step whose gradients DDP has reduced. Cost besides DDP's: one gather of the step's facts.
+    """Applies a step whose gradients DDP has reduced, at the cost of one more small gather.
 
-    A collective that fails inside the user's backward raises there: this mode has no retry in place.
+    This mode cannot retry in place: a failed collective raises inside the user's backward.
     """
 
     def __init__(self, stack: TrainingState, num_units: int, exchange: Exchange, full_weight: int = 0) -> None:
         super().__init__(stack, num_units, exchange, full_weight, silence=False)
 
     def start_unit(self) -> None:
-        """Buffers are DDP's business."""
+        """Do nothing, because DDP manages the buffers."""
 
     def backward(self, loss: torch.Tensor, weight: int, samples: int | None = None, *, last_unit: int | None = None) -> None:
-        """As in a plain loop: DDP averages over ranks by itself."""
+        """Run backward as a plain loop does. DDP averages over the ranks."""
         scaled(self._stack.parts.scaler, loss).backward()  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
     def take_over(self, weight: int, samples: int) -> None:
-        """Gradients stay as they are."""
+        """Leave the gradients in place."""
 
     @torch.no_grad()
     def finish_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None = None) -> None:
-        """Keep the unit's facts; its gradient stays in `.grad`. ValueError for a weight of its own, of which DDP knows nothing."""
+        """Record the unit, leaving its gradient in `.grad`. Raises ValueError for a custom weight, which DDP cannot apply."""
         if samples not in (None, weight):
             raise ValueError('micro.weight needs the default reduction: under reduce="ring" DDP has added the gradients already')
         self.keep(unit, digest, weight, loss, samples)
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
-        """Tell all ranks what each has computed; rank 0's buffers become everybody's, as DDP would make them at the next forward."""
+        """Gather the ranks' results, and broadcast rank 0's buffers as DDP would at the next forward."""
         losses = ["" if u.loss is None else bits(u.loss.item()) for u in self.collected]  # a plain loop need not tell us its loss
         units = tuple(UnitFacts(u.unit, u.digest, u.weight, loss, u.samples) for u, loss in zip(self.collected, losses, strict=True))
         waiting()

@@ -26,12 +26,15 @@ class Roles:
     is_first: bool = True
 
     def members(self, of: int) -> list[int]:
-        """The ranks that share the units out with rank `of`, in the order of their units."""
+        """Return the ranks of the data-parallel group of rank `of`, in unit order."""
         return list(range(of % self.degree, self.world_size * self.degree, self.degree))
 
 
 def roles_of(stack: TrainingState, exchange: Exchange) -> Roles:
-    """From the meshes of the parameters; without any, each rank is a data rank. Refused, naming one, where a mesh has another order."""
+    """Derive the ranks' roles from the parameters' meshes.
+
+    Without any, all ranks are data parallel. Raises Refused for another mesh order.
+    """
     rank, world_size = exchange.rank, exchange.world_size
     if not stack.is_sharded:
         return Roles(rank, world_size)

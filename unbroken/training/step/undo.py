@@ -22,7 +22,7 @@ MAX_KEPT_BYTES = 64 << 10
 
 
 class Undo:
-    """Cost of `mark`: 26 us per generator, 8 us per plain value, 1.3 us per tensor of a module; nothing without extras."""
+    """Rolls extras back to the start of a step. `mark` costs 26 us per generator, 8 us per plain value and 1.3 us per module tensor."""
 
     def __init__(self, extras: MutableMapping[str, Any]) -> None:
         self._extras = extras
@@ -30,7 +30,7 @@ class Undo:
         self._watched: dict[str, list[int]] = {}
 
     def mark(self) -> None:
-        """This is the step's beginning."""
+        """Record the state at the start of a step."""
         self._kept.clear()
         self._watched.clear()
         for name, value in self._extras.items():
@@ -40,11 +40,11 @@ class Undo:
                 self._keep(name, value)
 
     def changed(self) -> list[str]:
-        """Watched extras that are no longer as they were at the mark."""
+        """Return the watched extras that have changed since `mark`."""
         return [name for name, before in self._watched.items() if _versions(self._extras[name]) != before]
 
     def back(self) -> None:
-        """Put back what was remembered."""
+        """Restore the state recorded by `mark`."""
         for name, pieces in self._kept.items():
             entry = {name: self._extras[name]}
             load_into(pieces, entry)
