@@ -1,4 +1,4 @@
-"""The connection between agents: ZeroMQ sockets, authenticated and encrypted by CurveZMQ.
+"""The control connection between agents: ZeroMQ sockets, authenticated and encrypted by CurveZMQ.
 
 The coordinator writes a random secret into the run folder, readable only by its user, and both sides derive the server's key pair from
 it. The public key never travels, and the handshake fails without it. So only a process that can read the file can connect, or pose as the
@@ -27,7 +27,7 @@ from unbroken.core.ports import Clock
 from unbroken.store.tiers.choose import is_object, tier_at
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
-"""Room for the receipt of a node with 2 TB of shards, or for the largest range read."""
+"""Room for the receipt of a node with 2 TB of shards."""
 
 SECRET_BYTES = 32
 

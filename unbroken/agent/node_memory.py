@@ -25,7 +25,7 @@ from unbroken.core.slots import Slot
 from unbroken.core.snapshot import NodeSnapshot
 from unbroken.health.network.routes import Routes
 
-if TYPE_CHECKING:  # a single node does not load ZeroMQ
+if TYPE_CHECKING:  # a single node does not load the HTTP server
     from unbroken.agent.transfer import PeerSource, SnapshotServer
 
 
@@ -96,14 +96,16 @@ class NodeMemory:
         raise Damaged(name_of([rank]), f"step {snapshot.step} is no longer in memory")
 
     @contextlib.contextmanager
-    def peers(self, snapshot: SnapshotId, parts: Sequence[SnapshotPart]) -> Iterator[list[PeerSource]]:
+    def peers(
+        self, snapshot: SnapshotId, parts: Sequence[SnapshotPart], pace: Callable[[int], None] = lambda size_bytes: None
+    ) -> Iterator[list[PeerSource]]:
         """Connect to the parts of a snapshot on demand. A single part is this node's own and needs no connection."""
         if len(parts) == 1:
             yield []
             return
         from unbroken.agent.transfer import peer_sources
 
-        with peer_sources(self._secret, snapshot, parts) as sources:
+        with peer_sources(self._secret, snapshot, parts, pace) as sources:
             yield sources
 
     def start_copy(self, order: CopyPart, routes: Routes) -> None:
@@ -133,19 +135,21 @@ class NodeMemory:
     def _copy(self, order: CopyPart) -> None:
         if (found := self._snapshots.get(order.id)) is None:
             return
-        began_s, part = self._clock.monotonic(), order.parts[order.source]
+        due_s, part = self._clock.monotonic(), order.parts[order.source]
 
         def pace(size_bytes: int) -> None:
+            nonlocal due_s
+            due_s += size_bytes / order.bytes_per_s
             while order.id in self._snapshots:
-                if (ahead_s := began_s + size_bytes / order.bytes_per_s - self._clock.monotonic()) <= 0:
+                if (ahead_s := due_s - self._clock.monotonic()) <= 0:
                     return
                 self._clock.sleep(min(ahead_s, 0.1))
             raise Damaged(name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete")
 
         try:
             older = [one.copy[1] for one in self._snapshots.values() if one.copy]
-            with self.peers(order.id, order.parts) as peers:
-                found.copy = part, copy_part(order, peers, self.source(order.id, found.ranks[0]), older, pace)
+            with self.peers(order.id, order.parts, pace) as peers:
+                found.copy = part, copy_part(order, peers, self.source(order.id, found.ranks[0]), older)
         except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
             if not self._is_failing:
                 self._events.append(EventRecord(name="peer_copy_failed", step=order.id.step, facts={"reason": describe(error)}))

@@ -5,12 +5,11 @@ Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own sta
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from unbroken.agent.memory_source import Entry, MemorySource, Source, shard_map
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import available_memory_bytes
 from unbroken.core.ownership import ShardMap
@@ -47,9 +46,7 @@ def unreplicated(entries: Iterable[Entry], shards: ShardMap, parts: Sequence[Sna
     return [e for e in entries if e.piece.scope == "rank" or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))]
 
 
-def copy_part(
-    order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource], pace: Callable[[int], None]
-) -> MemorySource:
+def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource]) -> MemorySource:
     """Fetch and verify another node's part of a snapshot.
 
     Args:
@@ -57,7 +54,6 @@ def copy_part(
         peers: The sources of `order.parts`.
         own: This node's part.
         older: Earlier copies. Their unchanged pieces, such as frozen tensors, are reused.
-        pace: Called with the bytes fetched so far. It sleeps to limit the rate.
 
     Raises:
         UnbrokenError: Memory is short, or the part is corrupt or gone.
@@ -68,15 +64,9 @@ def copy_part(
     need_bytes, have_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known), available_memory_bytes()
     if HEADROOM * need_bytes > have_bytes:
         raise UnbrokenError(f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but {have_bytes} bytes are")
-    staged, fetched_bytes = [], 0
+    staged = []
     for entry in entries:
-        data = known.get(entry.checksum)
-        if data is None:
-            data = memoryview(bytearray(entry.size_bytes))
-            for start in range(0, len(data), CHUNK_BYTES):
-                data[start : start + CHUNK_BYTES] = block = peer.read(entry.key, start, start + CHUNK_BYTES)
-                fetched_bytes += len(block)
-                pace(fetched_bytes)
+        data = known.get(entry.checksum) or memoryview(peer.read(entry.key))
         staged.append(Staged(entry.rank, entry.piece, data.toreadonly(), entry.checksum, entry.fingerprint, None))
         staged[-1].verify()
     return MemorySource(peer.ranks, staged)

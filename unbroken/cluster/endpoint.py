@@ -14,7 +14,7 @@ import unbroken
 from unbroken.cluster.job_state import NodeState
 from unbroken.cluster.membership import Rules
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import Timeouts
+from unbroken.core.hosts import TLS_VARIABLE, Timeouts
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.store.logs import etcd
@@ -80,6 +80,7 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
     is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))  # one that exits with 0 counts as completed, and is not replaced
     same = {"unbroken version": unbroken.__version__, "--rdzv-id": config.run_id}
     same |= {"--nnodes": f"{least}:{most}" if has_spares else str(most), "node_timeout_s": f"{timeouts.node_s:g}"}
+    same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
         same |= {"script": os.path.basename(program[0]), "torch version": str(torch.__version__)}
         same |= {f"script argument {number}": text_digest(ascii(word))[:8] for number, word in enumerate(program[1:], 1)}

@@ -17,6 +17,9 @@ NODE_TIMEOUT_S = 30.0
 MIN_NODE_TIMEOUT_S, MAX_NODE_TIMEOUT_S = 4.0, 3600.0
 NODE_TIMEOUT_VARIABLE = "UNBROKEN_NODE_TIMEOUT_S"
 
+TLS_VARIABLE = "UNBROKEN_PEER_TLS"
+"""Names the folder with the certificates for transfers between nodes."""
+
 ROUND_VARIABLE = "UNBROKEN_ROUND"
 """Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
 

@@ -3,20 +3,22 @@
 import contextlib
 import random
 import socket
+import subprocess
+import threading
 
 import pytest
-import zmq
 
-from unbroken.agent import peer_copy, transfer
+from tests.rigs.torture_runs import wait_until
+from unbroken.agent import peer_copy, signed_http, transfer
 from unbroken.agent.memory_source import Key, MemorySource
-from unbroken.agent.network import connect, new_socket
 from unbroken.agent.peer_copy import complete_set, copy_part, pair_up
 from unbroken.agent.peer_messages import CopyPart
+from unbroken.agent.signed_http import HttpClient, HttpServer, RemoteError
 from unbroken.agent.slot_table import SnapshotId
 from unbroken.agent.snapshot_reader import SnapshotReader
 from unbroken.agent.transfer import SnapshotServer, peer_sources
 from unbroken.core.boxes import whole
-from unbroken.core.errors import Damaged, UnbrokenError, Unreadable
+from unbroken.core.errors import Damaged, Refused, UnbrokenError, Unreadable
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.records import Piece
 from unbroken.core.slots import checksum
@@ -39,14 +41,14 @@ def remote():
 
 @pytest.fixture
 def server(remote, monkeypatch):
-    monkeypatch.setattr(transfer, "BLOCK_BYTES", 1000)
+    monkeypatch.setattr(signed_http, "BLOCK_BYTES", 1000)
     with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: remote)) as one:
         yield one
 
 
 @contextlib.contextmanager
-def peer_of(server, secret=SECRET, **part):
-    with peer_sources(secret, SNAPSHOT, [SnapshotPart(ranks=(1,), host=server.host, port=server.port, **part)]) as (peer,):
+def peer_of(server, secret=SECRET, pace=lambda size_bytes: None, **part):
+    with peer_sources(secret, SNAPSHOT, [SnapshotPart(ranks=(1,), host=server.host, port=server.port, **part)], pace) as (peer,):
         yield peer
 
 
@@ -62,17 +64,24 @@ def test_I3_ranges_arrive_and_a_changed_or_overwritten_slot_is_not_served(server
         peer.read(KEY, 0, 10)
 
 
+def reply_to(server, request):
+    with socket.create_connection((server.host, server.port), timeout=60) as raw:
+        raw.sendall(request)
+        return raw.recv(1000)
+
+
 def test_bad_requests_get_no_data_and_the_server_continues(server, monkeypatch):
     with peer_of(server, b"x" * 32) as peer, pytest.raises(Unreadable, match="cannot be reached"):
         peer.read(KEY)
-    with socket.create_connection((server.host, server.port)) as raw:
-        raw.sendall(b"\x01\x00" + b"garbage" * 100)
-    with zmq.Context() as context, new_socket(context, zmq.DEALER) as client:
-        connect(client, server.host, server.port, SECRET)
-        client.send(b"not a request")
-        assert [bool(frame) for frame in client.recv_multipart()] == [True, False]
-    with peer_of(server) as peer, pytest.raises(Unreadable):
-        peer.read(KEY._replace(pointer="x" * transfer.MAX_REQUEST_BYTES))
+    for request in (b"POST / HTTP/1.1\r\nContent-Length: 9999999999\r\n\r\n", b"POST / HTTP/1.1\r\nX-Signature: \xff\r\n\r\n"):
+        assert reply_to(server, request).startswith(b"HTTP/1.1 403")
+    assert reply_to(server, b"POST / HTTP/1.1\r\n" + b"A: b\r\n" * 101).startswith(b"HTTP/1.1 431")
+    assert reply_to(server, b"\x01\x00garbage\r\n") == b""
+    with contextlib.closing(HttpClient(server.host, server.port, SECRET, None, lambda _: None)) as client, pytest.raises(RemoteError):
+        client.post(b"not a request")
+    monkeypatch.setattr(signed_http, "MAX_REQUEST_BYTES", 500)
+    with peer_of(server) as peer, pytest.raises(Unreadable, match="413"):
+        peer.read(KEY._replace(pointer="x" * 500))
     monkeypatch.setattr(transfer, "MAX_READ_BYTES", 5000)
     with peer_of(server) as peer:
         for keys, words in [([KEY, KEY], "at most 5000 bytes"), ([Key("/w", whole([1 << 50]))], "does not hold /w")]:
@@ -81,7 +90,66 @@ def test_bad_requests_get_no_data_and_the_server_continues(server, monkeypatch):
         assert peer.read(KEY) == DATA
 
 
-@pytest.mark.timeout(60)  # less than the time-out of a reply
+def test_idle_strangers_are_dropped_and_do_not_keep_a_peer_out(server, monkeypatch):
+    monkeypatch.setattr(signed_http, "MAX_STRANGERS", 1)
+    with peer_of(server) as known, socket.create_connection((server.host, server.port), timeout=60) as idle:
+        wait_until(lambda: server._strangers, 60, "it is accepted")
+        assert known.read(KEY) == DATA and idle.recv(1) == b""
+
+
+def test_I3_bytes_that_change_after_their_checksum_and_replies_without_the_secret_are_rejected():
+    data = bytearray(DATA)
+    with contextlib.closing(HttpServer("localhost", SECRET, lambda: lambda request: ([memoryview(data)], data.reverse))) as server:
+        with peer_of(server) as peer, pytest.raises(Damaged, match="changed during the transfer"):
+            peer.read(KEY)
+        server.new_answer = lambda: lambda request: ([DATA], lambda: setattr(server, "secret", b"an impostor's"))
+        with peer_of(server) as peer, pytest.raises(Unreadable, match="200 without a valid signature"):
+            peer.read(KEY)
+
+
+def test_each_block_is_paced_and_an_abandoned_read_does_not_disturb_the_next(server):
+    blocks = []
+
+    def pace(size_bytes):
+        blocks.append(size_bytes)
+        if len(blocks) == 1:
+            raise Damaged("the snapshot", "was replaced")
+
+    with peer_of(server, pace=pace) as peer:
+        with pytest.raises(Damaged, match="was replaced"):
+            peer.read(KEY)
+        assert peer.read(KEY, 500) == DATA[500:] and blocks == [1000, 1000, 1000, 500]
+
+
+def test_a_silent_agent_is_given_up_after_the_node_timeout(monkeypatch):
+    monkeypatch.setattr(signed_http, "node_timeout_s", lambda: 0.05)
+    woken = threading.Event()
+    server = SnapshotServer("localhost", SECRET, lambda snapshot, rank: woken.wait(60))
+    with contextlib.closing(server), peer_of(server) as peer, pytest.raises(Unreadable, match="timed out"):
+        peer.read(KEY)
+    woken.set()
+
+
+def test_tls_needs_a_certificate_of_the_same_authority_on_both_sides(remote, tmp_path, monkeypatch):
+    make = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=job -keyout tls.key -out tls.crt && cp tls.crt ca.crt"
+    for name in ("own", "other"):
+        (tmp_path / name).mkdir()
+        subprocess.run(make, shell=True, cwd=tmp_path / name, check=True, capture_output=True)
+    (tmp_path / "other/ca.crt").write_bytes((tmp_path / "own/ca.crt").read_bytes())  # it trusts the server, but is not trusted
+    monkeypatch.setenv("UNBROKEN_PEER_TLS", str(tmp_path / "own"))
+    with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: remote)) as server:
+        for folder in ("", tmp_path / "other"):
+            monkeypatch.setenv("UNBROKEN_PEER_TLS", str(folder))
+            with peer_of(server) as peer, pytest.raises(Unreadable, match="same TLS settings"):
+                peer.read(KEY)
+        monkeypatch.setenv("UNBROKEN_PEER_TLS", str(tmp_path / "own"))
+        with peer_of(server) as peer:
+            assert peer.read(KEY) == DATA
+    monkeypatch.setenv("UNBROKEN_PEER_TLS", str(tmp_path))
+    with pytest.raises(Refused, match=r"The folder needs ca\.crt"):
+        SnapshotServer("localhost", SECRET, lambda snapshot, rank: remote)
+
+
 def test_a_closed_port_fails_without_a_time_out(server):
     with peer_of(server, faster_host="127.0.0.2") as connected, peer_of(server) as late:
         assert connected.read(KEY) == DATA, "nothing listens on the preferred address"
@@ -105,14 +173,16 @@ def parts_in(domains, copies=()):
     return tuple(SnapshotPart(ranks=(rank,), domain=domain, is_copy=rank in copies) for rank, domain in enumerate(domains))
 
 
-def test_a_copy_omits_replicas_and_unchanged_pieces_and_needs_free_memory(remote, monkeypatch):
+def test_a_copy_omits_replicas_and_unchanged_pieces_and_needs_free_memory(server, remote, monkeypatch):
     own, order, fetched = source_of(0, "/w"), CopyPart(SNAPSHOT, parts_in("ab"), 1, 1.0), []
-    copy = copy_part(order, [own, remote], own, [], fetched.append)
-    again = copy_part(order, [own, remote], own, [copy], fetched.append)
-    assert [key.pointer for key in again.staged] == ["/stage"] and fetched == [len(DATA)]
+    with peer_of(server) as peer:
+        monkeypatch.setattr(peer, "read", lambda key, read=peer.read: fetched.append(key) or read(key))
+        copy = copy_part(order, [own, peer], own, [])
+        again = copy_part(order, [own, peer], own, [copy])
+    assert [key.pointer for key in again.staged] == ["/stage"] and fetched == list(copy.staged)
     monkeypatch.setattr(peer_copy, "available_memory_bytes", lambda: 2 * len(DATA))
     with pytest.raises(UnbrokenError, match="available memory"):
-        copy_part(order, [own, remote], own, [], fetched.append)
+        copy_part(order, [own, remote], own, [])
 
 
 @pytest.mark.parametrize("domains", ["ab", "abc", "aabb", "abab", "aabbc", "aaabbc"])
