@@ -28,7 +28,7 @@ class Launcher:
         self.world, self.name, self.rate, self.offset_s = world, name, rate, random.Random(name).uniform(-1e5, 1e5)
         self.node = NodeState(**{"id": name, "host": f"host-{name}", "address": name, "workers": 2, "config": CONFIG} | fields)
         self.election = Election(name, Leader(id="a", host="a", job="a"), lambda: Leader(id=name, host=name), world.rules.timeouts)
-        self.last, self.started, self.stores = None, JobState(), 0
+        self.last, self.started, self.stores, self.starts = None, JobState(), 0, 0
         self.take_role()
 
     @property
@@ -86,14 +86,22 @@ class Launcher:
     def obey(self, job):
         match action_for(self.node, job, self.started):
             case "start":
-                self.started = job
+                self.started, self.starts = job, self.starts + 1
                 self.set(status="running", round=job.round, index=job.index_of(self.name), failure=None, store_port=0)
             case "skip":
                 self.set(status="waiting", round=job.round, failure=None, store_port=0)
             case "pause":
                 self.set(status="finished", failure=STOPPED)
             case "kill":
-                self.set(status="waiting", failure=STOPPED)
+                self.set(status="waiting", failure=self.node.failure or STOPPED, lost=())
+            case "hold":
+                self.set(failure=self.node.failure or STOPPED)
+            case "replace":
+                self.started = job
+                self.set(round=job.round, failure=None, lost=(), store_port=0)
+            case _ if self.node.stays and not self.node.store_port:
+                self.stores += 1
+                self.set(store_port=self.stores)
             case _ if job and job.first == self.name and not self.node.store_port and self.node.status != "running":
                 self.stores += 1
                 self.set(store_port=self.stores)
@@ -108,7 +116,8 @@ class VirtualJob:
         cut: Directed pairs of names between which packets are lost.
     """
 
-    def __init__(self, names="abc", *, tick_s=0.25, options=None, rates=None, **rules):
+    def __init__(self, names="abc", *, tick_s=0.25, options=None, rates=None, stays=False, **rules):
+        self.stays = stays
         self.rules, self.options = Rules(**{"min_nodes": 3, "max_nodes": 3} | rules), options or Options()
         self.now_s, self.tick_s, self.launchers, self.rates = 0.0, tick_s, {}, rates or {}
         self.frozen, self.exited, self.cut = set(), set(), set()
@@ -118,7 +127,7 @@ class VirtualJob:
         self.run(6 * tick_s)
 
     def add(self, name, **fields):
-        self.launchers[name] = Launcher(self, name, self.rates.get(name, 1), **fields)
+        self.launchers[name] = Launcher(self, name, self.rates.get(name, 1), **{"stays": self.stays} | fields)
 
     def set(self, name, **fields):
         self.launchers[name].set(**fields)

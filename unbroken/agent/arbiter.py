@@ -7,13 +7,12 @@ from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.retry_votes import Decision, RetryVotes
 from unbroken.agent.server import Server
 from unbroken.core import messages as m
-from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock
 from unbroken.core.records import EventRecord
 
 
 class RetryArbiter:
-    """Answers workers and launcher. Whether a message is of the generation in progress is for the caller to check."""
+    """Answers the workers. Whether a message is of the generation in progress is for the caller to check."""
 
     def __init__(self, server: Server, followers: Followers, registry: SnapshotRegistry, clock: Clock) -> None:
         self._server, self._registry, self._clock = server, registry, clock
@@ -25,23 +24,10 @@ class RetryArbiter:
         """True while a vote on a failed step is in progress."""
         return self._refusals.deadline_s is not None
 
-    @property
-    def staying(self) -> list[int]:
-        """The surviving ranks that were told of a replacement and roll back without restarting."""
-        return sorted(self._refusals.staying)
-
     def refuse(self, message: m.Refuse) -> None:
         """A worker has applied nothing of an attempt."""
         members = {*self._server.ranks, *self._followers.ranks}
         self._pass_on(self._refusals.refuse(message, members, self._registry.world_size, self._clock.monotonic()))
-
-    def replace(self, message: m.Replace) -> None:
-        """Record that the launcher is replacing ranks. Raises UnbrokenError if a survivor cannot recover in place."""
-        able = {client.rank for client in self._server if client.hello is not None and client.hello.stays}
-        leaving = set(range(self._registry.world_size)) - able - set(message.ranks)  # includes ranks that have disconnected
-        if leaving:
-            raise UnbrokenError(f"ranks {sorted(leaving)} cannot stay")
-        self._pass_on(self._refusals.replace(message.attempt, message.ranks))
 
     def applied(self, generation: int, step: int) -> None:
         """A worker has applied a step."""
@@ -64,7 +50,6 @@ class RetryArbiter:
             return
         verdict = decision.verdict
         facts = {"attempt": decision.attempt, "retry": verdict.retry, "why": verdict.reason, "reasons": decision.reasons}
-        facts |= {"rejoin": verdict.rejoin} if verdict.rejoin else {}
         self._registry.write_events([EventRecord(name="refused", step=decision.step, facts=facts)])
         for rank in decision.ranks:
             self._server.tell(verdict, rank)

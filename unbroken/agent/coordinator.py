@@ -76,7 +76,6 @@ class Coordinator(NodeAgent):
             m.Ready: self._ready,
             m.Journal: self._journal,
             m.Refuse: self._refuse,
-            m.Replace: self._replace,
             m.Status: self._status,
             m.Note: self._note,
         }
@@ -226,14 +225,6 @@ class Coordinator(NodeAgent):
             raise UnbrokenError(f"rank {client.rank} cannot speak for rank {message.rank}")
         self._arbiter.refuse(message)
 
-    def _replace(self, client: Client, message: m.Replace) -> None:
-        if client.hello is None or client.hello.role != "launcher":
-            raise UnbrokenError("only the launcher may ask this")
-        self._current(message.generation)
-        self._arbiter.replace(message)
-        self._watchdog.lose(message.ranks)
-        self._status(client, m.Status())
-
     def _note(self, client: Client, note: m.Note) -> None:
         if note.name != "health" or self._server.worker(0) is None:
             self._notes.append(note)
@@ -247,7 +238,6 @@ class Coordinator(NodeAgent):
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
         facts["members"] = sorted([*self._server.ranks, *self._followers.ranks])
         facts["rank_times"] = self._watchdog.rank_times()
-        facts["staying"] = self._arbiter.staying
         client.send(
             m.StatusReply(
                 phase=self._registry.phase,

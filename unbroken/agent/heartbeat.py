@@ -4,8 +4,8 @@ The node agent creates and reads the page; the rank writes a few numbers and nev
 stopped, stuck in C code or holding the GIL, and no background thread can make a stuck loop look alive. A signal handler writes the rank's
 stacks after the page. The shared file offset gives their length.
 
-The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, the number of step
-times recorded, and 1 once a peer is lost (written by the agent). The last 64 step times, in seconds, start at index 16. They are
+The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, and the number
+of step times recorded. The last 64 step times, in seconds, start at index 16. They are
 followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
 """
 
@@ -28,7 +28,7 @@ NUM_TIMES = 64
 NUM_SPLITS = 32
 MIN_SPLITS = 8
 
-_MARKS, _PHASE, _STEP, _UNIT, _STEPS, _TRACED, _NOTED, _LOST = range(8)
+_MARKS, _PHASE, _STEP, _UNIT, _STEPS, _TRACED, _NOTED = range(7)
 _TIMES = 16
 _SPLITS = _TIMES + NUM_TIMES
 _SPLIT_FIELDS = ("compute_s", "collective_s", "loader_s", "units")
@@ -99,14 +99,6 @@ class Heartbeat:
             self._page.release()
             self._map.close()
             self._map, self._page = None, memoryview(bytearray(HEAD_BYTES)).cast("d")
-
-    @property
-    def is_lost(self) -> bool:
-        """Does the agent say that another rank was lost? May be asked by any thread; False while there is no page."""
-        try:
-            return self._map is not None and self._page[_LOST] == 1
-        except ValueError:  # the page is just being left
-            return False
 
     def mark(self, phase: Phase, unit: int = 0) -> None:
         """Record a heartbeat on entering `phase`."""
@@ -184,12 +176,6 @@ class HeartbeatPage:
         if len(steps) < MIN_SPLITS:
             return None
         return {name: round(median_low(step[index] for step in steps), 6) for index, name in enumerate(_SPLIT_FIELDS)}
-
-    def lose(self) -> None:
-        """Tell the rank that another one is lost and replaced."""
-        page = memoryview(self._map).cast("d")
-        page[_LOST] = 1
-        page.release()
 
     def ask(self) -> None:
         """Discard the previous stack dump, ready for a new one."""

@@ -1,15 +1,11 @@
-"""Decide whether to retry a failed step in place. Every rank must report, with `Refuse`, that it applied nothing. No I/O is done here.
-
-If a retry is impossible but all voters could survive the replacement of a lost rank, the verdict waits for the launcher. The launcher sees
-a death as early as the agent does, and decides whether to replace the rank.
-"""
+"""Decide whether to retry a failed step in place. Every rank must report, with `Refuse`, that it applied nothing. No I/O is done here."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import NamedTuple
 
-from unbroken.core.limits import REPLACE_WAIT_S, VERDICT_TIMEOUT_S
+from unbroken.core.limits import VERDICT_TIMEOUT_S
 from unbroken.core.messages import Refuse, Verdict
 
 MAX_REASON_CHARS = 300
@@ -39,11 +35,6 @@ class RetryVotes:
         self._denied: tuple[Attempt, str] | None = None
         self._applied = (-1, -1)
         self._why_gone: dict[int, str] = {}
-        self._can_stay = False
-        self._doubt = ""
-        self._doubt_since_s: float | None = None
-        self._replaced: tuple[int, str] | None = None
-        self.staying: set[int] = set()
 
     @property
     def deadline_s(self) -> float | None:
@@ -56,13 +47,9 @@ class RetryVotes:
         denied = self._denied[1] if self._open is None and self._denied is not None and self._denied[0] == attempt else ""
         if self._open is None:
             self._open, self._reasons, self._deadline_s = attempt, {}, now_s + VERDICT_TIMEOUT_S
-            self._can_stay, self._doubt, self._doubt_since_s = not denied, "", None
         self._reasons[message.rank] = message.reason
-        self._can_stay = self._can_stay and message.stays
-        if self._can_stay and self._replaced is not None:
-            return self._send_back(*self._replaced)
-        if denied or (self._doubt and not self._can_stay):
-            return self._deny(denied or self._doubt)
+        if denied:
+            return self._deny(denied)
         if self._open != attempt:
             return self._deny(f"ranks refused different attempts: {self._open[1:]} and {attempt[1:]}")
         absent = [rank for rank in range(world_size) if rank in self._why_gone or rank not in members]
@@ -88,49 +75,29 @@ class RetryVotes:
         return self._deny(self._gone(rank)) if self._open is not None else None
 
     def expire(self, now_s: float) -> Decision | None:
-        """Deny the retry if the vote, or the wait for the launcher, has timed out."""
-        if self._open is None:
+        """Deny the retry if the vote has timed out."""
+        if self._open is None or now_s < self._deadline_s:
             return None
-        if self._doubt and self._doubt_since_s is None:
-            self._doubt_since_s = now_s
-        is_decided = self._doubt_since_s is not None and now_s >= self._doubt_since_s + REPLACE_WAIT_S
-        if not is_decided and now_s < self._deadline_s:
-            return None
-        self._can_stay = False
-        return self._deny(self._doubt or f"not all ranks answered within {VERDICT_TIMEOUT_S:.0f} s")
-
-    def replace(self, attempt: int, ranks: Collection[int]) -> Decision | None:
-        """Record that the launcher replaces `ranks`. Survivors roll back in place and rejoin them in launcher attempt `attempt`."""
-        gone = ", ".join(map(str, sorted(ranks)))
-        self._replaced = attempt, f"rank {gone} is replaced"
-        return self._send_back(*self._replaced) if self._open is not None and self._can_stay else None
+        return self._deny(f"not all ranks answered within {VERDICT_TIMEOUT_S:.0f} s")
 
     def opened(self) -> None:
         """A new generation begins: nothing of the old one counts."""
-        self._open, self._denied, self._applied, self._replaced = None, None, (-1, -1), None
+        self._open, self._denied, self._applied = None, None, (-1, -1)
         self._why_gone.clear()
-        self.staying.clear()
 
     def _gone(self, rank: int) -> str:
         why = self._why_gone.get(rank, "")
         return f"rank {rank} is gone" + (f": {why}" if why else "")
 
-    def _deny(self, reason: str) -> Decision | None:
+    def _deny(self, reason: str) -> Decision:
         assert self._open is not None
-        if self._can_stay:
-            self._doubt = self._doubt or reason
-            return None
         self._denied = self._open, reason
         return self._decide(False, self._open[2], reason)
 
-    def _send_back(self, attempt: int, reason: str) -> Decision:
-        self.staying.update(self._reasons)
-        return self._decide(False, 0, reason, rejoin=attempt)
-
-    def _decide(self, retry: bool, next_attempt: int, reason: str, rejoin: int = 0) -> Decision:
+    def _decide(self, retry: bool, next_attempt: int, reason: str) -> Decision:
         assert self._open is not None
         (_, step, attempt), self._open = self._open, None
-        verdict = Verdict(retry=retry, attempt=next_attempt, reason=reason, rejoin=rejoin)
+        verdict = Verdict(retry=retry, attempt=next_attempt, reason=reason)
         return Decision(
             verdict, step, attempt, sorted(self._reasons), {str(r): text[:MAX_REASON_CHARS] for r, text in self._reasons.items()}
         )

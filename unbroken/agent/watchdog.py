@@ -12,7 +12,7 @@ import contextlib
 import os
 import signal
 import traceback
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -133,12 +133,6 @@ class Watchdog:
     def rank_times(self) -> dict[int, dict[str, float]]:
         """Return how each rank's recent steps divide into phases, for the health monitor."""
         return {rank: times for rank, watched in self._watched.items() if (times := watched.page.phase_times())}
-
-    def lose(self, ranks: Collection[int]) -> None:
-        """Notify the survivors through their heartbeat pages that `ranks` are being replaced."""
-        for rank, watched in self._watched.items():
-            if rank not in ranks:
-                watched.page.lose()
 
     def look(self) -> None:
         """Check all ranks if a check is due, or advance the alarm in progress."""

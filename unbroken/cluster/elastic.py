@@ -22,6 +22,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing import LogsSpecs
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
+from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice, WorkerLinks
 from unbroken.cluster.devices import Devices
 from unbroken.cluster.forked import ForkedContext, ForkServer, ServerLost, environments_of, started_by
 from unbroken.cluster.membership import MAX_HISTORY
@@ -61,7 +62,7 @@ class Surroundings:
         mark: A "NAME=value" entry in the environment of every process of this launch, except the node agent.
         stop_file: Records a stop signal for workers that had no handler yet.
         devices: The workers' devices.
-        survivors_stay: Restart only the lost worker, if possible.
+        links: The connections to the workers, if those that survive a failure should keep running.
         standby_holds_context: Standby processes create their device context in advance.
     """
 
@@ -77,7 +78,7 @@ class Surroundings:
     stop_file: str
     server: ForkServer | None = None
     devices: Devices = field(default_factory=Devices)
-    survivors_stay: bool = False
+    links: WorkerLinks | None = None
     standby_holds_context: bool = False
 
 
@@ -94,10 +95,10 @@ class ElasticAgent(LocalElasticAgent):
         self._around = around
         self._attempt: Attempt | None = None
         self._kill_at_s: float | None = None
-        self._before = Progress()
+        self._before = self._latest = Progress()
         self._worker_store: TCPStore | None = None
-        self._replacing = WorkerReplacer(around.monitor, around.clock)
-        self._wake_fds = [around.inbox.fd]
+        self._replacing = WorkerReplacer(around.links, around.clock)
+        self._wake_fds = [around.inbox.fd, *([around.links.fd] if around.links else [])]
 
     def exit_code(self) -> int:
         """Return the launcher's exit code after `run` has failed."""
@@ -112,7 +113,7 @@ class ElasticAgent(LocalElasticAgent):
             detected_s = self._around.clock.monotonic()
             self._hear_all(attempt)
             causes = {rank: code for rank, code in attempt.codes.items() if code != 0}
-            is_partial = self._around.survivors_stay and attempt.has_survivors and self.end_signal is None
+            is_partial = bool(causes and attempt.living) and self._around.num_nodes_max == 1 and self._can_stay(attempt)
             if not is_partial:
                 self._kill_and_reap()
             if attempt.has_ended and not causes:
@@ -134,21 +135,35 @@ class ElasticAgent(LocalElasticAgent):
             self._around.say(self.reason)
             self._start_again(group, self.history[-1] if causes else None, detected_s)
 
+    def _can_stay(self, attempt: Attempt) -> bool:
+        """Return True if this node's running workers can be kept while others are replaced."""
+        is_replaceable = not attempt.codes or isinstance(self._pcontext, ForkedContext)
+        return self.end_signal is None and is_replaceable and self._replacing.can_stay(attempt)
+
     def _replace(self, attempt: Attempt, detected_s: float) -> bool:
-        """Restart only the dead workers, or return False if all must restart. Requires an opened generation to roll back to."""
-        failure, group, context = self.history[-1], self._worker_group, self._pcontext
-        if failure.step is None or self._before.generation is None or not isinstance(context, ForkedContext):
+        """Restart only the dead workers, or return False if all must restart."""
+        self._replacing.end_pending(attempt)
+        if not attempt.living:
             return False
-        dead, ranks = sorted(attempt.codes), [worker.global_rank for worker in group.workers]
+        group: Any = self._worker_group
+        lost, number = tuple(group.workers[local].global_rank for local in sorted(attempt.codes)), self.num_restarts + 1
+        env = {ATTEMPT_VARIABLE: str(number), REPLACED_VARIABLE: ",".join(map(str, lost))}
+        if not self._start_replacements(attempt, Notice(attempt=number, lost=lost, store=(group.master_addr, group.master_port), env=env)):
+            return False
+        self._around.say(self.reason)
+        self._count_restart()
+        self._tell_recovery(self.history[-1], detected_s, {"replaced": list(lost)})
+        return True
+
+    def _start_replacements(self, attempt: Attempt, notice: Notice) -> bool:
+        context: Any = self._pcontext
         try:
-            if not self._replacing.begin(attempt, context, self._before.generation, self.num_restarts + 1, ranks):
+            if not self._replacing.start(attempt, context, notice):
                 return False
         except ServerLost as error:
             self._around.say(f"the warm fork server is gone ({error}): all workers are started again")
             return False
-        self._around.say(self.reason)
-        self._count_restart()
-        self._tell_recovery(failure, detected_s, {"replaced": [ranks[local] for local in dead]})
+        self._before = self._latest
         return True
 
     def _count_restart(self) -> None:
@@ -156,7 +171,7 @@ class ElasticAgent(LocalElasticAgent):
         self.num_restarts += 1
 
     def _start_again(self, group: WorkerGroup, failure: Failure | None, detected_s: float) -> None:
-        self._replacing.end()
+        self._replacing.reset()
         self._end_strays()
         self._count_restart()
         self._close_attempt()
@@ -227,11 +242,9 @@ class ElasticAgent(LocalElasticAgent):
             if attempt.has_ended or (attempt.has_failed and self.end_signal is None):
                 return attempt
             self._obey_signals(attempt)
-            if self._nodes_changed():
+            if self._replacing.has_failed(attempt) or self._nodes_changed():
                 return attempt
             self._around.monitor.look()
-            if self._replacing.is_late():
-                return attempt
             living = [fd for local, fd in attempt.fds.items() if local not in attempt.codes]
             if not wait_any([*living, *self._wake_fds], self._patience_s()) and self._around.server is not None:
                 # now that this attempt has started and nothing is urgent
@@ -256,7 +269,7 @@ class ElasticAgent(LocalElasticAgent):
                 self._begin_end(attempt, sig)
             elif sig == signal.SIGINT:
                 self._kill_at_s = now_s
-        if self.end_signal is not None and attempt.has_failed and self._replacing.is_under_way():
+        if self.end_signal is not None and attempt.has_failed and self._replacing.notice is not None:
             self._kill_at_s = now_s  # ranks waiting for a lost peer cannot finish their step
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = now_s + LOOK_INTERVAL_S
@@ -331,7 +344,7 @@ class ElasticAgent(LocalElasticAgent):
             place=None if device is None or is_programs else Place(hostname(), device),
             message=message,
         )
-        self._before = progress
+        self._latest = progress
         return failure
 
     def _remember(self, failure: Failure) -> None:
@@ -344,6 +357,7 @@ class ElasticAgent(LocalElasticAgent):
         for line in why:
             self._around.say(line)
         self._around.inbox.install()
+        self._before = self._latest
         self._attempt = Attempt(pids=pids, fds={local: pidfd(pid) for local, pid in pids.items()})
         group: Any = worker_group
         self._around.launches.started(ranks=group.workers[0].world_size, nodes=group.group_world_size, node=group.group_rank)

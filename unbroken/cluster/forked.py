@@ -288,12 +288,12 @@ class ForkedContext(SubprocessContext):
         for local in range(self.nprocs):
             self._fork(local, {})
 
-    def replace(self, local: int, attempt: int) -> int:
-        """Start the worker of this local rank again, as part of a later attempt; its process number. The one before must be dead."""
+    def replace(self, local: int, env: dict[str, str]) -> int:
+        """Start a dead worker again with these further variables, and return its pid."""
         with contextlib.suppress(OSError):
             os.unlink(self.error_files[local])  # left by the previous worker
         self.subprocess_handlers[local].proc.poll()
-        return self._fork(local, {"TORCHELASTIC_RESTART_COUNT": str(attempt)}, appends=True)
+        return self._fork(local, env, appends=True)
 
     def argv(self, local: int) -> tuple[str, ...]:
         """Return the program and arguments of a local rank."""

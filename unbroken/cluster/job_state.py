@@ -32,9 +32,14 @@ class NodeState(Struct, frozen=True, kw_only=True):
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.
         alive_port: Closes when the launcher exits.
-        store_port: Of an unused store for workers, or 0. Only the node of rank 0 needs one.
+        store_port: Of an unused store for workers, or 0. The node of rank 0 needs one, and so do survivors.
         round: The last round in which it started workers. `status` and `failure` refer to that round.
         failure: Why its workers failed. `codes` is empty if they were only stopped; the step is then still known.
+            While its status is "running", a failure means that its workers wait for a lost peer.
+        stays: Its running workers, if it has any, can be kept while others are replaced.
+        lost: The ranks of its workers that have failed and wait for a replacement.
+        is_joining: Its workers have not yet completed the replacement that began `round`.
+        risk: From 0 for a healthy node to 3 for a failing one. Spares with a lower risk are used first.
         signal: The signal that asked this launcher to end, or 0.
         is_leaving: The job should continue without this node.
         drain: Why this node should give up its ranks, if the job can do without it.
@@ -53,6 +58,10 @@ class NodeState(Struct, frozen=True, kw_only=True):
     round: int = -1
     status: Literal["waiting", "running", "finished", "left"] = "waiting"
     failure: Failure | None = None
+    stays: bool = False
+    lost: tuple[int, ...] = ()
+    is_joining: bool = False
+    risk: int = 0
     signal: int = 0
     is_leaving: bool = False
     drain: str = ""
@@ -75,10 +84,14 @@ class JobState(Struct, frozen=True, kw_only=True):
     """What the leader publishes.
 
     Attributes:
-        phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "moved" only points to another `leader`.
+        phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "replacing" keeps them running until the `lost`
+            ranks can start again. "moved" only points to another `leader`.
         members: The nodes of `round`, by index.
         first: The launcher that will have rank 0 in the next round, and must open a store for it.
         store: The host and port at which the workers of `round` meet.
+        lost: The ranks that are being replaced, or the only ones that `round` has started. Empty if it has started all.
+        continues: The `store` of the round whose other workers `round` has kept.
+        survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
         absent: The nodes that the next round waits for.
@@ -88,10 +101,13 @@ class JobState(Struct, frozen=True, kw_only=True):
 
     leader: Leader = field(default_factory=Leader)
     round: int = -1
-    phase: Literal["gathering", "running", "resizing", "stopping", "ended", "moved"] = "gathering"
+    phase: Literal["gathering", "running", "replacing", "resizing", "stopping", "ended", "moved"] = "gathering"
     members: tuple[Member, ...] = ()
     first: str = ""
     store: tuple[str, int] = ("", 0)
+    lost: tuple[int, ...] = ()
+    continues: tuple[str, int] = ("", 0)
+    survivors_store: tuple[str, int] = ("", 0)
     reason: str = ""
     failure: Failure | None = None
     exit_code: int = 0
@@ -109,7 +125,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         return range(first, first + self.members[index].workers)
 
 
-Action = Literal["continue", "start", "skip", "pause", "kill", "exit"]
+Action = Literal["continue", "start", "skip", "pause", "hold", "replace", "kill", "exit"]
+_WHILE_RUNNING: dict[str, Action] = {"running": "continue", "resizing": "pause", "replacing": "hold"}
 
 
 def action_for(node: NodeState, job: JobState | None, started: JobState) -> Action:
@@ -121,12 +138,16 @@ def action_for(node: NodeState, job: JobState | None, started: JobState) -> Acti
         started: The state under which the launcher last started workers.
 
     Returns:
-        "pause" stops the workers at a step boundary. "skip" acknowledges a round that ended before this launcher saw it start.
+        "pause" stops the workers at a step boundary. "skip" acknowledges a round that ended before this launcher saw it start. "hold"
+        announces the lost ranks to the workers, and "replace" takes the workers into the next round.
     """
     if node.status == "running":
-        is_same = job is not None and (job.round, job.store) == (started.round, started.store)
-        phase = job.phase if job is not None and is_same else None
-        return "continue" if phase == "running" else "pause" if phase == "resizing" else "kill"
+        if job is None:  # the next leader may keep them
+            return "continue" if node.stays else "kill"
+        if (job.round, job.store) == (started.round, started.store):
+            return _WHILE_RUNNING.get(job.phase, "kill")
+        is_next = (job.phase, job.round, job.continues) == ("running", started.round + 1, started.store)
+        return "replace" if is_next and job.index_of(node.id) == node.index else "kill"
     if job is None:
         return "continue"
     if job.phase == "ended" or node.id in job.rejected:

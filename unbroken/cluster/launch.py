@@ -22,6 +22,7 @@ from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCP
 from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
+from unbroken.cluster.control import REPLACED_VARIABLE, SOCKET_VARIABLE, WorkerLinks
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
@@ -266,9 +267,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     config = command.config
     end_signals = named(command.end_signals) | set(ALWAYS)
     _set_environment(launch_file, end_signals)
-    if command.survivors == "stay" and config.max_nodes > 1:
-        say("--survivors stay applies to one node only: after a failure, all workers are restarted")
-    os.environ["UNBROKEN_SURVIVORS"] = command.survivors if config.max_nodes == 1 else "restart"
+    links = _open_links(command, launch_file, say)
     monitor = ProgressMonitor(launch_file)
     inbox = SignalInbox(end_signals)
     server = ForkServer(command.preload, f"{launch_file}.imports" if command.learns_imports else "") if command.preload else None
@@ -285,7 +284,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
         stop_file=os.environ["UNBROKEN_STOP_FILE"],
         server=server,
         devices=command.devices,
-        survivors_stay=command.survivors == "stay" and config.max_nodes == 1,
+        links=links,
         standby_holds_context=command.standby == "context",
     )
     inbox.install()
@@ -304,6 +303,8 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
             health.close()
         if server is not None:
             server.close()
+        if links is not None:
+            links.close()
         agent.get_worker_group().spec.rdzv_handler.shutdown()
         directory = monitor.directory
         committed = monitor.committed() if agent.end_signal is not None or interrupted is not None else None
@@ -336,6 +337,17 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     )
 
 
+def _open_links(command: Command, launch_file: str, say: Callable[[str], None]) -> WorkerLinks | None:
+    """Listen for the workers if survivors are to keep running."""
+    if command.survivors != "stay":
+        return None
+    if command.config.max_nodes > 1 and command.endpoint is None:
+        say("--survivors stay needs the c10d or static rendezvous on several nodes: after a failure, all workers are restarted")
+        return None
+    os.environ[SOCKET_VARIABLE] = path = f"{launch_file}.socket"
+    return WorkerLinks(path)
+
+
 def _placement(config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> Placement | None:
     """Return this node's position in the job, or None before the rendezvous. Called in the health supervisor's thread."""
     group: Any = agent.get_worker_group()
@@ -361,7 +373,8 @@ def _set_environment(launch_file: str, end_signals: set[signal.Signals]) -> None
     os.environ[LAUNCH_FILE] = launch_file
     os.environ["UNBROKEN_STOP_FILE"] = launch_file + ".stop"
     os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = HARMLESS_SIGNAL
-    os.environ.pop(ROUND_VARIABLE, None)
+    for name in (ROUND_VARIABLE, REPLACED_VARIABLE, SOCKET_VARIABLE):
+        os.environ.pop(name, None)
     os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)  # each attempt has a store of its own; rank 0 must not make another
 
 

@@ -1,7 +1,8 @@
 """The leader's decisions: which launchers have ranks, and when their workers start, restart and stop.
 
 This module does no I/O and reads no clock. A node keeps its index, so its ranks stay with their memory snapshots, and a spare takes the
-free index. If the job shrinks, the last node fills the gap, so that only its ranks change.
+free index. If the job shrinks, the last node fills the gap, so that only its ranks change. If all surviving workers can stay, a round
+starts only the ranks that were lost.
 """
 
 from __future__ import annotations
@@ -88,6 +89,8 @@ class Membership:
         waiting = self._screen_newcomers() if self.job.phase != "ended" else []
         if self.job.phase in ("running", "resizing"):
             self._supervise(waiting)
+        if self.job.phase == "replacing":
+            self._replace(waiting, may_start=may_start)
         if self.job.phase == "stopping":
             self._decide()
         if self.job.phase == "gathering":
@@ -103,10 +106,12 @@ class Membership:
     def _take_over(self, previous: JobState) -> None:
         for index, member in enumerate(previous.members):
             state = NodeState(id=member.id, host=member.host, workers=member.workers, index=index, round=previous.round, status="running")
-            absent = _Node(state, self._now_s, self._now_s, is_closed=member.id == previous.leader.id)
+            absent = _Node(replace(state, stays=True), self._now_s, self._now_s, is_closed=member.id == previous.leader.id)
             self._members[index] = self._nodes.setdefault(member.id, absent)
         self._is_planned = previous.phase == "resizing"
         self.job = replace(previous, phase="gathering" if previous.phase == "gathering" else "stopping")
+        if previous.phase in ("running", "replacing") and self._own.state.stays:
+            self.job = replace(previous, phase="replacing", lost=previous.lost if previous.phase == "replacing" else ())
 
     def _is_suspect(self, node: _Node) -> bool:
         """A suspect node gets no ranks. It counts as lost if there is a second sign: workers failed, or a replacement has arrived."""
@@ -157,8 +162,68 @@ class Membership:
         if not busy and (asked or not self._is_planned):
             because = f"{signal.Signals(asked.signal).name} on {asked}: " if asked else ""
             self._end(0, f"{because}all workers ended by themselves")
-        elif not busy or any(self._status(node) == "waiting" or self._is_lost(node, waiting) for node in busy):
+        elif not busy or any(self._status(node) == "waiting" or (node.state.is_joining and len(busy) < len(members)) for node in busy):
             self.job = replace(self.job, phase="stopping")
+        elif self._has_losses(busy, waiting):
+            self.job = replace(self.job, phase="replacing" if self.job.phase == "running" else "stopping", lost=())
+            self._since_s = self._now_s
+
+    def _has_losses(self, members: list[_Node], waiting: list[_Node]) -> bool:
+        running = [node.state for node in members if self._status(node) == "running"]
+        if any(state.failure for state in running) and any(map(self._is_suspect, members)):
+            return True
+        return any(state.lost for state in running) or any(self._is_lost(node, waiting) for node in members)
+
+    def _replace(self, waiting: list[_Node], *, may_start: bool) -> None:
+        """Keep the surviving workers, and start a round for the lost ranks once they have nodes. Otherwise stop all workers."""
+        job = self.job
+        gone = [index for index, node in self._members.items() if self._is_suspect(node)]
+        kept = [node for index, node in self._members.items() if index not in gone]
+        lost = {rank for index in gone for rank in job.ranks_of(index)} | {rank for node in kept for rank in node.state.lost}
+        if not lost and not job.lost:  # a leader without ranks was lost
+            self.job = replace(job, phase="running")
+            return
+        is_able = all(self._status(node) == "running" and node.state.stays for node in kept)
+        is_ending = any(node.state.signal for node in self._members.values()) or self._now_s - self._since_s > self._rules.join_timeout_s
+        if not is_able or is_ending or len(lost) == sum(member.workers for member in job.members) or not lost.issuperset(job.lost):
+            self.job = replace(job, phase="stopping")
+            return
+        host = next((node.state for node in kept if node.state.store_port), None)
+        if host is None:
+            return
+        self.job = replace(job, lost=tuple(sorted(lost)), survivors_store=(host.address, host.store_port))
+        if not all(node.state.failure for node in kept):  # the restart policy needs the step
+            return
+        failure = replace(self._root_cause(gone), at_s=self._now_s)
+        history = [*self._history[1 - MAX_HISTORY :], failure]
+        decision, reason = decide(self._now_s, history, self._options)
+        members = self._members | self._spares_for(gone, waiting)
+        absent = [index for index in gone if members[index] is self._members[index]]
+        has_misfit = any(not node.state.drain and node not in members.values() for node in waiting)
+        if decision == "stop" or (absent and (has_misfit or (len(members) - len(absent) >= self._rules.min_nodes and self._knows_spares))):
+            self.job = replace(self.job, phase="stopping")
+            return
+        self.job = replace(self.job, reason=self._with_node(failure, reason), absent=_named(absent))
+        if not absent and may_start and members[0].state.store_port:
+            self._history, self.job = history, replace(self.job, failure=failure, continues=job.store)
+            self._start_round(list(members.values()))
+
+    def _spares_for(self, gone: list[int], waiting: list[_Node]) -> dict[int, _Node]:
+        """Choose launchers that can take over these indexes without changing any rank."""
+        states = {node: node.state for node in sorted(waiting, key=lambda node: (node.state.risk, node.arrived_s))}
+        spares = [node for node, state in states.items() if not state.drain and state.status == "waiting" and state.round <= self.job.round]
+        chosen = {}
+        for index in gone:
+            fitting = (one for one in spares if self._rules.has_spares or one.state.index in (None, index))
+            if spare := next((one for one in fitting if one.state.workers == self.job.members[index].workers), None):
+                spares.remove(spare)
+                chosen[index] = spare
+        return chosen
+
+    @property
+    def _knows_spares(self) -> bool:
+        """False while spares may still be looking for a new leader."""
+        return self._now_s - self._own.arrived_s > 4 * BEAT_S
 
     def _reason_to_resize(self, waiting: list[_Node], *, is_training: bool) -> str:
         states = [node.state for node in self._members.values()]
@@ -190,18 +255,22 @@ class Membership:
         lost = [index for index, node in self._members.items() if self._status(node) not in ("waiting", "finished")]
         if not all(self._is_suspect(self._members[index]) for index in lost):
             return
-        self.job, self._since_s = replace(self.job, phase="gathering"), self._now_s
+        self._since_s = self._since_s if self.job.absent else self._now_s  # survivors may have waited for a node already
+        self.job = replace(self.job, phase="gathering")
         asked = self._asked_to_end()
         if self._is_planned and not asked:
             return
         failure = replace(self._root_cause(lost), at_s=self._now_s, asked_to_end=asked is not None)
         self._history = [*self._history[1 - MAX_HISTORY :], failure]
         decision, reason = decide(self._now_s, self._history, self._options)
-        index = next((index for index in self._members if failure.rank in self.job.ranks_of(index)), 0)
-        reason = f"node {index} ({self._members[index].state.host}): {reason}"
+        reason = self._with_node(failure, reason)
         self.job = replace(self.job, reason=reason, failure=failure)
         if decision == "stop":
             self._end(exit_code(self._history, asked.signal if asked else None, self._options), reason)
+
+    def _with_node(self, failure: Failure, reason: str) -> str:
+        index = next((index for index in self._members if failure.rank in self.job.ranks_of(index)), 0)
+        return f"node {index} ({self._members[index].state.host}): {reason}"
 
     def _root_cause(self, lost: list[int]) -> Failure:
         reports = [node.state.failure for index, node in self._members.items() if index not in lost and node.state.failure]
@@ -220,7 +289,7 @@ class Membership:
         rules = self._rules
         held = {self._nodes[member.id]: index for index, member in enumerate(self.job.members)}
         nodes = [node for node in (*self._members.values(), *waiting) if not self._is_suspect(node) and not node.state.is_leaving]
-        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, -node.state.round, node.arrived_s))
+        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, node.state.risk, -node.state.round, node.arrived_s))
         del nodes[max(rules.min_nodes, sum(not node.state.drain for node in nodes)) :]  # a drained node only serves to reach the minimum
         self._members, others = {}, []
         for node in nodes:
@@ -234,35 +303,42 @@ class Membership:
     def _gather(self, *, may_start: bool) -> None:
         """Start the next round if enough nodes are ready."""
         rules, count = self._rules, len(self._members)
-        absent = [str(index) for index in range(rules.max_nodes) if index not in self._members]
-        named = f"node {', '.join(absent[:MAX_NAMED])}{' and more' * (len(absent) > MAX_NAMED)}" if absent else ""
+        named = _named([index for index in range(rules.max_nodes) if index not in self._members])
         beyond = [node for index, node in sorted(self._members.items()) if index >= count]
         nodes = [self._members.get(index) or beyond.pop() for index in range(count)]
-        # Spares need a moment to find a new leader.
-        is_known = self._now_s - self._own.arrived_s > 4 * BEAT_S and (self.job.round >= 0 or self._is_settled(nodes))
+        is_known = self._knows_spares and (self.job.round >= 0 or self._is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= rules.min_nodes and is_known)
         states = [node.state for node in nodes]
         self.job = replace(self.job, absent="" if is_enough else named, first=states[0].id if is_enough else "")
         is_ready = all(state.status != "running" for state in states)
         if is_enough and is_ready and may_start and states[0].store_port:
-            self._members, self._is_planned = dict(enumerate(nodes)), False
-            self.job = replace(
-                self.job,
-                phase="running",
-                round=1 + max(self.job.round, *(state.round for state in states)),
-                members=tuple(Member(state.id, state.host, state.workers) for state in states),
-                store=(states[0].address, states[0].store_port),
-            )
+            self.job = replace(self.job, lost=(), continues=("", 0))
+            self._start_round(nodes)
         elif self._now_s - self._since_s > rules.join_timeout_s:
             what = f"{named or 'a node'} of {rules.max_nodes} did not join" if may_start else "the leader's lease could not be read"
             fix = "Start the job again, or allow more time with --rdzv-conf join_timeout=SECONDS"
             self._end(GaveUp.exit_code, f"{what} within {rules.join_timeout_s:g} s. {fix}")
+
+    def _start_round(self, nodes: list[_Node]) -> None:
+        states = [node.state for node in nodes]
+        self._members, self._is_planned = dict(enumerate(nodes)), False
+        self.job = replace(
+            self.job,
+            phase="running",
+            round=1 + max(self.job.round, *(state.round for state in states)),
+            members=tuple(Member(state.id, state.host, state.workers) for state in states),
+            store=(states[0].address, states[0].store_port),
+        )
 
     def _reject(self, state: NodeState, why: str) -> None:
         self.job = replace(self.job, rejected=self.job.rejected | {state.id: why})
 
     def _end(self, code: int, reason: str) -> None:
         self.job = replace(self.job, phase="ended", exit_code=code, reason=reason)
+
+
+def _named(indexes: list[int]) -> str:
+    return f"node {', '.join(map(str, indexes[:MAX_NAMED]))}{' and more' * (len(indexes) > MAX_NAMED)}" if indexes else ""
 
 
 def _precedence(failure: Failure) -> tuple[bool, bool]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+from collections import deque
 from typing import Any
 
 from torch.distributed import HashStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.agent.server.api import DEFAULT_ROLE, RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.multiprocessing import LogsSpecs
 
+from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint
 from unbroken.cluster.job_state import JobState, action_for
@@ -35,11 +37,19 @@ class MultiNodeAgent(ElasticAgent):
         self._job = JobState()
         self._said: set[str] = set()
         self._next_store: Any = None
+        self._kept_stores: deque[Any] = deque(maxlen=2)  # survivors may still use those of earlier rounds
         self._pause_until_s: float | None = None
+        self._led_s = 0.0
+        self._detected_s: float | None = None
+        self._meeting.publish(stays=around.links is not None)
 
     def drain(self, reason: str) -> None:
         """Give this node's ranks away at a step boundary, as soon as the job can do without it. "" cancels. Safe in any thread."""
         self._meeting.publish(drain=reason)
+
+    def publish(self, **changes: Any) -> None:
+        """Change fields of this launcher's `NodeState`. Safe in any thread."""
+        self._meeting.publish(**changes)
 
     def exit_code(self) -> int:
         return self._job.exit_code
@@ -56,18 +66,26 @@ class MultiNodeAgent(ElasticAgent):
                 self._job = job
                 self._initialize_workers(self._worker_group)
                 if detected_s is not None:
-                    self.num_restarts += 1
-                    is_node_lost = job.failure is not None and job.failure.error == NODE_LOST
-                    self._tell_recovery(job.failure, detected_s, {"nodes": len(job.members), "node_lost": is_node_lost})
+                    self._recovered(detected_s)
                 detected_s = self._run_round()
             return self._end(job)
         finally:
             self._meeting.close()
 
+    def _recovered(self, detected_s: float) -> None:
+        job = self._job
+        self.num_restarts += 1
+        facts = {"nodes": len(job.members), "node_lost": job.failure is not None and job.failure.error == NODE_LOST}
+        self._tell_recovery(job.failure, detected_s, facts | ({"replaced": list(job.lost)} if job.lost else {}))
+
     def _run_round(self) -> float:
         """Wait until the workers end or must be stopped, and report it. Returns the time of detection."""
-        attempt = self._wait_for_end()
-        detected_s = self._around.clock.monotonic()
+        while (attempt := self._wait_for_end()).has_failed and self._pause_until_s is None and self._can_stay(attempt):
+            attempt.vacant.update(attempt.codes)
+            self._report_loss(attempt)
+        detected_s, self._detected_s = self._detected_s or self._around.clock.monotonic(), None
+        if self._replacing.why_not:
+            self._around.say(self._replacing.why_not)
         causes = {local: code for local, code in attempt.codes.items() if code != 0}
         is_finished = attempt.has_ended and not causes
         self._kill_and_reap()
@@ -80,8 +98,51 @@ class MultiNodeAgent(ElasticAgent):
         self._publish_progress()
         if self._meeting.node.index == 0:
             self._open_store()
-        self._meeting.publish(status="finished" if is_finished else "waiting", failure=failure)
+        idle = {"stays": self._around.links is not None, "lost": (), "is_joining": False}
+        self._meeting.publish(status="finished" if is_finished else "waiting", failure=failure, **idle)
         return detected_s
+
+    def _report_loss(self, attempt: Attempt) -> None:
+        """Publish this node's step and failed workers, while the others keep running."""
+        group = self._worker_group
+        self._detected_s = self._detected_s or self._around.clock.monotonic()
+        failure = self._failure(group, attempt, dict(attempt.codes), self._detected_s)
+        self._replacing.end_pending(attempt)
+        self._meeting.publish(failure=failure, lost=tuple(group.workers[local].global_rank for local in sorted(attempt.vacant)))
+
+    def _publish_workers(self, attempt: Attempt, *, is_held: bool) -> None:
+        """Tell the leader whether the workers can stay, and whether they wait for a peer."""
+        node, notice, stays = self._meeting.node, self._replacing.notice, self._can_stay(attempt)
+        state = {"stays": stays, "is_joining": notice is not None and notice.is_started}
+        if any(getattr(node, name) != value for name, value in state.items()):
+            self._meeting.publish(**state)
+        is_waiting = is_held or bool(attempt.vacant) or self._replacing.is_stalled(attempt)
+        if is_waiting and node.failure is None and stays:
+            self._report_loss(attempt)
+        elif not is_waiting and node.failure is not None:  # the step was retried in place
+            self._detected_s = None
+            self._meeting.publish(failure=None)
+
+    def _keep_workers(self, attempt: Attempt, job: JobState) -> bool:
+        """Act on a replacement that the leader has decided. Returns False if this node's workers cannot stay."""
+        workers = self._worker_group.workers
+        if not self._can_stay(attempt) or any(workers[local].global_rank in job.lost for local in attempt.living):
+            return False
+        if job.phase == "replacing":
+            if job.lost:
+                self._replacing.announce(attempt, Notice(attempt=job.round + 1, lost=job.lost, store=job.survivors_store))
+            if job.absent:
+                self._say_once(job.reason)
+                self._say_once(f"waiting for other nodes at {self._meeting.endpoint}: {job.absent}")
+            return True
+        self._note_failure(job)
+        notice = self._enter_round(job)
+        if notice is None or not self._start_replacements(attempt, notice):
+            return False
+        detected_s, self._detected_s = self._detected_s, None
+        self._recovered(detected_s or self._around.clock.monotonic())
+        self._open_store()
+        return True
 
     def _next_round(self) -> JobState:
         """Wait until a new round starts or the job ends. A signal interrupts the wait, because no worker has anything to finish."""
@@ -112,17 +173,13 @@ class MultiNodeAgent(ElasticAgent):
         node = self._meeting.node
         if node.id in job.rejected:
             return _ended(Refused.exit_code, job.rejected[node.id])
-        if job.failure is not None and self.history[-1:] != [job.failure] and node.round >= 0:
-            self.history = [*self.history[1 - MAX_HISTORY :], job.failure]
-            self._say_once(job.reason if job.phase != "ended" else "")
-        if job.leader.term and job.leader.id == node.id != self._job.leader.id:
-            self._say_once(f"{node} now leads the job")
+        self._note_failure(job)
         action = action_for(node, job, self._job)
         if action in ("start", "exit"):
             return job
         if action == "skip":  # other nodes' workers may have used the store
             self._meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
-        if job.first == node.id:
+        if job.first == node.id or node.stays:
             self._open_store()
         if job.absent:
             self._say_once(f"waiting for other nodes at {self._meeting.endpoint}: {job.absent}")
@@ -131,6 +188,14 @@ class MultiNodeAgent(ElasticAgent):
             if self._around.server is not None:
                 self._around.server.stand_by(node.workers, [])
         return None
+
+    def _note_failure(self, job: JobState) -> None:
+        node = self._meeting.node
+        if job.failure is not None and self.history[-1:] != [job.failure] and node.round >= 0:
+            self.history = [*self.history[1 - MAX_HISTORY :], job.failure]
+            self._say_once(job.reason if job.phase != "ended" else "")
+        if job.leader.term and job.leader.id == node.id != self._job.leader.id:
+            self._say_once(f"{node} now leads the job")
 
     def _open_store(self) -> None:
         """Open the store for the next round's workers. Each round has its own, so that no worker reads the address of a dead one."""
@@ -147,15 +212,30 @@ class MultiNodeAgent(ElasticAgent):
         if (group.group_rank, group.group_world_size) != (index, len(job.members)):
             self._around.say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {world_size}")
             _choose_gloo_interface(job.store[0])
-        self._meeting.publish(index=index, round=job.round, status="running", failure=None, store_port=0)
-        self._worker_store, self._next_store = self._next_store, None
-        self._remaining_restarts = worker_group.spec.max_restarts - job.round  # the workers' restart count is the round
-        self._said.clear()
-        os.environ[ROUND_VARIABLE] = f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}"
+        self._replacing.reset(self._enter_round(job))
+        self._kept_stores = deque([self._worker_store], maxlen=2)
         group.workers = [Worker(local, rank, rank, world_size, world_size) for local, rank in enumerate(ranks)]
         group.group_rank, group.group_world_size = index, len(job.members)
-        group.master_addr, group.master_port = job.store
         group.store = HashStore()  # TorchElastic requires one, for an exit barrier that is not used here
+
+    def _enter_round(self, job: JobState) -> Notice | None:
+        """Make `job` the current round. Returns the notice for the workers if it starts only some ranks."""
+        self._job, index = job, job.index_of(self._meeting.node.id)
+        fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0}
+        self._meeting.publish(index=index, round=job.round, status="running", **fresh)
+        self._worker_store, self._next_store = self._next_store, None
+        self._kept_stores.append(self._worker_store)
+        self._remaining_restarts = self._worker_group.spec.max_restarts - job.round  # the workers' restart count is the round
+        self._said.clear()
+        env = {
+            ROUND_VARIABLE: f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}",
+            REPLACED_VARIABLE: ",".join(map(str, job.lost)),
+        }
+        os.environ.update(env)
+        group: Any = self._worker_group
+        group.master_addr, group.master_port = job.store
+        env |= {ATTEMPT_VARIABLE: str(job.round), "MASTER_ADDR": job.store[0], "MASTER_PORT": str(job.store[1])}
+        return Notice(attempt=job.round, lost=job.lost, store=job.survivors_store, env=env) if job.lost else None
 
     def _publish_progress(self) -> None:
         meeting, monitor = self._meeting, self._around.monitor
@@ -167,13 +247,23 @@ class MultiNodeAgent(ElasticAgent):
     def _nodes_changed(self) -> bool:
         job, now_s = self._meeting.job(), self._around.clock.monotonic()
         self._publish_progress()
-        if self.end_signal is not None:  # the workers keep their grace period
-            return False
+        attempt, notice = self._attempt, self._replacing.notice
+        assert attempt is not None, "only called while workers run"
+        if self.end_signal is not None:  # the workers keep their grace period, unless they have no peer to finish their step with
+            return bool(attempt.vacant) or (notice is not None and not notice.is_started)
+        self._led_s = now_s if job is not None else self._led_s
         action = action_for(self._meeting.node, job, self._job)
-        if action == "pause" and self._pause_until_s is None and job is not None and self._attempt is not None:
+        if self._around.links is not None:
+            self._open_store()
+            self._publish_workers(attempt, is_held=action in ("hold", "replace"))
+        if job is None and now_s - self._led_s > self._meeting.endpoint.rules.timeouts.node_s:
+            return True
+        if job is not None and action in ("hold", "replace"):
+            return not self._keep_workers(attempt, job)
+        if action == "pause" and self._pause_until_s is None and job is not None:
             self._around.say(f"{job.reason}; workers finish their step and commit")
             self._pause_until_s = now_s + PAUSE_S
-            self._pass_on(self._attempt, signal.SIGTERM)
+            self._pass_on(attempt, signal.SIGTERM)
         return action == "kill" or now_s > (self._pause_until_s or now_s)
 
     def _recognise_stop(self, attempt: Attempt) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -16,7 +15,7 @@ from msgspec import Struct
 
 from unbroken.agent.channel import Channel, connect
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import Bye, Error, Hello, Message, Note, Replace, Status, StatusReply, Welcome
+from unbroken.core.messages import Bye, Error, Hello, Message, Note, Status, StatusReply, Welcome
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -42,7 +41,6 @@ class Progress(Struct, frozen=True, kw_only=True):
         run: The folder and lineage of the most recently opened run.
         hang: The watchdog's report if it terminated this generation's workers, else "".
         hanging: The rank that the watchdog blames.
-        staying: The survivors that were told of a replacement and roll back in place.
     """
 
     run: str = ""
@@ -52,7 +50,6 @@ class Progress(Struct, frozen=True, kw_only=True):
     committed: int | None = None
     hang: str = ""
     hanging: int = -1
-    staying: tuple[int, ...] = ()
 
 
 class ProgressMonitor:
@@ -100,19 +97,6 @@ class ProgressMonitor:
         """Return True if the newest run has advanced since it was opened, or if its progress is unknown."""
         progress = self.progress()
         return self.directory is not None and (progress.base is None or progress.applied != progress.base)
-
-    def replace(self, generation: int, attempt: int, ranks: Sequence[int]) -> bool:
-        """Ask the agent to notify survivors that `ranks` are being replaced. Returns False if it refuses or is unreachable."""
-        try:
-            channel = self._reach()
-            if channel is None:
-                return False
-            channel.send(Replace(generation=generation, attempt=attempt, ranks=tuple(ranks)))
-            _answer(channel, StatusReply)
-            return True
-        except WORLDS_FAULT:
-            self.close()
-            return False
 
     def committed(self) -> int | None:
         """The newest committed step as the agent says, or, when it has gone, the folder; None where neither does."""
@@ -198,7 +182,6 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         value = facts.get(name)
         return value if isinstance(value, int) and not isinstance(value, bool) else None
 
-    staying = facts.get("staying")
     hang = facts.get("hang")
     hang = hang if isinstance(hang, dict) and hang.get("generation") == facts.get("generation") else {}
     return Progress(
@@ -209,5 +192,4 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         committed=number("last_committed"),
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
-        staying=tuple(rank for rank in staying if isinstance(rank, int)) if isinstance(staying, list) else (),
     )

@@ -1,17 +1,18 @@
-"""The launcher's side of replacing a lost worker while the others keep running.
+"""The launcher's side of replacing lost workers while the others keep running.
 
-The agent tells the survivors to roll back in place and join the new worker in the launcher's next attempt. Any failure before all have
-joined leads to an ordinary restart of all workers.
+The launcher announces the loss and starts the replacements. What the survivors do meanwhile is up to them. If they cannot take a further
+loss before the replacements have joined, that loss leads to an ordinary restart of all workers.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+import signal
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from unbroken.cluster.control import Notice, Report, WorkerLinks
 from unbroken.cluster.forked import ForkedContext
-from unbroken.cluster.progress import Progress, ProgressMonitor
 from unbroken.core.limits import STAY_S
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock
@@ -22,24 +23,31 @@ REAP_TIMEOUT_S = 30
 
 @dataclass
 class Attempt:
-    """The living group: per local rank its pid, the descriptor that tells of its death, and the exit code once it ended."""
+    """This node's workers, by local rank.
+
+    Attributes:
+        fds: Descriptors that become readable when a worker exits.
+        codes: The exit codes of the workers that have ended.
+        vacant: Failed workers that wait for a replacement. They count as neither failed nor ended.
+    """
 
     pids: dict[int, int]
     fds: dict[int, int]
     codes: dict[int, int] = field(default_factory=dict)
+    vacant: set[int] = field(default_factory=set)
+
+    @property
+    def living(self) -> dict[int, int]:
+        """The pids of the workers that are running."""
+        return {local: pid for local, pid in self.pids.items() if local not in self.codes}
 
     @property
     def has_ended(self) -> bool:
-        return len(self.codes) == len(self.pids)
+        return not self.living and not self.vacant
 
     @property
     def has_failed(self) -> bool:
-        return any(self.codes.values())
-
-    @property
-    def has_survivors(self) -> bool:
-        """True if some workers have failed, others are running, and none has exited successfully."""
-        return self.has_failed and not self.has_ended and all(self.codes.values())
+        return any(code for local, code in self.codes.items() if local not in self.vacant)
 
     def note_ended(self) -> None:
         """Take down the exit codes of those that have ended since; they are not reaped. Does not wait."""
@@ -60,57 +68,103 @@ class Attempt:
         os.close(self.fds[local])
         self.pids[local], self.fds[local] = pid, pidfd(pid)
         self.codes.pop(local, None)
+        self.vacant.discard(local)
 
 
 class WorkerReplacer:
-    """Runs one replacement at a time. `why_not` explains a failed replacement, and is "" otherwise."""
+    """Runs one replacement at a time on this node.
 
-    def __init__(self, monitor: ProgressMonitor, clock: Clock) -> None:
-        self._monitor, self._clock = monitor, clock
-        self._generation: int | None = None
-        self._survivors: set[int] = set()
+    Attributes:
+        notice: What the survivors were told, until all workers of this node have joined.
+        why_not: Why the replacement has failed, or "".
+    """
+
+    def __init__(self, links: WorkerLinks | None, clock: Clock) -> None:
+        self._links, self._clock = links, clock
+        self._reports = links.reports if links is not None else {}
+        self._told: set[int] = set()
         self._since_s = 0.0
+        self.notice: Notice | None = None
         self.why_not = ""
 
-    def begin(self, attempt: Attempt, context: ForkedContext, generation: int, number: int, ranks: Sequence[int]) -> bool:
-        """Restart the failed workers as attempt `number`, or return False if all must restart.
+    def can_stay(self, attempt: Attempt) -> bool:
+        """Return True if all workers that have joined can survive the loss of a peer, none has finished, and no replacement has raised."""
+        if self._links is None or not all(attempt.codes.values()):
+            return False
+        self._links.poll()
+        pending = self._pending(attempt)
+        if any(attempt.codes.get(local, -1) > 0 for local in pending):
+            return False
+        return all(self._stays(self._reports.get(pid)) for local, pid in attempt.living.items() if local not in pending)
 
-        `ranks` maps local to global ranks. Raises ServerLost if no process can be forked.
+    def end_pending(self, attempt: Attempt) -> None:
+        """Kill the replacements that have not joined yet. They wait in an attempt that a further loss has overtaken."""
+        for local in self._pending(attempt) - attempt.codes.keys():
+            kill_group(attempt.pids[local])
+            attempt.codes[local] = -signal.SIGKILL
+            attempt.vacant.add(local)
+
+    def is_stalled(self, attempt: Attempt) -> bool:
+        """Return True if a worker waits because a collective has failed."""
+        return any(pid in self._reports and self._reports[pid].state == "stalled" for pid in attempt.living.values())
+
+    def announce(self, attempt: Attempt, notice: Notice) -> None:
+        """Send the notice to the running workers, unless they have it."""
+        if notice == self.notice or self._links is None:
+            return
+        if self.notice is None or self.notice.attempt != notice.attempt:
+            self._since_s = self._clock.monotonic()
+        self.notice, self._told = notice, set(attempt.living.values())
+        for pid in self._told:
+            self._links.send(pid, notice)
+
+    def start(self, attempt: Attempt, context: ForkedContext, notice: Notice) -> bool:
+        """Announce and start the replacements of the failed workers. Returns False if one of those cannot be killed.
+
+        Raises:
+            ServerLost: No process can be forked.
         """
         dead = sorted(attempt.codes)
-        self.why_not, self._since_s = "", self._clock.monotonic()
-        if not self._monitor.replace(generation, number, [ranks[local] for local in dead]):
-            return False
         for local in dead:
             kill_group(attempt.pids[local])  # what it has started, too
+            self._reports.pop(attempt.pids[local], None)
         if not attempt.wait_until_dead(dead, self._clock):
             return False
+        self.announce(attempt, notice)
         for local in dead:
-            attempt.replace(local, context.replace(local, number))
-        self._generation, self._survivors = generation, {ranks[local] for local in attempt.pids if local not in dead}
+            attempt.replace(local, context.replace(local, notice.env))
         return True
 
-    def is_under_way(self) -> bool:
-        """Return True until all ranks have rejoined. Queries the agent only during a replacement."""
-        return self._generation is not None and self._look() is not None
-
-    def is_late(self) -> bool:
-        """Has a survivor not noticed in time? Cost: as `is_under_way`."""
-        progress = self._look() if self._generation is not None else None
-        missing = sorted(self._survivors - set(progress.staying)) if progress is not None else []
-        if missing and self._clock.monotonic() - self._since_s > STAY_S:
-            self._generation = None
-            self.why_not = f"ranks {', '.join(map(str, missing))} did not come back within {STAY_S:g} s: all workers are started again"
+    def has_failed(self, attempt: Attempt) -> bool:
+        """Take in the workers' reports, and return True if the replacement in progress cannot succeed."""
+        if self._links is not None:
+            self._links.poll()
+        if (notice := self.notice) is None:
+            return False
+        reports = {pid: self._reports.get(pid) for pid in attempt.pids.values()}
+        aware = {pid: report.state for pid, report in reports.items() if report is not None and report.attempt >= notice.attempt}
+        if notice.is_started and len(aware) == len(reports) and "joining" not in aware.values():
+            self.notice = None
+        elif not all(attempt.codes.values()):
+            self.why_not = "a worker has finished before the replacement could join: all workers are started again"
+        elif self._clock.monotonic() - self._since_s > STAY_S and (late := self._told & set(attempt.living.values()) - aware.keys()):
+            named = ", ".join(str(local) for local, pid in attempt.pids.items() if pid in late)
+            self.why_not = f"local ranks {named} did not come back within {STAY_S:g} s: all workers are started again"
         return bool(self.why_not)
 
-    def _look(self) -> Progress | None:
-        """How far the run is, None once it is in the next generation."""
-        progress = self._monitor.progress()
-        if progress.generation != self._generation:
-            self._generation = None
-            return None
-        return progress
+    def reset(self, notice: Notice | None = None) -> None:
+        """Forget all workers, because new ones start. With `notice`, they are the replacements of a lost node."""
+        if self._links is not None:
+            self._links.poll()
+        self._reports.clear()
+        self.notice, self._told, self.why_not = notice, set(), ""
 
-    def end(self) -> None:
-        """Abandon the replacement, because all workers are being restarted."""
-        self._generation, self.why_not = None, ""
+    def _pending(self, attempt: Attempt) -> set[int]:
+        is_meeting = self.notice is not None and self.notice.is_started
+        return {local for local, pid in attempt.pids.items() if is_meeting and pid not in self._reports}
+
+    def _stays(self, report: Report | None) -> bool:
+        if report is None or report.state == "leaves":
+            return False
+        is_meeting = self.notice is not None and self.notice.is_started
+        return not is_meeting or (report.state != "joining" and self.notice is not None and report.attempt >= self.notice.attempt)

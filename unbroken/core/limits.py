@@ -129,7 +129,7 @@ VERDICT_TIMEOUT_S = 30.0
 """Ranks that have not voted on a failed step by then are hung or have applied it."""
 
 REPLACE_WAIT_S = 5.0
-"""How long surviving ranks wait for the launcher's decision. It notices a death within milliseconds."""
+"""How long surviving ranks wait for the launcher's decision. It notices a death within milliseconds, or a new leader within a second."""
 
 STAY_S = 30.0
 """How long survivors have to notice that a rank was replaced. One busy rank delays all."""

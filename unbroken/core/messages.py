@@ -25,7 +25,7 @@ class Hello(Struct, frozen=True, kw_only=True, tag="hello"):
 
     Attributes:
         keeper_pid: Another process that keeps the agent alive: the elastic agent that restarts this worker. 0 for none.
-        stays: This worker could currently survive the replacement of others. The value in its `Refuse` is decisive.
+        stays: This worker could currently survive the replacement of others.
     """
 
     role: Literal["worker", "launcher", "observer"]
@@ -217,40 +217,25 @@ class Journal(Struct, frozen=True, kw_only=True, tag="journal"):
 
 
 class Refuse(Struct, frozen=True, kw_only=True, tag="refuse"):
-    """This rank's attempt at `step` failed, and it applied nothing.
-
-    `stays` means that it can roll back in place and continue if the launcher replaces a lost rank.
-    """
+    """This rank's attempt at `step` failed, and it applied nothing."""
 
     generation: int
     step: int
     attempt: int
     rank: int
     reason: str
-    stays: bool = False
 
 
 class Verdict(Struct, frozen=True, kw_only=True, tag="verdict"):
     """The decision on a failed step. With `retry`, repeat it as `attempt`. Otherwise exit, and the launcher restarts all workers.
 
-    A nonzero `rejoin` means: keep running, rendezvous with the replacements in that launcher attempt, and restore.
+    A nonzero `rejoin` comes from the launcher: keep running, meet the replacements in that attempt, and restore.
     """
 
     retry: bool
     attempt: int
     reason: str
     rejoin: int = 0
-
-
-class Replace(Struct, frozen=True, kw_only=True, tag="replace"):
-    """Launcher: of the ranks of `generation`, `ranks` are gone and started again as its attempt `attempt`; the others may stay.
-
-    Answered by `StatusReply`, whose fact `staying` lists the ranks that know, or by an `Error` where not all can stay.
-    """
-
-    generation: int
-    attempt: int
-    ranks: tuple[int, ...]
 
 
 class Leaving(Struct, frozen=True, kw_only=True, tag="leaving"):
@@ -394,7 +379,6 @@ Message = (
     | Journal
     | Refuse
     | Verdict
-    | Replace
     | Leaving
     | Committed
     | Failed

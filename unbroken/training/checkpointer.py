@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from unbroken.cluster.preempt import EVALUATION_S
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.intervals import Interval
-from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, MAX_ATTEMPTS, SLOT_WAIT_S
+from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, MAX_ATTEMPTS, REPLACE_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan, Refuse, Status, StatusReply, Verdict
 from unbroken.core.os import available_memory_bytes
@@ -194,12 +194,23 @@ class Checkpointer:
             )
 
     def retry(self, step: int, attempt: int, why: Exception) -> Verdict:
-        """Report a failed step and return the agent's verdict. Raises StepLost if this process cannot continue."""
+        """Report a failed step and return the agent's verdict, or the launcher's. Raises StepLost if this process cannot continue."""
         if attempt + 1 >= MAX_ATTEMPTS:
             raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why
-        startup, reason = self._startup, str(why)[:1000]
-        refuse = Refuse(generation=self.generation, step=step, attempt=attempt, rank=self._rank, reason=reason, stays=startup.can_stay())
-        return startup.link.retry(refuse, why)
+        link, launcher = self._startup.link, self._startup.launcher
+        refuse = Refuse(generation=self.generation, step=step, attempt=attempt, rank=self._rank, reason=str(why)[:1000])
+        if not self._startup.can_stay():
+            launcher.report("leaves")
+            return link.retry(refuse, why)
+        launcher.report("stalled")
+        try:
+            verdict = link.retry(refuse, why, lambda: launcher.notice is not None)
+        except StepLost as error:
+            if (notice := launcher.wait(REPLACE_WAIT_S)) is None:
+                raise
+            return Verdict(retry=False, attempt=0, reason=str(error), rejoin=notice.attempt)
+        launcher.report("stays")
+        return verdict
 
     def boundary(self, told: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.

@@ -139,7 +139,7 @@ class Session:
     def rejoin(self, attempt: int) -> None:
         """Meet the replacement of a lost rank in a new process group, and roll back with it to the newest snapshot."""
         self.checkpointer.leave()
-        plan, counters = self.startup.open_again(attempt)
+        plan, counters = self.startup.open_again()
         self._enter(plan, counters)
         if self.exchange.rank == 0:
             logger.info(f"{self.startup.directory}: this process stayed; back to step {plan.step}")
@@ -150,6 +150,7 @@ class Session:
             return
         self.is_closed = True
         atexit.unregister(self._at_exit)
+        self.startup.launcher.report("leaves")
         try:
             self.checkpointer.close(timeout_s, whole=self._driver.finish())
         finally:
@@ -166,6 +167,7 @@ class Session:
         node_ranks = next(ranks for ranks in startup.start.nodes.groups if self.exchange.rank in ranks)
         announce(startup, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
         self.checkpointer.start()
+        startup.report_ready()
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""

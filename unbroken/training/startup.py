@@ -15,12 +15,14 @@ from torch import nn
 from unbroken.checkpoint.importing.footprint import reader_bytes
 from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import StartFrom
+from unbroken.cluster.control import LauncherLink, launcher_link
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused, SaveFailed, StepLost, UnbrokenError, describe
+from unbroken.core.limits import STAY_S
 from unbroken.core.messages import Failed, Plan, Rules, Status, StatusReply
 from unbroken.core.order.ledger import SKIPS, check_same
 from unbroken.core.order.scaling import BatchScaling
-from unbroken.core.ports import Clock, Tier, environment
+from unbroken.core.ports import Clock, Tier, set_environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.data.loader import OrderedSource, Source
 from unbroken.health.doctor.capacity import Capacity, look_around
@@ -33,7 +35,7 @@ from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
-from unbroken.training.recovery.attempts import attempt, set_attempt, tell_launcher
+from unbroken.training.recovery.attempts import attempt, tell_launcher
 from unbroken.training.recovery.collective import together, within_memory
 from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
@@ -62,6 +64,7 @@ class Startup:
     device: torch.device
     clock: Clock
     moments: dict[str, float] = field(default_factory=dict)
+    launcher: LauncherLink = field(default_factory=launcher_link)
     link: AgentClient = field(init=False)
     exchange: Exchange = field(init=False)
     start: Restorer = field(init=False)
@@ -131,24 +134,34 @@ class Startup:
         self.run_id, self._has_saved = plan.run_id, plan.source != "fresh"
         return plan, self.start.counters
 
+    def report_ready(self) -> None:
+        """Tell the launcher whether this process can be kept. If it is, the loss of a peer interrupts its collectives."""
+        exchange = self.exchange
+        self.launcher.on_notice = lambda notice: exchange.interrupt()
+        self.launcher.report("stays" if self.can_stay() else "leaves")
+
     def can_stay(self) -> bool:
         """Return True if this process can keep running while another rank is replaced.
 
         It cannot if the script opens several runs or has run its own collectives, which the new process would repeat alone and hang in.
         """
         can_meet = self.config.reduce == "ordered" and self._owns_world and is_world_untouched()
-        return environment("UNBROKEN_SURVIVORS") == "stay" and set(_openings.values()) == {1} and can_meet
+        return self.launcher.is_connected and set(_openings.values()) == {1} and can_meet
 
-    def open_again(self, number: int) -> tuple[Plan, Counters]:
-        """Reopen the run as a survivor, together with the new ranks of launcher attempt `number`.
+    def open_again(self) -> tuple[Plan, Counters]:
+        """Wait for the replacements that the launcher has announced, and reopen the run with them.
 
         Raises StepLost if no snapshot exists, because a process that has trained cannot recreate the initial state.
         """
-        self.moments["process"] = self.clock.monotonic()
+        self.launcher.report("joining")
         failures = [failure for failure in self.link.failures if not failure.poisoned]
         self.close()
         leave_world(self.device)
-        set_attempt(number)
+        while (notice := self.launcher.wait(STAY_S, started=True)) is None:  # the launcher ends this process if no node arrives
+            pass
+        self.moments["process"] = self.clock.monotonic()
+        for name, value in notice.env.items():
+            set_environment(name, value)
         plan, counters = self.open()
         if plan.source == "fresh":
             raise StepLost("no snapshot of the run is left to go back to")
@@ -191,7 +204,6 @@ class Startup:
         pieces = together(self.exchange, lambda: [*self.pieces(self.start.counters), *self.facts()])
         self.start.open(self.link, plan, pieces)
         self.watchdog.start(self.link)
-        self.exchange.is_peer_lost = lambda: self.watchdog.heartbeat.is_lost
         self.moments["rollback"] = self.clock.monotonic()
         return plan
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from msgspec import structs
-
 from unbroken.agent.retry_votes import VERDICT_TIMEOUT_S, Decision, RetryVotes
-from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES, REPLACE_WAIT_S
+from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.messages import Refuse
 
 ALL = {0, 1, 2}
@@ -126,83 +124,3 @@ def test_B37_a_the_rank_that_said_why_is_named_before_those_that_merely_went_aft
     denied = refusals.refuse(refusal(0), {0}, 3, 100.0)
     assert denied is not None
     assert "rank 2 is gone: OSError: wet disk" in denied.verdict.reason
-
-
-def stays(rank: int, step: int = 5) -> Refuse:
-    return structs.replace(refusal(rank, step), stays=True)
-
-
-def test_who_can_stay_is_not_sent_away_before_the_launcher_has_spoken() -> None:
-    refusals = RetryVotes()
-    assert refusals.refuse(stays(0), ALL, 3, 100.0) is None
-    assert refusals.left(2) is None
-    assert refusals.refuse(stays(1), {0, 1}, 3, 100.0) is None
-    decided = refusals.replace(4, [2])
-    assert decided is not None
-    assert (decided.verdict.retry, decided.verdict.rejoin, decided.ranks) == (False, 4, [0, 1])
-    assert "rank 2 is replaced" in decided.verdict.reason
-    assert refusals.staying == {0, 1}
-
-
-def test_who_notices_later_and_at_another_step_is_told_the_same() -> None:
-    refusals = RetryVotes()
-    assert refusals.replace(1, [2]) is None
-    for rank, step in ((0, 6), (1, 5)):
-        assert refusals.applied(1, 5) is None
-        decided = refusals.refuse(stays(rank, step), {0, 1}, 3, 100.0)
-        assert decided is not None
-        assert (decided.verdict.rejoin, decided.ranks) == (1, [rank])
-    assert refusals.staying == {0, 1}
-
-
-def test_a_step_that_another_applied_before_it_died_is_no_reason_to_leave() -> None:
-    refusals = RetryVotes()
-    assert refusals.refuse(stays(0), ALL, 3, 100.0) is None
-    assert refusals.applied(1, 5) is None
-    decided = refusals.replace(1, [2])
-    assert decided is not None
-    assert decided.verdict.rejoin == 1
-
-
-def test_one_that_cannot_stay_sends_all_away() -> None:
-    for first, second in ((stays(0), refusal(1)), (refusal(0), stays(1))):
-        refusals = RetryVotes()
-        told = [
-            refusals.refuse(first, ALL, 3, 100.0),
-            refusals.left(2),
-            refusals.refuse(second, {0, 1}, 3, 100.0),
-            refusals.replace(1, [2]),
-        ]
-        denied = [decision for decision in told if decision is not None]
-        assert all(not (decision.verdict.retry or decision.verdict.rejoin) for decision in denied)
-        assert sorted(rank for decision in denied for rank in decision.ranks) == [0, 1]
-
-
-def test_I11_without_a_word_of_the_launcher_patience_ends() -> None:
-    refusals = RetryVotes()
-    assert refusals.refuse(stays(0), {0, 1}, 3, 100.0) is None
-    assert refusals.expire(100.0) is None
-    assert refusals.expire(100.0 + REPLACE_WAIT_S - 0.1) is None
-    denied = refusals.expire(100.0 + REPLACE_WAIT_S)
-    assert denied is not None
-    assert (denied.verdict.retry, denied.verdict.rejoin) == (False, 0)
-    assert "rank 2 is gone" in denied.verdict.reason
-    late = refusals.refuse(stays(1), {0, 1}, 3, 110.0)
-    assert late is not None
-    assert not late.verdict.retry
-
-
-def test_all_who_can_stay_try_again_in_place_when_nobody_is_lost() -> None:
-    refusals = RetryVotes()
-    told = [refusals.refuse(stays(rank), ALL, 3, 100.0) for rank in (0, 1, 2)]
-    assert told[:2] == [None, None]
-    assert told[2] is not None
-    assert told[2].verdict.retry
-
-
-def test_what_was_replaced_in_one_generation_says_nothing_of_the_next() -> None:
-    refusals = RetryVotes()
-    refusals.replace(1, [2])
-    refusals.opened()
-    assert refusals.staying == set()
-    assert refusals.refuse(stays(0), ALL, 3, 100.0) is None

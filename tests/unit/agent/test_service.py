@@ -10,7 +10,6 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -30,7 +29,6 @@ from tests.rigs.fake_trainer import (
     steps,
     until,
 )
-from unbroken.agent.channel import connect
 from unbroken.core import messages as m
 from unbroken.core.records import Writer
 from unbroken.store.logs.journal import read_journal
@@ -475,21 +473,6 @@ def test_a_dead_member_ends_the_hope_of_a_retry(directory: str) -> None:
     refuse(job, 1)
     job.ranks[2].vanish()
     assert [job.ranks[rank].expect(m.Verdict).retry for rank in (0, 1)] == [False, False]
-
-
-def test_no_rank_is_replaced_alone_after_the_others_have_left(directory: str) -> None:
-    job = FakeJob(directory, 3)
-    job.start()
-    for rank in (0, 2):
-        job.ranks[rank].vanish()
-    refuse(job, 1)
-    assert not job.ranks[1].expect(m.Verdict).retry
-    with closing(connect(directory, start=False)) as launcher:
-        launcher.send(m.Hello(role="launcher", pid=os.getpid()))
-        launcher.send(m.Replace(generation=0, attempt=1, ranks=(1,)))
-        while not isinstance(answer := launcher.receive(30)[0], m.Error | m.StatusReply):
-            pass
-    assert "ranks [0, 2] cannot stay" in str(answer)
 
 
 def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_outrun_the_disk(directory: str, tmp_path: Path) -> None:

@@ -1,117 +1,120 @@
-"""One rank is started again alone: when that is given up (the whole of it is in tests/e2e/test_survivors.py)."""
-
-from __future__ import annotations
+"""A launcher and its workers' links during a replacement. Whole jobs are in tests/e2e/test_survivors.py."""
 
 import os
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
 
-from unbroken.cluster.progress import Progress
+from unbroken.cluster.control import LauncherLink, Notice, Report, WorkerLinks
 from unbroken.cluster.replacement import Attempt, WorkerReplacer
 from unbroken.core.limits import STAY_S
 from unbroken.core.os import pidfd
 
-
-class Hands:
-    """Witness, clock and the context of the workers."""
-
-    def __init__(self) -> None:
-        self.accepts = True
-        self.progress_now = Progress(generation=3)
-        self.now_s = 100.0
-        self.said: list[tuple[int, int, list[int]]] = []
-        self.started: list[subprocess.Popen[bytes]] = []
-
-    def replace(self, generation: int, number: int, ranks: list[int]) -> bool:
-        self.said.append((generation, number, ranks))
-        return self.accepts
-
-    def progress(self) -> Progress:
-        return self.progress_now
-
-    def monotonic(self) -> float:
-        return self.now_s
-
-    def start(self) -> int:
-        self.started.append(subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"], start_new_session=True))
-        return self.started[-1].pid
+LOST = Notice(attempt=1, lost=(12,), store=("a", 1))
+STARTED = Notice(attempt=1, lost=(12,), store=("a", 1), env={"MASTER_PORT": "2"})
 
 
-class Context:
-    """Starts workers."""
+class Node:
+    """Three workers that can stay, the last of which has died."""
 
-    def __init__(self, hands: Hands) -> None:
-        self.hands = hands
+    def __init__(self, links):
+        self.now_s, self.processes, self.links = 0.0, [], links
+        pids = {local: self.replace(local, {}) for local in range(3)}
+        self.attempt = Attempt(pids=pids, fds={local: pidfd(pid) for local, pid in pids.items()}, codes={2: -9})
+        self.replacer = WorkerReplacer(links, SimpleNamespace(monotonic=lambda: self.now_s))
+        self.report("stays", 0, 0, 1, 2)
 
-    def replace(self, local: int, number: int) -> int:
-        return self.hands.start()
+    def replace(self, local, env):
+        self.processes.append(subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"], start_new_session=True))
+        return self.processes[-1].pid
+
+    def report(self, state, attempt, *locals_):
+        self.links.reports.update({self.attempt.pids[local]: Report(state, attempt) for local in locals_})
+
+    def start(self):
+        assert self.replacer.can_stay(self.attempt) and self.replacer.start(self.attempt, self, STARTED)
+
+    def has_failed(self, after_s=0.0):
+        self.now_s += after_s
+        return self.replacer.has_failed(self.attempt)
 
 
 @pytest.fixture
-def hands() -> Iterator[Hands]:
-    made = Hands()
+def path(tmp_path):
+    (folder := tmp_path / ("longer than a socket address " * 5)).mkdir()
+    return str(folder / "socket")
+
+
+@pytest.fixture
+def node(path):
+    made = Node(WorkerLinks(path))
     yield made
-    for process in made.started:
+    made.links.close()
+    for process in made.processes:
         process.kill()
         process.wait()
 
 
-def group(hands: Hands, size: int = 3) -> Attempt:
-    """Living workers of which the last one has been killed."""
-    pids = {local: hands.start() for local in range(size)}
-    attempt = Attempt(pids=pids, fds={local: pidfd(pid) for local, pid in pids.items()})
-    os.kill(pids[size - 1], signal.SIGKILL)
-    attempt.codes[size - 1] = -signal.SIGKILL
-    return attempt
+def test_a_worker_acknowledges_only_the_notice_that_it_has_seen(node, path):
+    link, interrupts = LauncherLink(path), []
+    link.on_notice = interrupts.append
+
+    def reported(state):
+        link.report(state)
+        node.links.poll()
+        return node.links.reports[os.getpid()]
+
+    assert reported("stays") == Report("stays", 0)
+    node.links.send(os.getpid(), LOST)
+    assert reported("stays") == Report("stays", 0)
+    assert link.wait(60) == LOST and link.wait(0, started=True) is None
+    assert reported("joining") == Report("joining", 1)
+    node.links.send(os.getpid(), STARTED)
+    assert link.wait(60, started=True) == STARTED and interrupts == [LOST, STARTED]
+    assert reported("stays") == Report("stays", 1) and link.notice is None
 
 
-def begin(hands: Hands, attempt: Attempt) -> tuple[WorkerReplacer, bool]:
-    monitor: Any = hands
-    context: Any = Context(hands)
-    replacing = WorkerReplacer(monitor, monitor)
-    return replacing, replacing.begin(attempt, context, 3, 1, [10, 11, 12])
+def test_the_dead_rank_gets_a_new_process_and_the_others_keep_theirs(node):
+    before = dict(node.attempt.pids)
+    node.start()
+    assert {local for local in before if node.attempt.pids[local] != before[local]} == {2} and not node.attempt.has_failed
 
 
-def test_the_dead_rank_gets_a_new_process_and_the_others_keep_theirs(hands: Hands) -> None:
-    attempt = group(hands)
-    before = dict(attempt.pids)
-    assert begin(hands, attempt)[1]
-    assert hands.said == [(3, 1, [12])]
-    assert {local for local in before if attempt.pids[local] != before[local]} == {2}
-    assert not attempt.has_failed
+def test_all_restart_if_one_survivor_cannot_stay(node):
+    node.report("leaves", 0, 1)
+    assert not node.replacer.can_stay(node.attempt)
 
 
-def test_nobody_is_started_where_the_others_cannot_stay(hands: Hands) -> None:
-    attempt, hands.accepts = group(hands), False
-    assert not begin(hands, attempt)[1]
-    assert len(hands.started) == 3
-    assert attempt.has_survivors
+def test_I11_a_survivor_that_does_not_notice_is_not_waited_for_without_end(node):
+    node.start()
+    node.report("joining", 1, 0)
+    assert not node.has_failed(STAY_S)
+    assert node.has_failed(0.1) and "ranks 1 did not come back" in node.replacer.why_not
 
 
-def test_I11_a_survivor_that_does_not_notice_is_not_waited_for_without_end(hands: Hands) -> None:
-    replacing, _ = begin(hands, group(hands))
-    hands.progress_now = Progress(generation=3, staying=(10,))
-    hands.now_s += STAY_S
-    assert not replacing.is_late()
-    hands.now_s += 0.1
-    assert replacing.is_late()
-    assert "ranks 11 did not come back" in replacing.why_not
-    replacing.end()
-    assert not replacing.is_late()
+@pytest.mark.parametrize("state", ["joining", "stays"])
+def test_the_join_has_no_deadline(node, state):
+    node.start()
+    node.report(state, 1, 0, 1)
+    assert not node.has_failed(100 * STAY_S) and node.replacer.notice
+    node.report("stays", 1, 0, 1, 2)
+    assert not node.has_failed() and node.replacer.notice is None
 
 
-def test_survivors_that_have_noticed_may_take_as_long_to_load_as_it_takes(hands: Hands) -> None:
-    replacing, _ = begin(hands, group(hands))
-    hands.progress_now = Progress(generation=3, staying=(10, 11))
-    hands.now_s += 100 * STAY_S
-    assert not replacing.is_late()
-    assert replacing.is_under_way()
-    hands.progress_now = Progress(generation=4)
-    assert not replacing.is_under_way()
-    hands.progress_now = Progress(generation=3)
-    assert not replacing.is_under_way(), "it is not asked any more"
+def test_a_replacement_does_not_wait_for_survivors_that_have_finished(node):
+    node.start()
+    node.attempt.codes[0] = 0
+    assert node.has_failed()
+
+
+def test_a_further_loss_overtakes_a_replacement_only_if_the_survivors_train_on(node):
+    node.start()
+    node.attempt.codes[1] = -9
+    node.report("joining", 1, 0)
+    assert not node.replacer.can_stay(node.attempt)
+    node.report("stays", 1, 0)
+    assert node.replacer.can_stay(node.attempt)
+    node.replacer.end_pending(node.attempt)
+    assert list(node.attempt.living) == [0] and node.processes[-1].wait(60) == -9

@@ -37,6 +37,7 @@ MAX_STEPS_NAMED = 64
 M = TypeVar("M")
 
 
+VERDICT_POLL_S = 0.01
 ENDING_S = 0.05
 """An agent that does not answer any more ends within milliseconds."""
 
@@ -180,13 +181,19 @@ class AgentClient:
                 raise_error(message)
             self._note(message)
 
-    def retry(self, refuse: Refuse, why: Exception) -> Verdict:
-        """Return the verdict on a failed step: retry in place, or rejoin with a replacement rank. Otherwise raise StepLost."""
+    def retry(self, refuse: Refuse, why: Exception, is_moot: Callable[[], bool] = bool) -> Verdict:
+        """Return the verdict that lets a failed step be retried in place. Raises StepLost if it is denied, or once `is_moot()`."""
+        verdict, end_s = None, self._clock.monotonic() + REPLY_TIMEOUT_S
         try:
-            verdict, _ = self.ask(refuse, Verdict)
+            self.send(refuse)
+            while verdict is None:
+                if is_moot() or self._clock.monotonic() > end_s:
+                    raise TimeoutError("no answer")
+                with contextlib.suppress(TimeoutError):
+                    verdict, _ = self.expect(Verdict, VERDICT_POLL_S)
         except (AgentLost, TimeoutError) as lost:
             raise StepLost(f"step {refuse.step} was refused ({why}) and the agent gave no verdict ({lost})") from why
-        if not (verdict.retry or verdict.rejoin):
+        if not verdict.retry:
             raise StepLost(f"step {refuse.step} cannot be tried again in place: {verdict.reason} ({why})") from why
         return verdict
 

@@ -34,6 +34,7 @@ GRACE_S = 1.0
 
 ABORT_WAIT_S = 5.0
 _DROPPED = "dropped"
+_UNUSED_TAG = 1 << 20
 
 _failed_groups: list[Any] = []
 """Kept alive, because their destructor would wait for torch's watchdog, which sleeps for a minute after an error."""
@@ -58,16 +59,30 @@ class Connection:
         """Drop the groups, without waiting. Idempotent."""
         self.groups = []
 
+    def interrupt(self, reason: str) -> None:
+        """Fail the collectives in progress and all later ones. Safe in any thread.
+
+        Gloo has no abort, but it closes all connections of a group when a receive times out.
+        """
+        self.reason = reason
+        for group in self.groups:
+            for peer in set(range(group.size())) - {group.rank()}:
+                try:
+                    group.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(datetime.timedelta(milliseconds=1))
+                except RuntimeError as error:  # at once if that connection is closed already
+                    if "Timed out" in str(error):
+                        break
+
     def join(self) -> None:
         """Wait for `drop` to finish."""
 
 
 class MonitoredConnection(Connection):
-    """A connection between accelerators. Background threads abort it after an error, a peer's abort, or when `is_peer_lost()`."""
+    """A connection between accelerators. Background threads abort it after an error or a peer's abort."""
 
-    def __init__(self, groups: list[Any], store: Any, world_size: int, is_peer_lost: Callable[[], bool]) -> None:
+    def __init__(self, groups: list[Any], store: Any, world_size: int) -> None:
         super().__init__(groups)
-        self._store, self._is_peer_lost = store, is_peer_lost
+        self._store = store
         self._dropped = threading.Event()
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
@@ -90,6 +105,9 @@ class MonitoredConnection(Connection):
             for group in groups:
                 self._start(group.abort)
 
+    def interrupt(self, reason: str) -> None:
+        self.drop(reason)
+
     def join(self) -> None:
         for thread in self._threads:
             thread.join(ABORT_WAIT_S)
@@ -107,8 +125,6 @@ class MonitoredConnection(Connection):
     def _watch_groups(self) -> None:
         while not self._dropped.wait(POLL_S):
             self.check()
-            if self._is_peer_lost():
-                self.drop("another rank was lost")
 
     def _watch_store(self, interval_s: float) -> None:
         with suppress(RuntimeError):

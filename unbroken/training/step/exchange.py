@@ -47,7 +47,6 @@ class Exchange:
 
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with each connection.
-        is_peer_lost: Polled on accelerators, whose collectives would wait forever for a dead peer.
     """
 
     def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
@@ -56,7 +55,6 @@ class Exchange:
         self.world_size = dist.get_world_size() if dist.is_initialized() else 1
         self.device = device
         self._connection = Connection([])
-        self.is_peer_lost: Callable[[], bool] = lambda: False
         self.store: Any = None
         self._name = ""
         self._parts: dict[str, Exchange] = {}
@@ -99,7 +97,7 @@ class Exchange:
         if fails_by_itself(self.device):
             self._connection = Connection(groups)
         else:
-            self._connection = MonitoredConnection(groups, store, self.world_size, lambda: self.is_peer_lost())  # noqa: PLW0108
+            self._connection = MonitoredConnection(groups, store, self.world_size)
 
     def abandon(self) -> None:
         """Drop the groups. The collectives in which peers wait for this rank fail."""
@@ -108,6 +106,11 @@ class Exchange:
             connection.drop()
         for connection in connections:
             connection.join()
+
+    def interrupt(self) -> None:
+        """Fail the collectives in which this rank waits, or will wait, for a lost peer. Safe in any thread."""
+        for connection in self._connections():
+            connection.interrupt("another rank was lost")
 
     def require_connected(self) -> None:
         """Raise ExchangeFailed if the group was dropped, because an aborted accelerator collective returns undefined data.
@@ -215,7 +218,7 @@ class Exchange:
         return self.device.type == "cpu" and self.world_size <= DIRECT_RANKS
 
     def _connections(self) -> list[Connection]:
-        return [self._connection, *(connection for part in self._parts.values() for connection in part._connections())]
+        return [self._connection, *(connection for part in [*self._parts.values()] for connection in part._connections())]
 
     def _send_directly(
         self, group: Any, sources: Sequence[torch.Tensor], targets: Sequence[torch.Tensor], tag: int, skip_own: bool

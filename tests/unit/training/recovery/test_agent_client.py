@@ -260,10 +260,9 @@ def test_I8_a_verdict_to_try_again_says_which_attempt_is_next(ends: tuple[AgentC
     assert heard_on(peer) == [REFUSE]
 
 
-def test_I8_a_verdict_to_go_back_in_place_is_no_end(ends: tuple[AgentClient, Channel]) -> None:
-    link, peer = ends
-    peer.send(Verdict(retry=False, attempt=0, reason="rank 2 is replaced", rejoin=4))
-    assert link.retry(REFUSE, RuntimeError("x")).rejoin == 4
+def test_the_wait_for_a_verdict_ends_when_the_launcher_has_decided(ends: tuple[AgentClient, Channel]) -> None:
+    with pytest.raises(StepLost, match="no verdict"):
+        ends[0].retry(REFUSE, RuntimeError("x"), iter([False, True]).__next__)
 
 
 def test_I8_a_verdict_to_leave_ends_the_process_with_both_reasons(ends: tuple[AgentClient, Channel]) -> None:
