@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from unbroken.data.source import HasExample, Source, Unit, kept_streams
@@ -12,7 +12,7 @@ from unbroken.data.source import HasExample, Source, Unit, kept_streams
 class Cursor:
     """Reads units from a bound source. It loads at most one unit ahead, and only after the step boundary."""
 
-    def __init__(self, source: Source, block: range) -> None:
+    def __init__(self, source: Source, block: Sequence[int]) -> None:
         self._source = source
         self.block = block
         self._units: Iterator[Unit] = iter(())
@@ -35,7 +35,7 @@ class Cursor:
 
     def has_step(self) -> bool:
         """Return False when the data has ended. This loads the step's first unit and moves the position, so call it after the boundary."""
-        if self._ahead is None:
+        if self._ahead is None and len(self.block):
             self.is_broken = True  # an exception also ends the iterator, which must not be mistaken for the end of the data
             self._ahead = next(self._units, None)
             self.is_broken = False

@@ -6,11 +6,13 @@ position, with any number of ranks and workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count, islice
 from typing import Any, TypedDict, Unpack
 
+import numpy as np
 import torch.utils.data
+from numpy.typing import NDArray
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from unbroken.core.order import units as order_units
@@ -25,6 +27,9 @@ from unbroken.data.source import Grade, IndexedUnits, Keyed, SampleKey, Source, 
 from unbroken.data.stripes import StripedSource, Stripes
 
 __all__ = ["Batches", "Sampler", "Source", "Unit", "as_source", "keyed"]
+
+UnitsOf = Callable[[int], Sequence[int]]
+"""Returns the units that a rank loads in a step. If it has none in a step after the first, it has none in any later step."""
 
 
 def keyed(dataset: Any) -> Any:
@@ -101,7 +106,7 @@ class Sampler(torch.utils.data.Sampler[int]):
 
     def _take(self, whole: SampleOrder) -> None:
         self._whole = whole
-        self._followed: tuple[SampleOrder, range, int] | None = None
+        self._followed: tuple[SampleOrder, UnitsOf, int] | None = None
         self._next_epoch = 0
 
     def _order(self, units: int, first_epochs: int | None = None) -> SampleOrder:
@@ -122,9 +127,9 @@ class Sampler(torch.utils.data.Sampler[int]):
         """Set the epoch of the next iteration outside a `Run`."""
         self._next_epoch = epoch
 
-    def _follow(self, order: SampleOrder, block: range, step: int) -> None:
+    def _follow(self, order: SampleOrder, units_of: UnitsOf, step: int) -> None:
         """Make the next iteration yield a rank's units, starting at `step`."""
-        self._followed = (order, block, step)
+        self._followed = (order, units_of, step)
 
     def __len__(self) -> int:
         """Return the number of samples in an epoch."""
@@ -137,10 +142,9 @@ class Sampler(torch.utils.data.Sampler[int]):
         epoch, self._next_epoch = self._next_epoch, self._next_epoch + 1
         return self._epoch_keys(epoch)
 
-    def _rank_ids(self, order: SampleOrder, block: range, first_step: int) -> Iterator[int]:
-        for step in _steps(order, first_step):
-            for unit in block:
-                yield from order.unit_ids(step, unit).tolist()
+    def _rank_ids(self, order: SampleOrder, units_of: UnitsOf, first_step: int) -> Iterator[int]:
+        for step, unit in _units(order, units_of, first_step):
+            yield from order.unit_ids(step, unit).tolist()
 
     def _epoch_keys(self, epoch: int, chunk: int = 1024) -> Iterator[int]:
         whole = self._whole
@@ -231,7 +235,7 @@ class OrderedSource(IndexedUnits):
         self._sampler = sampler
         self._unit_size = unit_size
         self._order = sampler._order(1)
-        self._block = range(0)
+        self._units_of: UnitsOf = lambda _: ()
 
     def facts(self) -> dict[str, Any]:
         facts = describe(self.kind, self._order) | {"global_batch": self._sampler._whole.global_batch}
@@ -272,7 +276,15 @@ class OrderedSource(IndexedUnits):
             )
         if self._order.units != units:
             self._order = self._sampler._order(units, self._order.epochs)
-        self._block = block
+        self._units_of = lambda _: block
+
+    def follow(self, units_of: UnitsOf) -> None:
+        """Replace the bound block by units that vary from step to step. Takes effect with the next `units()`."""
+        self._units_of = units_of
+
+    def ids(self, step: int, unit: int) -> NDArray[np.int64]:
+        """Return the sample ids of any unit, without loading it."""
+        return self._order.unit_ids(step, unit)
 
     def resize(self, changes: list[list[int]], unit_size: int) -> None:
         """Apply all changes of the batch since the run was created, each as [step, units after it]. Call before `bind`."""
@@ -281,10 +293,11 @@ class OrderedSource(IndexedUnits):
             self._order = self._order.resized(step, units, unit_size)
 
     def units(self) -> Iterator[Unit]:
-        if not self._block:
+        first = self._units_of(self._step) or self._units_of(self._step + 1)
+        if not first:
             return iter(())
-        indices = _indices(self._sampler, self._order, self._block, self._step)
-        return self._stream.open(indices, stream_seed(self._order.seed, self._step, self._block.start, "workers"))
+        indices = _indices(self._sampler, self._order, self._units_of, self._step)
+        return self._stream.open(indices, stream_seed(self._order.seed, self._step, first[0], "workers"))
 
     def example(self, step: int) -> Unit:
         """Load the first unit of `step`, whichever rank it belongs to, without moving the position."""
@@ -293,16 +306,15 @@ class OrderedSource(IndexedUnits):
         return self._stream.load(UnitIndex(step, 0, [SampleKey(sample, sample_seed(*key)) for sample, key in samples]))
 
 
-def _indices(sampler: Sampler, order: SampleOrder, block: range, first_step: int) -> Iterator[UnitIndex]:
+def _indices(sampler: Sampler, order: SampleOrder, units_of: UnitsOf, first_step: int) -> Iterator[UnitIndex]:
     """Split the sampler's ids into units. Their seeds come from their positions in `order`."""
-    sampler._follow(order, block, first_step)
+    sampler._follow(order, units_of, first_step)
     ids = iter(sampler)  # a user's subclass may change what comes out
-    for step in _steps(order, first_step):
-        for unit in block:
-            due = order.keys(order.positions(step, unit))
-            came_out = islice(ids, len(due))
-            keys = [SampleKey(int(sample), sample_seed(*key)) for sample, key in zip(came_out, due, strict=False)]
-            yield UnitIndex(step, unit, keys)
+    for step, unit in _units(order, units_of, first_step):
+        due = order.keys(order.positions(step, unit))
+        came_out = islice(ids, len(due))
+        keys = [SampleKey(int(sample), sample_seed(*key)) for sample, key in zip(came_out, due, strict=False)]
+        yield UnitIndex(step, unit, keys)
 
 
 def as_source(data: Any, *, units: int | None = None, rank: int | None = None, world_size: int | None = None) -> Source:
@@ -358,5 +370,10 @@ def _with_sampler(loader: DataLoader[Any], sampler: Sampler) -> OrderedSource:
     return OrderedSource("sampler", dataset, sampler, loader_settings(loader), unit_size=batches.batch_size)
 
 
-def _steps(order: SampleOrder, first_step: int) -> Iterator[int]:
-    return iter(count(first_step) if order.num_steps is None else range(first_step, order.num_steps + 1))
+def _units(order: SampleOrder, units_of: UnitsOf, first_step: int) -> Iterator[tuple[int, int]]:
+    """Yield (step, unit) for all of a rank's units from `first_step` on."""
+    for step in count(first_step) if order.num_steps is None else range(first_step, order.num_steps + 1):
+        units = units_of(step)
+        if not units and step > first_step:
+            return
+        yield from ((step, unit) for unit in units)

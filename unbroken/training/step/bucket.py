@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from unbroken.core.order.tree import Node, cover, merge, span
+from unbroken.core.order.tree import Node, cover, join, merge, span
 from unbroken.core.order.units import blocks
 from unbroken.state.tensors import empty_host
 from unbroken.training.step.exchange import Exchange
@@ -28,14 +28,15 @@ BUCKET_BYTES = 25 << 20
 class Shares:
     """The units of each rank, and the tree nodes that cover them.
 
-    A rank sends one partial sum per node. All ranks send their first node in one round, then their second, and so on.
+    A rank sends one partial sum per node. All ranks send their first node in one round, then their second, and so on. `dealt`
+    replaces the regular blocks.
     """
 
-    def __init__(self, num_units: int, world_size: int, interleave: int = 1) -> None:
+    def __init__(self, num_units: int, world_size: int, interleave: int = 1, dealt: Sequence[Sequence[int]] = ()) -> None:
         self.num_units = num_units
         self.world_size = world_size
-        self.blocks = blocks(num_units, world_size, interleave)
-        self.covers = [cover(block, num_units) if len(block) else [] for block in self.blocks]
+        self.blocks = dealt or blocks(num_units, world_size, interleave)
+        self.covers = [_cover(block, num_units) for block in self.blocks]
         self.most_units = max(map(len, self.blocks))
         self.most_nodes = max(map(len, self.covers))
         self.num_nodes: int = sum(map(len, self.covers))
@@ -234,6 +235,10 @@ def gradient_buffer_bytes(parameters: Iterable[torch.Tensor], num_units: int, wo
     trained, shares = [p for p in parameters if p.requires_grad], Shares(num_units, world_size)
     groups = split(range(len(trained)), trained, BUCKET_BYTES)
     return peak_bytes([Bucket(group, trained, shares, torch.device("meta"), BUCKET_BYTES) for group in groups])
+
+
+def _cover(units: Sequence[int], num_units: int) -> list[Node]:
+    return cover(units, num_units) if units and isinstance(units, range) else join((Node(0, unit) for unit in units), num_units)
 
 
 def _empty(size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

@@ -59,6 +59,22 @@ class Reduced:
         return self.facts.loss
 
 
+@dataclass
+class HeldSums:
+    """A rank's partial sums outside any reduction: what a failed attempt has left intact, or what a shadow has mirrored.
+
+    Attributes:
+        nodes: The sums, with one value per tensor.
+        present: One byte per tensor: 1 if any unit had a value for it.
+        shifts, weights: By unit.
+    """
+
+    nodes: dict[Node, Partial]
+    present: bytes
+    shifts: dict[int, int]
+    weights: dict[int, int]
+
+
 class OrderedReduction:
     """Collects the values of a rank's units, and sums them over all ranks in unit order.
 
@@ -70,6 +86,7 @@ class OrderedReduction:
             rounded to their dtype.
         full_weight: The weight of a full step. Defaults to one per unit.
         interleave: See `blocks`.
+        dealt: The units of each rank, instead of the regular blocks.
         bucket_bytes: Defaults to `BUCKET_BYTES`.
 
     Raises:
@@ -85,6 +102,7 @@ class OrderedReduction:
         num_gradients: int = 0,
         full_weight: int = 0,
         interleave: int = 1,
+        dealt: Sequence[Sequence[int]] = (),
         bucket_bytes: int | None = None,
     ) -> None:
         if other := {tensor.dtype for tensor in tensors if not tensor.is_floating_point()}:
@@ -92,7 +110,7 @@ class OrderedReduction:
         self.forms = [
             torch.empty(t.shape, dtype=t.dtype if i < num_gradients else sum_type(t.dtype), device="meta") for i, t in enumerate(tensors)
         ]
-        self.shares = Shares(num_units, exchange.world_size, interleave)
+        self.shares = Shares(num_units, exchange.world_size, interleave, dealt)
         self._exchange = exchange
         self._num_gradients = num_gradients
         self._full_weight = full_weight or num_units
@@ -109,6 +127,7 @@ class OrderedReduction:
         self._thread: CommThread | None = None
         self._scaling: Future[Scaling] | None = None
         self._num_sent = 0
+        self._queued: dict[Bucket, dict[Node, Partial]] = {}  # the sums of the buckets that were sent, until their exchange begins
         self.reset()
 
     @property
@@ -130,12 +149,14 @@ class OrderedReduction:
         self._shifts: dict[int, int] = {}
         self._weights: dict[int, int] = {}
         self.num_started, self._is_stale = 0, self._num_sent > 0
+        self.salvaged: HeldSums | None = None
+        """After a failed `reduce`: this rank's sums, unless a collective may have overwritten them."""
 
     def close(self) -> None:
         """Abandon the collectives in flight, and the memory that they may still write to. Idempotent."""
         if self._thread is not None:
             self._thread.abandon()
-        self._thread, self._scaling, self._num_sent = None, None, 0
+        self._thread, self._scaling, self._num_sent, self._queued = None, None, 0, {}
         self.buckets, self._newcomers = [self._bucket(bucket.indices) for bucket in self.buckets], []
         self._scratch = Scratch(self._exchange.device)
 
@@ -149,6 +170,25 @@ class OrderedReduction:
         if self.shares.most_units > 1 or self._exchange.world_size == 1:
             loose = [None if value is None else value.to(sum_type(value.dtype)) for value in loose]
         self._loose_nodes = merge(self._loose_nodes | {Node(0, unit): Partial(shift, loose)}, add, self.shares.num_units)
+
+    def resume(self, held: HeldSums) -> None:
+        """Take over finished units. Call before the first `add` of a new reduction, whose tensors have no buckets yet."""
+        assert not self.buckets, "buckets take a rank's units in ascending order only"
+        self._loose_nodes = {
+            node: Partial(shift, [None if value is None else value.to(sum_type(value.dtype)) for value in sums])
+            for node, (shift, sums) in held.nodes.items()
+        }
+        self._present, self._shifts, self._weights = bytearray(held.present), dict(held.shifts), dict(held.weights)
+
+    def held(self) -> HeldSums:
+        """Return the sums of the units added so far. They are valid only while no bucket has been exchanged."""
+        nodes = {node: Partial(shift, [None] * len(self.forms)) for node, (shift, _) in self._loose_nodes.items()}
+        parts = [(bucket.indices, self._queued.get(bucket, bucket.nodes)) for bucket in self.buckets]
+        for indices, partials in (*parts, (tuple(self._loose), self._loose_nodes)):
+            for node, (_, sums) in partials.items():
+                for index, value in zip(indices, sums, strict=True):
+                    nodes[node].sums[index] = value
+        return HeldSums(nodes, self.present, self._shifts, self._weights)
 
     @torch.no_grad()
     def put(self, number: int, position: int, value: torch.Tensor) -> bool:
@@ -175,19 +215,23 @@ class OrderedReduction:
         """Finish the reduction. Call on all ranks.
 
         Raises:
-            ExchangeFailed: A collective failed. The units must be computed again.
+            ExchangeFailed: A collective failed. The units must be computed again, unless they are `salvaged`.
         """
         if self._exchange.world_size == 1:
             return self._reduce_alone(share_facts(self._exchange, facts, self.shares.most_units))
+        is_intact = not (facts.late or self._is_stale)
         try:
             for bucket in self.buckets[self._num_sent :]:
                 self._send(bucket)
             self._wait()  # first, so that the next collective confirms the buckets as `Exchange.confirm` would
             step = share_facts(self._exchange, structs.replace(facts, late=facts.late or self._is_stale), self.shares.most_units)
+            is_intact = False
             if step.late:
                 raise ExchangeFailed("gradients had been sent that are not this attempt's")
             self._reduce_newcomers(step)
         except ExchangeFailed:
+            if is_intact and len(self._queued) == len(self.buckets):  # typically, a rank died before the first collective
+                self.salvaged = self.held()
             self.close()
             raise
         shift = int(self._scaling.result().shifts.max()) if self._scaling else 0
@@ -241,13 +285,15 @@ class OrderedReduction:
             self._exchange.confirm()
 
     def _send(self, bucket: Bucket) -> None:
-        over, scratch, nodes = self._exchange.as_connected(), self._scratch, bucket.take_nodes()
+        self._queued[bucket] = bucket.nodes
+        over, scratch, nodes, queued = self._exchange.as_connected(), self._scratch, bucket.take_nodes(), self._queued
         self._thread = self._thread or CommThread(over.device)
         self._scaling = scaling = self._scaling or self._send_weights(self._thread, over)
         self._num_sent += 1
 
         def exchange() -> None:
             shifts, divisor = scaling.result()
+            del queued[bucket]
             bucket.exchange(over, nodes, Scaling(shifts, divisor if bucket.indices[0] < self._num_gradients else 1.0), scratch)
 
         staged = [value for sums in nodes[bucket.holds_first_node :] for value in sums if value is not None]

@@ -21,7 +21,7 @@ from unbroken.core.ports import failpoint
 from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step.buffer_merge import BufferMerge
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags, RankFacts, StepFacts, UnitFacts, bits
 from unbroken.training.step.flat import ALIGN, sum_type
 from unbroken.training.step.lazy import LazyModules
@@ -29,7 +29,7 @@ from unbroken.training.step.live_buffers import LiveBuffers
 from unbroken.training.step.optimizers import Applying, Optimizers
 from unbroken.training.step.overlap import EarlyStart, dense
 from unbroken.training.step.partial import shift_of
-from unbroken.training.step.reduce import OrderedReduction, Reduced
+from unbroken.training.step.reduce import HeldSums, OrderedReduction, Reduced
 
 
 @dataclass(frozen=True)
@@ -73,6 +73,19 @@ class _Unit:
     integers: Sequence[torch.Tensor] | None
 
 
+@dataclass(frozen=True)
+class Finished:
+    """Units of a failed attempt whose results can enter the next one."""
+
+    units: list[_Unit]
+    sums: HeldSums
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """The units' numbers, ascending."""
+        return tuple(sorted(one.unit for one in self.units))
+
+
 class Update:
     """Holds one step's gradients until they are applied.
 
@@ -95,6 +108,11 @@ class Update:
         self._num_units, self._interleave = num_units, interleave
         self._full_weight = full_weight or num_units
         self._exchange = exchange
+        self._dealt: Sequence[Sequence[int]] = ()
+        self._mirror: OrderedReduction | None = None
+        self._mirrored: list[_Unit] = []
+        self.finished: Finished | None = None
+        """After a failed `reduce`: this rank's units, or those that it has mirrored, if they need not be computed again."""
         self._parameters = list(stack.parameters().values())
         self._buffers = LiveBuffers(stack.models)
         self._merge = BufferMerge(stack.models, self._buffers, warns=exchange.rank == 0)
@@ -141,10 +159,22 @@ class Update:
                 num_gradients=len(reduced),
                 full_weight=self._full_weight,
                 interleave=self._interleave,
+                dealt=self._dealt,
             )
         self._early: EarlyStart = EarlyStart(reduced, self.reduction)
         if sparse or self._stack.is_sharded:
             self._early.close()
+
+    def redeal(self, dealt: Sequence[Sequence[int]]) -> None:
+        """Reduce over these units of each rank from now on. Call on all ranks, before `begin`. The next step overlaps no communication."""
+        if tuple(dealt) != tuple(self.reduction.shares.blocks):
+            self._dealt, self._layout = dealt, []
+            self._refresh_layout()
+
+    def resume(self, finished: Finished) -> None:
+        """Take over the units of a failed attempt. Call after `begin`, in the first attempt of this object."""
+        self.reduction.resume(finished.sums)
+        self.collected += finished.units
 
     def _refresh_layout_once(self) -> None:
         if not self._is_layout_checked:
@@ -185,6 +215,7 @@ class Update:
         self._early.was_late = False
         self.reduction.reset()
         self.collected.clear()
+        self._mirror, self._mirrored, self.finished = None, [], None
         self._deferred.clear()
         self._is_layout_checked = False
         self._buffers.remember()
@@ -255,9 +286,19 @@ class Update:
         self._clear_gradients()
         scale = math.ldexp(weight, -shift)
         floats = [b.to(sum_type(b.dtype)) * scale if weight and not buffers.is_resized(b) else None for b in buffers.floats]
-        self.reduction.add(unit, [*gradients, *floats, *rows], shift, weight)
+        self._reduction_for(unit).add(unit, [*gradients, *floats, *rows], shift, weight)
         integers = [b.detach().clone() for b in self._buffers.integers] if weight else None
         self.keep(unit, digest, weight, loss, samples, changed=self._buffers.changed() if weight else (), integers=integers)
+
+    def _is_own(self, unit: int) -> bool:
+        return not self._dealt or unit in self._dealt[self._exchange.rank]
+
+    def _reduction_for(self, unit: int) -> OrderedReduction:
+        """Return where a unit's values go. Mirrored units are summed apart, in case this rank must take over from their owner."""
+        if self._is_own(unit):
+            return self.reduction
+        self._mirror = self._mirror or OrderedReduction(self.reduction.forms, self._num_units, Exchange.alone(self._exchange.device))
+        return self._mirror
 
     def keep(
         self,
@@ -273,7 +314,7 @@ class Update:
         """Remember a unit's facts until the collective phase; nothing is read from the device yet."""
         samples = weight if samples is None else samples
         told = None if loss is None else loss.detach().double()
-        self.collected.append(_Unit(unit, digest, weight, samples, told, changed, integers))
+        (self.collected if self._is_own(unit) else self._mirrored).append(_Unit(unit, digest, weight, samples, told, changed, integers))
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
         """The collective phase. Raises ExchangeFailed; the state is then still that of the step's beginning.
@@ -281,6 +322,7 @@ class Update:
         `waiting` is called when all that is this rank's own is done, the device's work included: from here on it waits for others.
         """
         replaced = self._buffers.undo()
+        can_keep = not (replaced or self._lazy.pending or self._turn)
         if self._lazy.pending:
             waiting()
             self._add_deferred()
@@ -298,7 +340,14 @@ class Update:
         late = self._early.was_late
         facts = RankFacts(units=tuple(units), flags=self._with_norm(flags), present=bytes(present), buffers=report, late=late)
         waiting()
-        return self.reduction.reduce(facts)
+        try:
+            return self.reduction.reduce(facts)
+        except ExchangeFailed:
+            if can_keep and self.collected and self.reduction.salvaged is not None:
+                self.finished = Finished(list(self.collected), self.reduction.salvaged)
+            elif can_keep and self._mirror is not None:
+                self.finished = Finished(self._mirrored, self._mirror.held())
+            raise
 
     @torch.no_grad()
     def _add_deferred(self) -> None:
@@ -306,6 +355,7 @@ class Update:
         self._buffers.remember()
         self._refresh_layout()
         self.collected.clear()
+        self._mirrored.clear()
         while self._deferred:
             self._deferred.pop(0)()
 

@@ -1,0 +1,115 @@
+"""Decide which rank computes which units of a step, before and after ranks are lost.
+
+The functions are pure. All ranks evaluate them on the same arguments, so a unit's lease costs no message: it is the unit's entry in the
+deal, and is valid only in the process group for which the deal was made. Ranks are numbered within that group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from msgspec import Struct
+
+from unbroken.core.order.units import blocks, part
+
+NO_STATE = -1
+"""The step of a replacement that has not received the training state yet."""
+
+
+@dataclass(frozen=True)
+class Deal:
+    """The assignment of one attempt at a step.
+
+    Attributes:
+        units: The units that each rank contributes to the sum, ascending. Every unit of the step appears once (I8).
+        kept: The ranks whose finished gradients of the failed attempt count. They compute only the rest of their units.
+        dropped: The units that enter the sum with weight 0, without being computed.
+        mirrored: By rank, units of another rank that it also computes, without contributing them.
+    """
+
+    units: tuple[Sequence[int], ...]
+    kept: frozenset[int] = frozenset()
+    dropped: tuple[int, ...] = ()
+    mirrored: Mapping[int, Sequence[int]] = field(default_factory=dict)
+
+
+class Report(Struct, frozen=True, array_like=True):
+    """What a rank brings to a new process group.
+
+    Attributes:
+        step: The last step that it has applied, or NO_STATE.
+        assigned: The units of the next step that it was to compute.
+        finished: The units of the next step whose gradients it still holds. They are partly summed, so they count together or not at all.
+    """
+
+    step: int
+    assigned: tuple[int, ...] = ()
+    finished: tuple[int, ...] = ()
+
+
+def survivors(world_size: int, lost: Collection[int], replica_size: int = 1) -> list[int]:
+    """Return the ranks that continue: those of the replicas that have lost no rank."""
+    broken = {rank // replica_size for rank in lost}
+    return [rank for rank in range(world_size) if rank // replica_size not in broken]
+
+
+@lru_cache(4)
+def regular_deal(num_units: int, world_size: int, interleave: int = 1) -> Deal:
+    """Divide the units among all ranks. See `blocks`."""
+    return Deal(tuple(blocks(num_units, world_size, interleave)))
+
+
+def shadow_deal(step: int, num_units: int, world_size: int, primaries: int) -> Deal:
+    """Divide the units among the first `primaries` ranks. Each other rank mirrors one of these, and the next one in the next step."""
+    shadows = max(0, world_size - primaries)
+    units = regular_deal(num_units, world_size - shadows).units
+    busy = min(len(units), num_units)
+    mirrored = {len(units) + number: units[(step * shadows + number) % busy] for number in range(shadows)}
+    return Deal(units + (range(0),) * shadows, mirrored=mirrored)
+
+
+def donors(reports: Sequence[Report], replica_size: int = 1) -> dict[int, int]:
+    """Return, for each rank that lacks the newest applied step, the rank that sends it the state.
+
+    A collective can complete on some ranks and fail on others. If any survivor has applied a step, it counts as applied, and is never
+    computed again.
+
+    Raises:
+        ValueError: No rank has a shard of the newest step.
+    """
+    newest, found = max(report.step for report in reports), {}
+    for shard in range(replica_size):
+        holders = range(shard, len(reports), replica_size)
+        current = [rank for rank in holders if reports[rank].step == newest != NO_STATE]
+        if not current:
+            raise ValueError(f"no surviving rank has shard {shard} of step {newest}")
+        behind = [rank for rank in holders if reports[rank].step != newest]
+        found |= {rank: current[number % len(current)] for number, rank in enumerate(behind)}
+    return found
+
+
+def recovery_deal(reports: Sequence[Report], num_units: int, *, replay: bool = True) -> Deal:
+    """Deal the first step of a new process group.
+
+    Finished gradients are kept, and the other units are divided among the ranks that have the newest state. The rest are busy receiving
+    it. Without `replay`, the units that only lost ranks were to compute are dropped.
+    """
+    newest = max(report.step for report in reports)
+    current = [rank for rank, report in enumerate(reports) if report.step == newest]
+    units: list[list[int]] = [[] for _ in reports]
+    missing = set(range(num_units))
+    for rank in current:
+        if missing.issuperset(reports[rank].finished):  # not those of a shadow whose primary has them too
+            units[rank] += reports[rank].finished
+            missing.difference_update(units[rank])
+    kept = frozenset(rank for rank in current if units[rank])
+    dropped = missing.difference(*(reports[rank].assigned for rank in current))
+    if replay or len(dropped) == num_units or any(NO_STATE < report.step < newest for report in reports):
+        dropped = set()
+    to_compute = sorted(missing - dropped)
+    for number, rank in enumerate(current):
+        units[rank] += (to_compute[index] for index in part(len(to_compute), len(current), number))
+    units[current[0]] += dropped
+    return Deal(tuple(tuple(sorted(own)) for own in units), kept, tuple(sorted(dropped)))
