@@ -6,18 +6,19 @@ applied or undone. While the optimizers run it is not, and must not be saved.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
+from unbroken.core.order.deal import Deal, Report, regular_deal
 from unbroken.core.order.ledger import unit_digest
 from unbroken.core.order.schedule import ranks_per_host
-from unbroken.core.order.units import blocks
 from unbroken.core.ports import failpoint, position
 from unbroken.data.cursor import Cursor
+from unbroken.data.loader import OrderedSource
 from unbroken.data.source import Unit
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.batch_scaling import scale_learning_rates
@@ -34,13 +35,23 @@ from unbroken.training.step.ring import RingUpdate
 from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.sharded import ShardedUpdate
 from unbroken.training.step.undo import Undo
-from unbroken.training.step.update import Applied, Update, check_clip, passed_over, refuse_scaled
+from unbroken.training.step.update import Applied, Finished, Update, check_clip, passed_over, refuse_scaled
+
+
+class FirstAttempt(NamedTuple):
+    """How the first step of a new process group is dealt, and this rank's units that it keeps from the failed attempt."""
+
+    deal: Deal
+    finished: Finished | None = None
 
 
 class Stepper:
     """One step at a time, on this rank. All ranks call the same things in the same order."""
 
-    def __init__(self, startup: Startup, counters: Counters, checkpointer: Checkpointer, guard: AnomalyGuard) -> None:
+    def __init__(
+        self, startup: Startup, counters: Counters, checkpointer: Checkpointer, guard: AnomalyGuard, first: FirstAttempt | None = None
+    ) -> None:
+        self._source, self._first = startup.source, first
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard = guard
@@ -55,9 +66,12 @@ class Stepper:
         self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), startup.lr_factor)
         self._undo = Undo(self._stack.parts.extras)
         self._roles, rank, world_size = roles, roles.rank, roles.world_size
-        block = blocks(startup.num_units, world_size, interleave)[rank]
+        self._deal = self._regular = regular_deal(startup.num_units, world_size, interleave)
+        block = self._regular.units[rank]
+        assert isinstance(block, range)
         startup.source.bind(units=startup.num_units, block=block, rank=rank, world_size=world_size)
         self._cursor = Cursor(startup.source, block)
+        self._follow_deals()
         self._cursor.start(counters.step + 1, startup.start.loader_state)
         self._attempt = 0
         self._was_skipped = False
@@ -72,6 +86,8 @@ class Stepper:
         self.is_whole = True
         self.is_own = False
         self.told = [Flags()]
+        self.finished: Finished | None = None
+        """After a failed step: the units whose gradients are intact."""
         self.rejoin = 0
         """The launcher attempt in which to join the replacement of a lost rank, or 0."""
 
@@ -93,13 +109,14 @@ class Stepper:
     def has_data(self) -> bool:
         """False when the data have ended."""
         self._heartbeat.begin(self._counters.step + 1)
-        self._heartbeat.mark(Phase.DATA, self._cursor.block.start)
+        self._cursor.block = self._to_compute(self._counters.step + 1)
+        self._heartbeat.mark(Phase.DATA, next(iter(self._cursor.block), 0))
         return self._cursor.has_step()
 
     def begin(self) -> Batch:
         """The next step's units, or once more those of a step that was refused."""
         self._enter()
-        self._heartbeat.mark(Phase.UNIT, self._cursor.block.start)
+        self._heartbeat.mark(Phase.UNIT, next(iter(self._cursor.block), 0))
         return self._batch
 
     def end(self) -> None:
@@ -115,7 +132,7 @@ class Stepper:
             self.is_whole = self.is_whole and not self._undo.changed()
             self._start_over()
             self._put_back()
-            self._cursor.repeat(self._counters.step + 1)
+            self._repeat()
         elif self._cursor.is_broken:
             self._cursor.repeat(self._counters.step + 1)
 
@@ -160,10 +177,11 @@ class Stepper:
             return False
         self._enter()
         position[0] = step
+        loaded = {unit.unit: (unit.ids, unit.weight) for unit in (self._cursor.take(step, number) for number in self._cursor.block)}
         units = []
-        for number in self._cursor.block:
-            unit = self._cursor.take(step, number)
-            units.append(UnitFacts(unit.unit, unit_digest(unit.ids), unit.weight, "", samples=unit.weight))
+        for number in self._deal.units[self._roles.rank]:
+            ids, weight = loaded.get(number) or (self._ids(number), len(self._ids(number)))
+            units.append(UnitFacts(number, unit_digest(ids), weight, "", samples=weight))
         told = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._checkpointer.flags(stop))
         try:
             facts = share_facts(self._exchange, told, self._update.reduction.shares.most_units)
@@ -186,6 +204,12 @@ class Stepper:
         """Was the step committed last not applied, because of an anomaly?"""
         return self._was_skipped
 
+    def report(self) -> Report:
+        """Return what this rank brings to a new process group."""
+        assigned = set(self._deal_of(self._counters.step + 1).units[self._roles.rank])
+        assigned -= set(self._first.deal.dropped) if self._first else set()
+        return Report(self._counters.step, tuple(sorted(assigned)), self.finished.numbers if self.finished else ())
+
     def mark(self) -> None:
         """Record the RNG state at a boundary, to restore if the next step is undone."""
         self._streams.mark()
@@ -195,6 +219,34 @@ class Stepper:
         self._update.close()
         for hook in self._lr_hooks:
             hook.remove()
+
+    def _deal_of(self, step: int) -> Deal:
+        return self._first.deal if self._first and step == self._counters.step + 1 else self._regular
+
+    def _to_compute(self, step: int) -> Sequence[int]:
+        """Return the units that this rank loads and computes. Its own come last, so that their gradients can be sent during backward."""
+        deal, rank = self._deal_of(step), self._roles.rank
+        if deal is self._regular:
+            return deal.units[rank]
+        kept = self._first.finished.numbers if self._first and self._first.finished and deal is self._first.deal else ()
+        return [*deal.mirrored.get(rank, ()), *sorted(set(deal.units[rank]).difference(kept, deal.dropped))]
+
+    def _follow_deals(self) -> None:
+        """Let the loader prefetch whatever this rank is dealt, from the next step on."""
+        step = self._counters.step + 1
+        self._cursor.block = block = self._to_compute(step)
+        if isinstance(self._source, OrderedSource):
+            self._source.follow(lambda later: block if later == step else self._to_compute(later))
+
+    def _repeat(self) -> None:
+        """Load the units of the next step again."""
+        self._first = self._first and self._first._replace(finished=None)  # the attempt has used them up
+        self._follow_deals()
+        self._cursor.repeat(self._counters.step + 1)
+
+    def _ids(self, unit: int) -> Any:
+        assert isinstance(self._source, OrderedSource), "only its units can be dealt to another rank"
+        return self._source.ids(self._counters.step + 1, unit)
 
     def _micros(self) -> Iterator[Micro]:
         step = self._counters.step + 1
@@ -218,9 +270,10 @@ class Stepper:
         return self._sharded.rounds_left if self._sharded else 0
 
     def _pad(self, step: int) -> Iterator[Micro]:
-        self._heartbeat.mark(Phase.DATA, self._cursor.block.stop)
+        number = max(self._cursor.block, default=-1) + 1
+        self._heartbeat.mark(Phase.DATA, number)
         unit = self._cursor.padding(step)
-        self._heartbeat.mark(Phase.UNIT, self._cursor.block.stop)
+        self._heartbeat.mark(Phase.UNIT, number)
         return self._compute(unit)
 
     def _compute(self, unit: Unit) -> Iterator[Micro]:
@@ -249,7 +302,7 @@ class Stepper:
     def _take(self, step: int, number: int) -> Unit:
         """Return a unit. The first step with a second pass reloads its units; later steps keep them between passes."""
         block = self._cursor.block
-        if self._turn and number == block.start and len(self._held) != len(block):
+        if self._turn and number == block[0] and len(self._held) != len(block):
             self._holds_units = True
             self._held.clear()
             self._cursor.repeat(step)
@@ -265,7 +318,8 @@ class Stepper:
         samples = len(micro.ids)
         if loss is not None:
             refuse_scaled(self._stack.parts.scaler, loss)
-            last_unit = micro.unit if micro.unit in self._cursor.block[-1:] else None
+            is_last = micro.unit in self._cursor.block[-1:] and micro.unit in self._deal.units[self._roles.rank]
+            last_unit = micro.unit if is_last else None
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
         elif micro.weight or self._rounds_left():
             self._update.take_over(micro.weight, samples)
@@ -273,10 +327,17 @@ class Stepper:
             self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
 
     def _enter(self) -> None:
+        if (deal := self._deal_of(self._counters.step + 1)) is not self._deal:
+            self._deal = deal
+            self._update.redeal(deal.units)
         if self._outcome is not False:
             self._undo.mark()
             self._update.begin()
-        self._outcome = None
+        if self._first and self._first.finished:
+            self._update.resume(self._first.finished)
+        for number in set(deal.dropped).intersection(deal.units[self._roles.rank]):
+            self._update.finish_unit(number, unit_digest(ids := self._ids(number)), 0, None, len(ids))
+        self._outcome = self.finished = None
         self.is_inside = True
         self._start_over()
 
@@ -286,7 +347,8 @@ class Stepper:
         self._batch = Batch(self._counters.step + 1, self._micros)
 
     def _require_all_units(self, what: str) -> None:
-        done, due = len(self._update.collected), len(self._cursor.block)
+        rank = self._roles.rank
+        done, due = self._update.num_done, len(self._deal.units[rank]) + len(self._deal.mirrored.get(rank, ()))
         if done != due or self._rounds_left() or (self.is_own and not self._batch.begun):
             raise RuntimeError(f"{what} after {done} of {due} units: iterate over the whole batch")
 
@@ -304,7 +366,7 @@ class Stepper:
         self._was_skipped = bool(applied.reason)
         self._count(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)
-        self._attempt = 0
+        self._attempt, self._first = 0, None
 
     def _count(self, applied: Applied) -> None:
         counters = self._counters
@@ -320,14 +382,14 @@ class Stepper:
         changed = self._undo.changed()
         if changed:
             raise StepLost(f"step {step} was refused ({error}) and extras {changed} have changed within it: only a snapshot has them whole")
-        verdict = self._checkpointer.retry(step, self._attempt, error)
+        verdict, self.finished = self._checkpointer.retry(step, self._attempt, error), self._update.finished
         self._put_back()
         if verdict.rejoin:
             self.rejoin = verdict.rejoin
             return
         self._attempt = verdict.attempt
         self._exchange.connect(f"{self._checkpointer.generation}/{step}/{self._attempt}")
-        self._cursor.repeat(step)
+        self._repeat()
 
     def _put_back(self) -> None:
         self._update.undo()

@@ -167,14 +167,20 @@ class Update:
 
     def redeal(self, dealt: Sequence[Sequence[int]]) -> None:
         """Reduce over these units of each rank from now on. Call on all ranks, before `begin`. The next step overlaps no communication."""
+        self._dealt = dealt
         if tuple(dealt) != tuple(self.reduction.shares.blocks):
-            self._dealt, self._layout = dealt, []
+            self._layout = []
             self._refresh_layout()
 
     def resume(self, finished: Finished) -> None:
         """Take over the units of a failed attempt. Call after `begin`, in the first attempt of this object."""
         self.reduction.resume(finished.sums)
         self.collected += finished.units
+
+    @property
+    def num_done(self) -> int:
+        """The units of this pass so far, mirrored ones included."""
+        return len(self.collected) + len(self._mirrored)
 
     def _refresh_layout_once(self) -> None:
         if not self._is_layout_checked:
@@ -297,7 +303,7 @@ class Update:
         """Return where a unit's values go. Mirrored units are summed apart, in case this rank must take over from their owner."""
         if self._is_own(unit):
             return self.reduction
-        self._mirror = self._mirror or OrderedReduction(self.reduction.forms, self._num_units, Exchange.alone(self._exchange.device))
+        self._mirror = self._mirror or OrderedReduction(self.reduction.forms, self._num_units, self._exchange.part([self._exchange.rank]))
         return self._mirror
 
     def keep(
