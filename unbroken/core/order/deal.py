@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -47,6 +48,25 @@ class Report(Struct, frozen=True, array_like=True):
     step: int
     assigned: tuple[int, ...] = ()
     finished: tuple[int, ...] = ()
+
+
+class View(NamedTuple):
+    """Who takes part in training, as of a launcher attempt. With the generation and the step, its name is the fencing token."""
+
+    attempt: int
+    lost: frozenset[int] = frozenset()
+
+    def __str__(self) -> str:
+        return f"{self.attempt}-{len(self.lost)}"
+
+    def after(self, attempt: int, lost: Collection[int]) -> View:
+        """Return the view after a notice of the launcher, which may be late or a duplicate.
+
+        A notice names every rank without state. An attempt is over once its replacements have joined.
+        """
+        if attempt > self.attempt:
+            return View(attempt, frozenset(lost))
+        return View(attempt, self.lost.union(lost)) if attempt == self.attempt and self.lost else self
 
 
 def survivors(world_size: int, lost: Collection[int], replica_size: int = 1) -> list[int]:

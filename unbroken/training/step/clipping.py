@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
@@ -151,9 +152,9 @@ def _is_first_copy(parameter: Any, rank: int) -> bool:
     if not sharded.is_distributed(parameter):
         return rank == 0
     mesh = parameter.device_mesh
-    is_replica = any(
-        index and placement.is_replicate() for index, placement in zip(mesh.get_coordinate(), parameter.placements, strict=True)
-    )
+    spans_all = mesh.size() == dist.get_world_size()  # then `rank` may have moved up, because a replica is absent
+    coordinate = np.unravel_index(rank, mesh.shape) if spans_all else mesh.get_coordinate()
+    is_replica = any(index and placement.is_replicate() for index, placement in zip(coordinate, parameter.placements, strict=True))
     return not is_replica and int(mesh.mesh.min()) == 0  # each slice of a larger mesh holds a whole copy
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from unbroken.core.order.schedule import Schedule, Stage
 from unbroken.core.order.tree import Node, merge, span
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.partial import Partial, add
 
 _subgroups: weakref.WeakValueDictionary[Stage, Any] = weakref.WeakValueDictionary()
@@ -84,6 +85,35 @@ class ShardSums:
         self._groups[stage].alltoall_base(arrived.view(-1), outgoing.view(-1), received, sent).wait()
         shifts = [int(self._shifts[units.start : units.stop].max()) for units in (span(node, num_units) for node in nodes)]
         return merge({node: Partial(shift, [part]) for node, shift, part in zip(nodes, shifts, arrived, strict=True)}, add, num_units)
+
+
+class PrivateGroup:
+    """A stage's process group for policies under which replicas outlive each other. It has the methods that `ShardSums` calls.
+
+    A failure must not end the backward pass, because the ranks of a replica have to finish FSDP2's own collectives together. It drops
+    all groups of `world` instead, so that the step fails in its reduction.
+    """
+
+    def __init__(self, world: Exchange, stage: Stage) -> None:
+        self._world = world
+        self.exchange = world.part(list(stage.members(world.rank)))
+
+    def alltoall_base(self, out: torch.Tensor, values: torch.Tensor, received: list[int], sent: list[int]) -> PrivateGroup:
+        sent, received = ([count * out.element_size() for count in counts] for counts in (sent, received))
+        return self._run(lambda: self.exchange.scatter(values.view(torch.uint8), sent, received, out.view(torch.uint8)))
+
+    def _allgather_base(self, out: torch.Tensor, part: torch.Tensor) -> PrivateGroup:
+        return self._run(lambda: self.exchange.gather(part, out))
+
+    def wait(self) -> None:
+        """Do nothing: the collective is complete, or queued on the current stream."""
+
+    def _run(self, collective: Callable[[], object]) -> PrivateGroup:
+        try:
+            collective()
+        except ExchangeFailed:
+            self._world.abandon()
+        return self
 
 
 def stage_groups(schedule: Schedule, mesh: Any, degree: int) -> dict[Stage, Any]:

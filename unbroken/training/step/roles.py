@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import torch.distributed as dist
+
 from unbroken.core.errors import Refused
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
@@ -36,7 +38,8 @@ def roles_of(stack: TrainingState, exchange: Exchange) -> Roles:
     Without any, all ranks are data parallel. Raises Refused for another mesh order.
     """
     rank, world_size = exchange.rank, exchange.world_size
-    if not stack.is_sharded:
+    is_shrunk = dist.is_initialized() and world_size < dist.get_world_size()  # possible only without tensor parallelism
+    if not stack.is_sharded or is_shrunk:
         return Roles(rank, world_size)
     owned = {id(p): module for _, module in sharded.named_fsdp_modules(stack.parts.models) for p in module.parameters()}
     degree = 1

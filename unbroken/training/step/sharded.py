@@ -16,18 +16,18 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import Refused
-from unbroken.core.order.schedule import Schedule
+from unbroken.core.order.schedule import Schedule, Stage
 from unbroken.core.order.units import blocks
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step import fsdp
 from unbroken.training.step.clipping import scratch_bytes
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags, RankFacts, share_facts
 from unbroken.training.step.flat import sum_type
 from unbroken.training.step.partial import NO_SHIFT, shift_of
 from unbroken.training.step.reduce import Reduced, share_of
-from unbroken.training.step.reduce_scatter import ShardSums, stage_groups
+from unbroken.training.step.reduce_scatter import PrivateGroup, ShardSums, stage_groups
 from unbroken.training.step.roles import Roles
 from unbroken.training.step.update import Update
 
@@ -90,7 +90,7 @@ class ShardedUpdate(Update):
     """An `Update` for a sharded model.
 
     Each round gathers the units' weights before backward, which synchronizes the device. A collective that fails in forward or backward
-    raises in the user's loop and is not retried in place.
+    raises in the user's loop and is not retried in place. With `outlives_replicas`, that only holds within a replica.
 
     Attributes:
         num_rounds: The number of backward passes that every rank must run, or 0 if data-parallel ranks do not communicate in them.
@@ -107,7 +107,10 @@ class ShardedUpdate(Update):
         roles: Roles,
         interleave: int = 1,
         per_host: int = 1,
+        outlives_replicas: bool = False,
     ) -> None:
+        self._outlives_replicas = outlives_replicas
+        self._private: dict[Stage, PrivateGroup] = {}
         sharded.reshard(stack.parts.models)
         self._roles, self._world = roles, exchange
         dealt = blocks(num_units, roles.world_size, interleave)
@@ -129,8 +132,10 @@ class ShardedUpdate(Update):
         if schedule.shards == 1:  # FSDP2 skips the reduce-scatter, so `Update` reduces these gradients
             self._undone += [fsdp.replace_reduction(module, None) for _, module in modules]
             return
+        if self._outlives_replicas:
+            self._private |= {stage: PrivateGroup(self._world, stage) for stage in (*schedule.shard_stages, *schedule.replica_stages)}
         for name, module in modules:
-            groups = stage_groups(schedule, sharded.data_mesh(module), self._roles.degree)
+            groups = self._private or stage_groups(schedule, sharded.data_mesh(module), self._roles.degree)
             sums = ShardSums(schedule, self._roles.rank, groups, self._shifts)
             reducer = fsdp.OrderedReduceScatter(name, fsdp.own_parameters(module), self._round, sums)
             self._reducers.append(reducer)
@@ -181,7 +186,13 @@ class ShardedUpdate(Update):
 
     def _share_weights(self, shift: int, weight: int) -> None:
         """All-gather this round's shifts and weights, which depend on `micro.weight`."""
-        rows = self._exchange.gather_rows(np.array([shift, weight]), aside=True)
+        try:
+            rows = self._exchange.gather_rows(np.array([shift, weight]), aside=True)
+        except ExchangeFailed:
+            if not self._outlives_replicas:
+                raise
+            self._world.abandon()  # see `PrivateGroup`
+            return
         starts, stops, steps = self._ranges
         units = starts + self._round.number * steps
         has_unit = units < stops
@@ -203,6 +214,8 @@ class ShardedUpdate(Update):
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
         """Reduce, then share the flags of tensor-parallel peers with all ranks."""
         self._clear_gradients()  # of a padding micro-batch
+        for group in self._private.values():
+            group.exchange.confirm()
         reduced = super().reduce(flags, waiting)
         if self._roles.degree > 1:
             reduced.facts.flags = share_facts(self._world, RankFacts((), reduced.facts.flags), 0).flags

@@ -22,6 +22,7 @@ from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step.buffer_merge import BufferMerge
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.extrapolation import extrapolate
 from unbroken.training.step.facts import Flags, RankFacts, StepFacts, UnitFacts, bits
 from unbroken.training.step.flat import ALIGN, sum_type
 from unbroken.training.step.lazy import LazyModules
@@ -328,7 +329,7 @@ class Update:
         `waiting` is called when all that is this rank's own is done, the device's work included: from here on it waits for others.
         """
         replaced = self._buffers.undo()
-        can_keep = not (replaced or self._lazy.pending or self._turn)
+        can_keep = not (replaced or self._lazy.pending or self._turn or self._stack.is_sharded)
         if self._lazy.pending:
             waiting()
             self._add_deferred()
@@ -387,17 +388,26 @@ class Update:
         return facts
 
     def apply(
-        self, reduced: Reduced, clip_grad_norm: float | None, *, skip: str = "", check_norm: bool = False, careful: bool = False
+        self,
+        reduced: Reduced,
+        clip_grad_norm: float | None,
+        *,
+        skip: str = "",
+        check_norm: bool = False,
+        careful: bool = False,
+        lost_share: float = 0.0,
     ) -> Applied:
         """Unscale, clip, optimizers, schedulers, zero_grad. All ranks do the same on the same bits.
 
         skip: why the step must not be applied. check_norm: skip it, too, where the clip norm is not finite. careful: where any gradient
-        is not, which costs a pass over them. Buffers of a skipped step are those of its beginning.
+        is not, which costs a pass over them. Buffers of a skipped step are those of its beginning. lost_share: see `extrapolate`.
         """
         applied, reason = False, skip
         self.optimizers.unread = None
         if not skip:
             self._deliver(reduced)
+            if lost_share:
+                extrapolate(self._stack.parts.optimizers.values(), lost_share, self._stack.parts.scaler)
             failpoint("step.optimizer")
             applied, reason = self.optimizers.run(clip_grad_norm, check_norm=check_norm, careful=careful)
         elif self._stack.parts.scaler is not None and reduced.loss is not None and not math.isfinite(reduced.loss):
