@@ -119,7 +119,7 @@ class Cluster(contextlib.ExitStack):
         self._env = {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": str(self._fault_log)} | (env or {})
         self._started: list[Node] = []
 
-    def start(self, index: int, *flags: str, nodes: int | str = 2, script: list | None = None) -> Node:
+    def start(self, index: int, *flags: str, nodes: int | str = 2, script: list | None = None, env: dict | None = None) -> Node:
         """Start a node. With c10d the first one becomes node 0, so it is waited for."""
         host = FIRST_ADDRESS if self._spaces else "127.0.0.1"
         meeting = {
@@ -131,7 +131,7 @@ class Cluster(contextlib.ExitStack):
         if self._spaces:
             enter = ["ip", "netns", "exec", self._spaces[index], "unshare", "--uts", "sh", "-c", f'hostname host{index}; exec "$@"', "sh"]
             command = [*enter, sys.executable, "-m", "unbroken", "run"]
-        node = Node(self._folder / f"launch-{len(self._started)}", args, self._env, command)
+        node = Node(self._folder / f"launch-{len(self._started)}", args, self._env | (env or {}), command)
         node.index = index
         self._started.append(node)
         self.callback(node.close)

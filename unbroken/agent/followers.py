@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from unbroken.agent.cluster_table import LOCAL
 from unbroken.agent.hang import Activity, overall
+from unbroken.agent.peer_copy import divert
 from unbroken.agent.peer_messages import Deliver, Directive, Done, Inventory, Left, ToFollower
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Server
@@ -99,11 +100,13 @@ class Followers:
         registry, now_s = self._registry, self._clock.monotonic()
         for agent, request in registry.receipts.take_requests():
             self._send(agent, request)
-        for agent, order in registry.copy_orders():
-            if agent == LOCAL:
-                registry.table.memory.start_copy(order, self._routes())
-            else:
-                self._send(agent, order)
+        if orders := registry.copy_orders():
+            routes = self._routes()
+            for agent, order in divert(orders, routes.avoided):
+                if agent == LOCAL:
+                    registry.table.memory.start_copy(order, routes)
+                else:
+                    self._send(agent, order)
         state = (registry.table.to_hold, registry.phase, registry.generation, set(self._inventories))
         if not self._inventories or (state == self._published and now_s - self._published_s < HEARTBEAT_S):
             return

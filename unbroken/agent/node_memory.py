@@ -1,4 +1,4 @@
-"""The snapshots that an agent offers: its own node's part of each, and a copy of one other node's part."""
+"""The snapshots that an agent offers: its own node's part of each, and its copies of other nodes' parts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -34,7 +34,8 @@ class _Snapshot:
     ranks: tuple[int, ...]
     slots: list[Slot]
     own: MemorySource | None = None
-    copy: tuple[SnapshotPart, MemorySource] | None = None
+    copies: dict[SnapshotPart, MemorySource] = field(default_factory=dict)
+    num_orders_done: int = 0
     is_copy_done: bool = False
 
 
@@ -42,6 +43,9 @@ class NodeMemory:
     """Gives other threads and other nodes access to the slots. A copy lives as long as this node's own part of its snapshot.
 
     `source` and `peers` are thread-safe. Call the other methods from the event loop.
+
+    Attributes:
+        copies_from: The first rank of the node that was copied last. The health monitor probes the links from it.
     """
 
     def __init__(self, clock: Clock, wake: Callable[[], None] = lambda: None) -> None:
@@ -53,6 +57,7 @@ class NodeMemory:
         self._server: SnapshotServer | None = None
         self._secret = b""
         self.secret_file = ""
+        self.copies_from: int | None = None
         self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
         self._is_failing = self._has_news = False
         self._events: list[EventRecord] = []
@@ -82,7 +87,7 @@ class NodeMemory:
             return ()
         host, port = (self._server.host, self._server.port) if self._server else ("", 0)
         own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, port=port)
-        return (own,) if found.copy is None else (own, replace(found.copy[0], host=host, port=port, is_copy=True))
+        return (own, *(replace(part, host=host, port=port, is_copy=True) for part in found.copies))
 
     def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
         """Return the part of a snapshot that holds this rank. Raises Damaged if it is gone or corrupt."""
@@ -91,8 +96,9 @@ class NodeMemory:
             with self._lock, contextlib.suppress(ValueError):  # the slots were closed meanwhile
                 found.own = found.own or MemorySource.of(NodeSnapshot(found.slots))
                 return found.own
-        if found and found.copy and rank in found.copy[0].ranks:
-            return found.copy[1]
+        for copy in found.copies.values() if found else ():
+            if rank in copy.ranks:
+                return copy
         raise Damaged(name_of([rank]), f"step {snapshot.step} is no longer in memory")
 
     @contextlib.contextmanager
@@ -111,10 +117,11 @@ class NodeMemory:
     def start_copy(self, order: CopyPart, routes: Routes) -> None:
         """Copy another node's part of a snapshot in the background."""
         parts = tuple(replace(part, faster_host=routes.address(part.ranks[0], "")) for part in order.parts)
+        self.copies_from = parts[order.source].ranks[0] if order.total else None
         self._copier.submit(self._copy, replace(order, parts=parts))
 
     def is_copy_done(self, snapshot: SnapshotId) -> bool:
-        """Return True if the copy has succeeded or failed."""
+        """Return True if the copies have succeeded or failed."""
         return snapshot in self._snapshots and self._snapshots[snapshot].is_copy_done
 
     def take_news(self) -> bool:
@@ -135,6 +142,13 @@ class NodeMemory:
     def _copy(self, order: CopyPart) -> None:
         if (found := self._snapshots.get(order.id)) is None:
             return
+        if order.total:
+            self._fetch(order, found)
+        found.num_orders_done += 1
+        found.is_copy_done, self._has_news = found.num_orders_done >= order.total, True
+        self._wake()
+
+    def _fetch(self, order: CopyPart, found: _Snapshot) -> None:
         due_s, part = self._clock.monotonic(), order.parts[order.source]
 
         def pace(size_bytes: int) -> None:
@@ -147,12 +161,11 @@ class NodeMemory:
             raise Damaged(name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete")
 
         try:
-            older = [one.copy[1] for one in self._snapshots.values() if one.copy]
+            older = [copy for one in self._snapshots.values() for copy in one.copies.values()]
             with self.peers(order.id, order.parts, pace) as peers:
-                found.copy = part, copy_part(order, peers, self.source(order.id, found.ranks[0]), older)
+                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older)
+            found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
         except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
             if not self._is_failing:
                 self._events.append(EventRecord(name="peer_copy_failed", step=order.id.step, facts={"reason": describe(error)}))
-        self._is_failing, found.is_copy_done = found.copy is None, True
-        self._has_news = True
-        self._wake()
+        self._is_failing = part not in found.copies

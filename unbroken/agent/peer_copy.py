@@ -5,7 +5,9 @@ Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own sta
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from unbroken.agent.memory_source import Entry, MemorySource, Source, shard_map
 from unbroken.agent.peer_messages import CopyPart
@@ -23,6 +25,32 @@ def pair_up(parts: Sequence[SnapshotPart]) -> dict[int, int]:
     """Map each node to the node that it copies. They are in different domains unless one domain has more than half of the nodes."""
     ring = sorted(range(len(parts)), key=lambda node: (parts[node].domain, node))
     return {node: ring[(position + len(ring) // 2) % len(ring)] for position, node in enumerate(ring)}
+
+
+def divert(orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]) -> list[tuple[str, CopyPart]]:
+    """Give the copy of each avoided node to the next node that can hold it as its second. An order stays if there is none.
+
+    Args:
+        orders: One order for each node of a snapshot, with its agent, as `pair_up` assigns them.
+        avoided: The first ranks of the nodes that are failing, or whose links are degraded.
+    """
+    if not orders or not avoided:
+        return list(orders)
+    parts = orders[0][1].parts
+    target_of = {source: node for node, source in pair_up(parts).items()}
+    by_node = {target_of[order.source]: (agent, order) for agent, order in orders}
+    free = [node for node in by_node if parts[node].ranks[0] not in avoided]
+    extra = []
+    for node in [node for node in by_node if node not in free]:
+        agent, order = by_node[node]
+        same_domain = parts[node].domain == parts[order.source].domain  # then another node of that domain is no worse
+        others = [one for one in free if one != order.source and (same_domain or parts[one].domain != parts[order.source].domain)]
+        if others:
+            free.remove(holder := min(others, key=lambda one: (one - node) % len(parts)))
+            by_node[node] = agent, replace(order, total=0)
+            by_node[holder] = by_node[holder][0], replace(by_node[holder][1], total=2)
+            extra.append((by_node[holder][0], replace(order, total=2)))
+    return [*by_node.values(), *extra]
 
 
 def complete_set(parts: Iterable[SnapshotPart], world_size: int) -> list[SnapshotPart]:

@@ -97,12 +97,16 @@ class Done(Struct, frozen=True, tag="done"):
 
 
 class CopyPart(Struct, frozen=True, tag="copy"):
-    """Keep a copy of `parts[source]` of a snapshot. The inventory reports the result."""
+    """Keep a copy of `parts[source]` of a snapshot. The inventory reports the result.
+
+    `total` is the number of orders that the node gets for this snapshot. With 0 it copies nothing, because another node does.
+    """
 
     id: SnapshotId
     parts: tuple[SnapshotPart, ...]
     source: int
     bytes_per_s: float
+    total: int = 1
 
 
 class Left(Struct, frozen=True, tag="left"):

@@ -11,7 +11,7 @@ import pytest
 from tests.rigs.torture_runs import wait_until
 from unbroken.agent import peer_copy, signed_http, transfer
 from unbroken.agent.memory_source import Key, MemorySource
-from unbroken.agent.peer_copy import complete_set, copy_part, pair_up
+from unbroken.agent.peer_copy import complete_set, copy_part, divert, pair_up
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.signed_http import HttpClient, HttpServer, RemoteError
 from unbroken.agent.slot_table import SnapshotId
@@ -189,6 +189,26 @@ def test_a_copy_omits_replicas_and_unchanged_pieces_and_needs_free_memory(server
 def test_every_node_is_copied_once_into_another_domain(domains):
     pairs = pair_up(parts_in(domains))
     assert sorted(pairs.values()) == list(range(len(domains))) and all(domains[node] != domains[other] for node, other in pairs.items())
+
+
+@pytest.mark.parametrize(
+    ("domains", "avoided", "staying"),
+    [
+        ("abc", {1}, set()),
+        ("abcde", {0, 3}, set()),
+        ("aabb", {2}, set()),
+        ("ab", {0}, {0}),
+        ("aabb", {2, 3}, {2, 3}),
+        ("abc", {0, 1, 2}, {0, 1, 2}),
+    ],
+)
+def test_an_avoided_node_holds_no_copy_if_another_domain_can(domains, avoided, staying):
+    parts = parts_in(domains)
+    orders = divert([(node, CopyPart(SNAPSHOT, parts, source, 1.0)) for node, source in pair_up(parts).items()], avoided)
+    copies = [(node, order.source) for node, order in orders if order.total]
+    assert sorted(source for _, source in copies) == list(range(len(parts))) and all(domains[a] != domains[b] for a, b in copies)
+    assert {node for node, _ in copies} & avoided == staying and len({node for node, _ in orders}) == len(parts)
+    assert all(order.total == [one for one, _ in copies].count(node) <= 2 for node, order in orders)
 
 
 def test_copies_stand_in_for_one_domain_only():

@@ -11,10 +11,17 @@ from unbroken.health.files import job_directory, read_json
 
 
 class Routes(Struct, frozen=True):
-    """The best address of each probed peer, and the peers to avoid."""
+    """One node's advice.
+
+    Attributes:
+        addresses: The best address of each probed peer.
+        degraded: The peers that this node should read from last.
+        avoided: The nodes that should hold no copy of another node's snapshot.
+    """
 
     addresses: dict[int, str] = {}
     degraded: frozenset[int] = frozenset()
+    avoided: frozenset[int] = frozenset()
 
     @classmethod
     def load(cls, run: str, lineage: str, first_rank: int) -> Routes:
