@@ -29,7 +29,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaigns fuzz bench-ettr bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns fuzz bench-ettr bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -106,6 +106,14 @@ campaign-exact: $(STAMP) ## The long form of the exactness tests.
 
 campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 -m slow
+
+campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
+	$(BIN)/python -W ignore -m bench.corruption > bench/results/corruption.json.new || (cat bench/results/corruption.json.new; exit 1)
+	mv bench/results/corruption.json.new bench/results/corruption.json
+
+bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
+	$(BIN)/python -W ignore -m bench.steering > bench/results/steering.json.new
+	mv bench/results/steering.json.new bench/results/steering.json
 
 campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.
 	$(BIN)/python -W ignore -m bench.crash > bench/results/crash.json.new || (cat bench/results/crash.json.new; exit 1)

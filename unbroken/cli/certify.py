@@ -70,6 +70,8 @@ def _print(certificate: Certificate) -> None:
             console().print(f"  changed on purpose: {change.pointer}: {change.before} -> {change.after}")
     for step in certificate.skipped:
         console().print(f"skipped: step {step.step}: {step.reason}")
+    for corruption in certificate.corruptions:
+        console().print(f"rolled back: {corruption}")
     for one in certificate.condemned:
         console().print(f"condemned: step {one.step} of generation {one.generation}: {one.reason}")
     if certificate.quantised:

@@ -124,6 +124,11 @@ def parser() -> ArgumentParser:
         choices=("plain", "context"),
         help="What the processes that wait for a restart hold: nothing (default), or a context on their device, at the cost of its memory.",
     )
+    made.add_argument(
+        "--steer",
+        action="store_true",
+        help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks.",
+    )
     if "PET_MAX_RESTARTS" not in os.environ:
         made.set_defaults(max_restarts=None)
     helps = {
@@ -146,6 +151,8 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
     """Parse a command line or raise UsageError. Logs go to `scratch` unless --log-dir is given."""
     made = parser()
     args = made.parse_args(list(argv))
+    if args.steer:
+        os.environ["UNBROKEN_STEER"] = "true"
     if args.run_path:
         made.error("--run-path is not supported: give the script itself")
     if not (args.module or args.no_python or os.path.exists(args.training_script)):

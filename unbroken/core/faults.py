@@ -6,12 +6,16 @@ fires once per process, when its rank first passes `at` in that generation at `s
 
 "drain" is not a failpoint: it fires while the agent persists the snapshot and the rank is in its next forward pass. The action "preempt"
 sends SIGTERM to the launcher, or to the rank if there is none, as a scheduler would.
+
+The action "flip" changes one bit of `target` and lets the process continue. A flip of "gradients" takes effect in the next backward pass,
+so plan it at "step.forward" or "step.backward". A flip does not fire again in the steps that a rollback replays, unless it is `persistent`.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable
 from typing import Literal
 
@@ -43,18 +47,34 @@ DRAIN_WAIT_S = 5.0
 """A "drain" fault waits this long for the agent to start persisting, then fires anyway."""
 
 
-class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One planned fault. `generation` None means every generation: a fault that comes back after each restart."""
+class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One planned fault. `generation` None means every generation: a fault that comes back after each restart.
+
+    Attributes:
+        skip: How many passes of `at` to let through first, such as earlier units of the step.
+        target, seed: Which bit a flip changes.
+        persistent: Flip another bit at every pass from `step` on.
+    """
 
     at: str
     step: Count
     rank: Count
     generation: Count | None = None
-    action: Literal["kill", "raise", "stop", "preempt"] = "kill"
+    action: Literal["kill", "raise", "stop", "preempt", "flip"] = "kill"
+    skip: Count = 0
+    target: Literal["weights", "optimizer", "gradients"] = "weights"
+    seed: Count = 0
+    persistent: bool = False
 
     def __post_init__(self) -> None:
         if self.at not in FAILPOINTS and self.at != DRAIN:
             raise ValueError(f"unknown place {self.at!r}; choose from {', '.join((*FAILPOINTS, DRAIN))}")
+
+
+Flip = Callable[[str, int], bool]
+"""Flips a seeded bit of a target. Returns False if the target does not exist yet."""
+
+_flipped: set[Fault] = set()
 
 
 class Struck(Struct, frozen=True, kw_only=True):
@@ -112,8 +132,11 @@ class Injector:
         log: str = "",
         clock: Clock | None = None,
         phase: Callable[[], str] | None = None,
+        flip: Flip | None = None,
     ) -> None:
         self._pending = list(faults)
+        self._passes: Counter[Fault] = Counter()
+        self._flip = flip
         self._frozen: set[Fault] = set()
         self._log = log
         self._clock = clock or SystemClock()
@@ -132,7 +155,9 @@ class Injector:
             if fault.at == DRAIN:
                 self._pass_drain(fault, place)
             elif fault.at == place:
-                self._strike(fault)
+                self._passes[fault] += 1
+                if self._passes[fault] > fault.skip:
+                    self._strike(fault)
 
     def _pass_drain(self, fault: Fault, place: str) -> None:
         if place == "capture.ready":
@@ -149,7 +174,10 @@ class Injector:
             self._clock.sleep(0.0005)
 
     def _strike(self, fault: Fault) -> None:
-        self._pending.remove(fault)
+        if fault.action == "flip" and not self._try_flip(fault):
+            return
+        if not fault.persistent:
+            self._pending.remove(fault)
         struck = Struck(
             at=fault.at,
             step=position[0],
@@ -164,13 +192,21 @@ class Injector:
             raise InjectedFault(f"injected at {fault.at} of step {position[0]} on rank {fault.rank}")
         if fault.action == "preempt":
             os.kill(int(environment("UNBROKEN_LAUNCHER_PID", str(os.getpid()))), signal.SIGTERM)
-        else:
+        elif fault.action != "flip":
             os.kill(os.getpid(), signal.SIGKILL if fault.action == "kill" else signal.SIGSTOP)
 
+    def _try_flip(self, fault: Fault) -> bool:
+        if self._flip is None or fault.generation not in (None, position[1]) or (fault in _flipped and not fault.persistent):
+            return False
+        if not self._flip(fault.target, fault.seed + (self._passes[fault] + (position[1] << 20) << 32) * fault.persistent):
+            return False
+        _flipped.add(fault)
+        return True
 
-def arm_from_environment(rank: int, generation: int, phase: Callable[[], str] | None = None) -> None:
+
+def arm_from_environment(rank: int, generation: int, phase: Callable[[], str] | None = None, flip: Flip | None = None) -> None:
     """Install the faults that `UNBROKEN_FAULTS` lists for this rank and generation."""
     faults = tuple(
         fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank and fault.generation in (None, generation)
     )
-    Injector(faults, log=environment("UNBROKEN_FAULT_LOG"), phase=phase).arm()
+    Injector(faults, log=environment("UNBROKEN_FAULT_LOG"), phase=phase, flip=flip).arm()

@@ -12,6 +12,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import ArrayLike, NDArray
 
+from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
@@ -34,6 +35,7 @@ COLUMNS = ("productive", *CAUSES)
 SLOW_FACTOR = 1.5
 """A step is slow if it takes this many times the median of its neighbours."""
 
+_CORRUPTIONS_SHOWN = 10
 _NEIGHBOURS = 256
 _TIMELINE_BINS = 480
 _OUTAGE = ("detection", "queueing", "startup", "restart", "restore")
@@ -61,6 +63,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         device_hours: By cause, including "productive". One rank is one device; queueing uses none.
         steps: Surviving steps that were computed in this period. `step` is the last one.
         timeline: Seconds by cause in equal parts of the wall time.
+        corruptions: The silent data corruptions that were detected. `notes` describes the latest ones.
     """
 
     started: str
@@ -78,6 +81,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     snapshots: int
     notes: list[str]
     timeline: dict[str, list[float]] = {}
+    corruptions: list[Corruption] = []
 
     @property
     def failures(self) -> list[Incident]:
@@ -133,6 +137,9 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
             )
         )
     wall_s = book.now_s - start_s
+    corruptions: list[Corruption] = []
+    for event in (event for attempt in attempts for event in attempt.corruption_events):
+        collect(corruptions, event)
     return Ledger(
         started=to_utc(start_s),
         wall_s=wall_s,
@@ -147,7 +154,8 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         ranks=last.generation.world_size,
         nodes=int(last.number("start", "nodes") or 1),
         snapshots=sum(len(attempt.stalls_s) for attempt in attempts),
-        notes=list(notes),
+        notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_steering_notes(attempts)],
+        corruptions=corruptions,
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
     )
 
@@ -259,6 +267,11 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if before.number("start", "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", "cause not recorded"
+
+
+def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
+    decisions = [attempt.events["steered"] for attempt in attempts if "steered" in attempt.events]
+    return [f"steered at step {event.step}: {event.facts.get('reason')}" for event in decisions[-1:]]
 
 
 def _ready_s(attempt: Attempt) -> float:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
 from unbroken.store import paths
@@ -34,6 +35,7 @@ class Attempt:
         steps: The completed steps, and `ends_s` when each one ended.
         stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
         events: The last event of each name, but the first `recovery`.
+        corruption_events: All events about silent data corruption.
     """
 
     generation: Generation
@@ -44,6 +46,7 @@ class Attempt:
     stalls_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
     evaluations_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
     events: dict[str, EventRecord] = field(default_factory=dict)
+    corruption_events: list[EventRecord] = field(default_factory=list)
 
     @property
     def last_step(self) -> int:
@@ -60,7 +63,9 @@ class Attempt:
         elif isinstance(record, EventRecord):
             if record.name != "recovery" or (record.name not in self.events and not self.steps):
                 self.events[record.name] = record
-            if record.name == "captured":
+            if record.name in (FOUND, TRACED):
+                self.corruption_events.append(record)
+            elif record.name == "captured":
                 self.stalls_s[record.step + 1] += self.number("captured", "stall_s") or 0.0
             elif record.name == "evaluation":
                 self.evaluations_s[record.step] += self.number("evaluation", "seconds") or 0.0
@@ -152,3 +157,4 @@ def _extend(attempt: Attempt, continuation: Attempt) -> None:
     attempt.stalls_s |= continuation.stalls_s
     attempt.evaluations_s |= continuation.evaluations_s
     attempt.events |= continuation.events
+    attempt.corruption_events += continuation.corruption_events

@@ -41,9 +41,14 @@ class Retuned(Struct, frozen=True, kw_only=True):
     reason: str
 
 
+def published_rate(nodes: int) -> float:
+    """Return the failures per second to expect of a job that has seen none."""
+    return nodes * PRESETS["meta-rsc1"] / 1000 / DAY_S
+
+
 def retune(current_s: float, seen: Observed) -> Retuned | None:
     """Return a better snapshot interval, or None to keep the current one."""
-    published = seen.nodes * PRESETS["meta-rsc1"] / 1000 / DAY_S
+    published = published_rate(seen.nodes)
     rate = max(published, seen.restarts / max(1.0, seen.trained_s))
     interval_s = max(min(best_interval_s(rate, seen.stall_s), MAX_INTERVAL_S), seen.step_s, 2 * seen.write_s)
     if 1 / HYSTERESIS < interval_s / current_s < HYSTERESIS:

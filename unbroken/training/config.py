@@ -7,6 +7,7 @@ as passed, and `RunConfig` is the frozen result.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -92,6 +93,9 @@ class Options(TypedDict, total=False):
             "linear" or "sqrt" rule. Fixed when the run is created.
         grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of `clip_grad_norm_`, but must gather sharded
             gradients. "sharded" gathers none, and is the default for a sharded model. Fixed when the run is created.
+        verify: Checks for silent data corruption. "replicas" (default) compares the replicas at each snapshot. A share such as "2%" also
+            makes `Run` recompute that many units on another rank. "off" does neither.
+        steer: Adapt the snapshot interval and the `verify` budget to the failure rate and to health risks.
         allow_lossy: Allow a quantised checkpoint in `start_from`, or for resuming when no newer exact one is usable. The certificate then
             marks the run as inexact.
     """
@@ -120,6 +124,8 @@ class Options(TypedDict, total=False):
     anomalies: Anomalies | Literal["skip", "stop", "ignore"]
     start_from: str | os.PathLike[str] | dict[str, Any] | None
     allow_lossy: bool
+    verify: str
+    steer: bool
     batch_scaling: Literal["keep", "linear", "sqrt"]
     grad_norm: Literal["torch", "sharded"] | None
 
@@ -156,6 +162,9 @@ class RunConfig:
     collective_timeout: float = COLLECTIVE_TIMEOUT_S
     start_from: StartFrom | None = None
     allow_lossy: bool = False
+    verify: float | None = 0.0
+    """The share of units to recompute, or None if replicas are not compared either."""
+    steer: bool = False
     batch_scaling: Literal["keep", "linear", "sqrt"] = "keep"
     grad_norm: Literal["torch", "sharded"] | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
@@ -169,7 +178,7 @@ class RunConfig:
             every_steps=self.keep_every,
             hours=self.keep_hours or 0,
             best=self.keep_best,
-            reach_back=self.anomalies.reach_back,
+            reach_back=max(self.anomalies.reach_back, 2 * math.ceil(1 / self.verify) if self.verify else 0),
         )
 
     @property
@@ -216,6 +225,16 @@ def _anomalies(value: Any) -> Anomalies:
     if value not in ("skip", "stop", "ignore"):
         raise ValueError('give unbroken.Anomalies(...), or "skip", "stop" or "ignore" for non-finite numbers')
     return Anomalies(nan=value)
+
+
+def _verify(value: Any) -> float | None:
+    value = as_choice(value)
+    if value in ("off", "replicas"):
+        return None if value == "off" else 0.0
+    with contextlib.suppress(ValueError):
+        if isinstance(value, str) and value.endswith("%") and 0.01 <= float(value[:-1]) <= 100:
+            return float(value[:-1]) / 100
+    raise ValueError('give "replicas", "off", or the share of units to recompute, from "0.01%" to "100%"')
 
 
 def _sinks(text: str) -> list[str] | None:
@@ -432,6 +451,20 @@ RUN = Table(
             accepts='"torch" or "sharded"',
             help='How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a sharded model, otherwise "torch".',
             check=lambda value: one_of(value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}),
+        ),
+        Setting(
+            name="verify",
+            default="replicas",
+            accepts='"replicas", "off", or a share such as "2%"',
+            help="Checks for silent data corruption. Replicas are compared at each snapshot; a share of the units is also recomputed.",
+            check=_verify,
+        ),
+        Setting(
+            name="steer",
+            default=False,
+            accepts="true or false",
+            help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks. Also `unbroken run --steer`.",
+            check=boolean,
         ),
         Setting(
             name="allow_lossy",

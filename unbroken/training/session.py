@@ -12,6 +12,7 @@ import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NoReturn
 from weakref import WeakValueDictionary
 
@@ -26,6 +27,7 @@ from unbroken.core.ports import position
 from unbroken.store.tiers.choose import identity_of
 from unbroken.training.banner import announce
 from unbroken.training.checkpointer import Checkpointer
+from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
@@ -161,7 +163,7 @@ class Session:
         startup, self.counters = self.startup, counters
         self.checkpointer = Checkpointer(startup, plan, counters, startup.clock)
         gradient_bytes = self._driver.enter(plan)
-        arm_from_environment(self.exchange.rank, plan.generation, startup.phase)
+        arm_from_environment(self.exchange.rank, plan.generation, startup.phase, partial(flip_bit, startup.stack))
         position[:] = [counters.step + 1, plan.generation]
         startup.moments["align"] = startup.clock.monotonic()
         node_ranks = next(ranks for ranks in startup.start.nodes.groups if self.exchange.rank in ranks)

@@ -61,7 +61,7 @@ def gather_reports(exchange: Exchange, report: StepReport) -> StepTotal:
 
 
 def add_reports(exchange: Exchange, report: StepReport) -> StepTotal:
-    """Combine the reports with an all-reduce of 648 bytes. One digest stands for all micro-batches. Call on all ranks."""
+    """Combine the reports with an all-reduce of 664 bytes. One digest stands for all micro-batches. Call on all ranks."""
     loss = from_bits(report.loss) if report.loss else 0.0
     sections: list[list[int]] = [
         _counts(report),
@@ -79,13 +79,22 @@ def add_reports(exchange: Exchange, report: StepReport) -> StepTotal:
 
 def _counts(report: StepReport) -> list[int]:
     flags = [report.flags.stop, report.flags.snapshot_next, report.flags.agent_lost, bool(report.flags.poisoned)]
-    return [report.samples, bool(report.loss), report.skipped, report.wrote_buffers, *flags]
+    return [
+        report.samples,
+        bool(report.loss),
+        report.skipped,
+        report.wrote_buffers,
+        *flags,
+        report.flags.snapshot_sum,
+        report.flags.replica_sum,
+    ]
 
 
 def _total(counts: list[int], units: tuple[str, ...], loss_sum: float) -> StepTotal:
     samples, num_losses = counts[:2]
-    skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned = map(bool, counts[2:])
-    return StepTotal(units, samples, loss_sum, num_losses, skipped, Flags(stop, snapshot_next, agent_lost, poisoned), wrote_buffers)
+    skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned = map(bool, counts[2:-2])
+    flags = Flags(stop, snapshot_next, agent_lost, poisoned, snapshot_sum=counts[-2], replica_sum=counts[-1])
+    return StepTotal(units, samples, loss_sum, num_losses, skipped, flags, wrote_buffers)
 
 
 def _split(number: int, count: int) -> list[int]:

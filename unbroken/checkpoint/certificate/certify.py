@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Attempt, History, read_history
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
+from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
@@ -109,6 +110,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
         skipped: The first MAX_SKIPPED steps skipped because of anomalies.
         quantised: The steps with quantised checkpoints. These alone do not limit the claim.
         lossy_bases: The quantised checkpoints that the run resumed from.
+        corruptions: The silent data corruptions that were detected and rolled back.
     """
 
     certified: bool
@@ -135,6 +137,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
     skipped: list[Skipped] = []
     quantised: list[int] = []
     lossy_bases: list[LossyBase] = []
+    corruptions: list[Corruption] = []
 
 
 def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main") -> Certificate:
@@ -193,6 +196,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         branches=[_branched(one.lineage, one.branch) for one in history.chain() if one.branch is not None],
         quantised=[commit.step for commit in repository.visible(lossy=True) if not is_exact(commit)],
         lossy_bases=lossy,
+        corruptions=[corruption for one in history.chain() for corruption in one.corruptions],
     )
 
 
@@ -281,14 +285,16 @@ def _superseded_equal(history: History) -> bool | None:
     """Compare the loss of each superseded step with its replay. Returns None if no step was computed twice.
 
     The comparison stops at the first step that only one side skipped, because of a late-detected anomaly, since the weights differ from
-    there. It also stops at a resume from a quantised checkpoint.
+    there. It also stops at a resume from a quantised checkpoint, and at steps that were discarded as corrupt.
     """
     surviving, skipped = history.losses(), history.skipped()
     lossy = [attempt for one in history.chain() for attempt, _ in one.lossy]
     pairs: list[tuple[int, int]] = []
-    for attempt in history.attempts:
+    trusted = len(surviving)
+    for attempt in reversed(history.attempts):
+        trusted = trusted if attempt.verified_step is None else min(trusted, attempt.verified_step)
         for step, loss in attempt.superseded():
-            if step > len(surviving) or (step in attempt.skipped) != (step in skipped):
+            if step > trusted or (step in attempt.skipped) != (step in skipped):
                 break
             if any(attempt.generation.number < later.generation.number and step > later.base for later in lossy):
                 break
@@ -325,6 +331,7 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
         for attempt in history.attempts
         if attempt.diverged and not (attempt.begin and any("inexact resume" in text for text in attempt.begin.differences))
     ]
+    found += [f"generation {attempt.generation.number}: {attempt.irreproducible}" for attempt in history.attempts if attempt.irreproducible]
     for one in history.chain():
         found += [
             f"generation {attempt.generation.number} resumed from a quantised checkpoint of step {attempt.base}: {in_words(loss)}"

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from unbroken.checkpoint.certificate.samples import ExpectedUnits
+from unbroken.core.corruption import IRREPRODUCIBLE, Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, Generation, JournalLine, Loss, RootRecord, StepRecord
@@ -41,6 +42,9 @@ class Attempt:
     roots: dict[int, str] = field(default_factory=dict)
     num_continued: int = 0
     diverged: str = ""
+    irreproducible: str = ""
+    verified_step: int | None = None
+    """If it ended with a silent data corruption: the last step that was not suspect."""
     skipped: dict[int, str] = field(default_factory=dict)
 
     @property
@@ -68,6 +72,7 @@ class History:
         problems: The failed checks, each naming the affected object.
         samples_as_ordered: The steps used the expected samples. None if the order could not be computed.
         lossy: Its generations that resumed from a quantised checkpoint.
+        corruptions: The silent data corruptions that it detected.
     """
 
     lineage: str
@@ -80,6 +85,7 @@ class History:
     problems: list[str] = field(default_factory=list)
     samples_as_ordered: bool | None = None
     lossy: list[tuple[Attempt, Loss]] = field(default_factory=list)
+    corruptions: list[Corruption] = field(default_factory=list)
 
     @property
     def final_step(self) -> int:
@@ -213,6 +219,10 @@ class _Reader:
             self._history.num_rollbacks += 1
         elif record.name == "continued" and isinstance(steps := record.facts.get("steps"), int):
             self._attempt.num_continued = steps
+        elif record.name == IRREPRODUCIBLE:
+            self._attempt.irreproducible = str(record.facts.get("reason"))
+        elif collect(self._history.corruptions, record):
+            self._attempt.verified_step = self._history.corruptions[-1].verified_step
         for commit in self._heads.pop(number, ()):
             if commit.journal_head != line.chain:
                 self._problem(f"{self._path} line {number}: not the head that the commit of step {commit.step} names")

@@ -39,6 +39,9 @@ class Flags(Struct, frozen=True, array_like=True):
         agent_lost: The rank has lost its agent.
         poisoned: A step whose state was non-finite, or 0.
         bad_norm: The previous step's clip norm was non-finite.
+        snapshot_sum, replica_sum: Terms that cancel if all ranks have the same newest snapshot, and if its replicas agree.
+        verify_ppm: The verification budget that steering asks for, in parts per million, or 0. Set by rank 0.
+        distrusted: Steering asks for a rollback to before this step, or 0. Set by rank 0.
     """
 
     stop: bool = False
@@ -46,6 +49,10 @@ class Flags(Struct, frozen=True, array_like=True):
     agent_lost: bool = False
     poisoned: int = 0
     bad_norm: bool = False
+    snapshot_sum: int = 0
+    replica_sum: int = 0
+    verify_ppm: int = 0
+    distrusted: int = 0
 
 
 class RankFacts(Struct, frozen=True):
@@ -76,7 +83,7 @@ class StepFacts:
 
     Attributes:
         units: A record per unit, in unit order, with the fields unit, rank, digest, weight, samples, loss and has_loss.
-        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, and every other flag that any rank set.
+        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, the two sums, and every other flag that any rank set.
         present: For each tensor, whether any rank had a value.
         buffers: The distinct reports in rank order, each with the number of ranks that made it.
         late: Any rank was late.
@@ -172,6 +179,7 @@ def _payloads(exchange: Exchange, rows: NDArray[Any], mine: bytes) -> list[tuple
 def _combined(flags: NDArray[Any]) -> Flags:
     values = {name: flags[name].max().item() for name in Flags.__struct_fields__}
     values["snapshot_next"] = bool(flags["snapshot_next"][0])
+    values |= {name: int(flags[name].sum()) for name in ("snapshot_sum", "replica_sum")}
     if values["poisoned"]:
         values["poisoned"] = int(flags["poisoned"][flags["poisoned"] > 0].min())
     return Flags(**values)

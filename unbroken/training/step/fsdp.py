@@ -45,10 +45,18 @@ class Round:
 
 
 class OrderedReduceScatter:
-    """Implements FSDP2's `ReduceScatter` interface for one module."""
+    """Implements FSDP2's `ReduceScatter` interface for one module.
+
+    Attributes:
+        parameters: The module's sharded parameters.
+        observer: Is shown each unit's unsharded gradients.
+        discards: The current backward pass is not part of the step.
+    """
 
     def __init__(self, name: str, parameters: Sequence[torch.Tensor], current: Round, sums: ShardSums) -> None:
-        self._name, self._parameters, self._round, self._sums = name, parameters, current, sums
+        self._name, self.parameters, self._round, self._sums = name, parameters, current, sums
+        self.observer: Callable[[list[torch.Tensor]], None] | None = None
+        self.discards = False
         self._rounds_done = self._size = 0
 
     def reset(self) -> None:
@@ -64,6 +72,11 @@ class OrderedReduceScatter:
     def __call__(self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False) -> None:
         """Add one unit's gradients. In the last round, `output_tensor` receives this rank's shard of the step's gradient."""
         current = self._round
+        if self.observer is not None:
+            self.observer([input_tensor])
+        if self.discards:
+            output_tensor.zero_()
+            return
         if not current.is_running:
             raise RuntimeError(
                 f"backward of the sharded module {self._name} outside of micro.backward(loss): call that, not loss.backward()"
@@ -77,7 +90,7 @@ class OrderedReduceScatter:
             raise uneven_gradients([f"of module {self._name}"])
         self._rounds_done, self._size = current.number + 1, input_tensor.numel()
         current.claim_gradients()
-        current.unclaimed = self._parameters
+        current.unclaimed = self.parameters
         if not current.weight:  # the loss may be NaN
             input_tensor.zero_()
         self._sums.add(current.number, input_tensor)
@@ -98,6 +111,12 @@ def uneven_gradients(names: Sequence[str]) -> RuntimeError:
 def distinct_modules(models: Mapping[str, torch.nn.Module]) -> list[tuple[str, Any]]:
     """Return one named module for each `fully_shard` call, which may have been given a list of modules."""
     return list({id(_group(module)): (name, module) for name, module in sharded.named_fsdp_modules(models)}.values())
+
+
+def reducers_of(models: Mapping[str, torch.nn.Module]) -> list[OrderedReduceScatter]:
+    """Return what `replace_reduction` has installed."""
+    installed = (_group(module)._reduce_scatter_comm for _, module in distinct_modules(models))
+    return [one for one in installed if isinstance(one, OrderedReduceScatter)]
 
 
 def num_shards(module: Any) -> int:

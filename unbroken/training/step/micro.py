@@ -22,12 +22,20 @@ class Micro:
         unit: The index of this unit in the step, from 0.
         is_padding: This rank has no unit left, but FSDP2 needs it in the other ranks' forward and backward passes. Compute the
             micro-batch as usual. It repeats earlier samples, its weight stays 0 and its results are discarded.
+        is_check: This is another rank's unit, recomputed for the option `verify`. Compute it as usual, but leave it out of your own
+            statistics. Its results are only compared.
     """
 
-    __slots__ = ("_backward", "_is_collective", "_weight", "data", "done", "ids", "is_padding", "step", "unit")
+    __slots__ = ("_backward", "_is_collective", "_weight", "data", "done", "ids", "is_check", "is_padding", "step", "unit")
 
     def __init__(
-        self, unit: Unit, backward: Callable[[Micro, torch.Tensor | None], None], *, is_collective: bool = False, is_padding: bool = False
+        self,
+        unit: Unit,
+        backward: Callable[[Micro, torch.Tensor | None], None],
+        *,
+        is_collective: bool = False,
+        is_padding: bool = False,
+        is_check: bool = False,
     ) -> None:
         """With `is_collective`, backward runs even at weight 0."""
         self.step = unit.step
@@ -39,6 +47,7 @@ class Micro:
         self._backward = backward
         self._is_collective = is_collective
         self.is_padding = is_padding
+        self.is_check = is_check
 
     @property
     def weight(self) -> int:

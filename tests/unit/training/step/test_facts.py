@@ -60,7 +60,7 @@ def test_the_python_work_barely_grows_with_the_world_size() -> None:
         with cProfile.Profile() as profile:
             facts = share_facts(exchange, RankFacts((UnitFacts(0, "f" * 32, 1, bits(2.0)),), present=bytes(700), buffers=bytes(2000)), 1)
             assert (facts.loss, len(facts.digests)) == (2.0, 1)
-        assert exchange.sent_bytes <= 128
+        assert exchange.sent_bytes <= 160
         return pstats.Stats(profile).total_calls
 
     calls(128)

@@ -1,0 +1,1 @@
+"""Detect silent data corruption, name the faulty device, and roll back to the last verified step."""

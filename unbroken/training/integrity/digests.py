@@ -1,0 +1,68 @@
+"""Digests of gradients and of replicated state, and a test of their equality that needs only a sum over ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+from xxhash import xxh3_64, xxh3_64_intdigest
+
+from unbroken.core.records import Piece
+from unbroken.state.flatten import Item
+from unbroken.state.freeze import fingerprints
+
+MODULUS = (1 << 40) - 87
+"""A prime. An int64 can add up 2**23 terms below it."""
+
+NUM_PARTS = 4
+_PART_OF_KIND = {"parameter": 0, "frozen": 0, "optimizer_state": 2}
+
+
+class GradientDigest:
+    """A digest of tensors in the order in which they are added. Tensors on an accelerator are read there, with one synchronization."""
+
+    def __init__(self) -> None:
+        self._hash = xxh3_64()
+
+    def add(self, tensors: Iterable[torch.Tensor | None]) -> None:
+        """Add dense tensors. None stands for a missing gradient."""
+        items = [Item(Piece(pointer=f"/{i}", dtype=""), b"" if tensor is None else tensor) for i, tensor in enumerate(tensors)]
+        found = fingerprints(items)
+        for item in items:
+            self._hash.update(found[item.piece])
+
+    @property
+    def value(self) -> int:
+        """The digest, which fits an int64."""
+        return self._hash.intdigest() >> 1
+
+
+def is_compared(piece: Piece) -> bool:
+    """Return True for weights and optimizer state. Scripts may change buffers and extras on some ranks only."""
+    return piece.scope == "logical" and piece.kind in _PART_OF_KIND
+
+
+def parts_of(found: Mapping[Piece, bytes]) -> list[list[Piece]]:
+    """Divide the compared pieces into whole and sharded weights, and whole and sharded optimizer state. Each has its own replicas."""
+    parts: list[list[Piece]] = [[] for _ in range(NUM_PARTS)]
+    for piece in sorted(filter(is_compared, found), key=lambda piece: (piece.pointer, piece.offsets or ())):
+        parts[_PART_OF_KIND[piece.kind] + bool(piece.offsets)].append(piece)
+    return parts
+
+
+def layout_digest(pieces: Sequence[Piece]) -> int:
+    """Return a digest that is equal on the ranks that hold the same pieces."""
+    return xxh3_64_intdigest(repr([(piece.pointer, piece.offsets or (), piece.shape) for piece in pieces]).encode())
+
+
+def content_digest(pieces: Sequence[Piece], found: Mapping[Piece, bytes]) -> int:
+    """Return a digest of the pieces' fingerprints."""
+    return xxh3_64_intdigest(b"".join(found[piece] for piece in pieces))
+
+
+def balanced_term(value: object, rank: int, members: Sequence[int]) -> int:
+    """Return this rank's term of a sum that is 0 modulo `MODULUS` if all `members` pass the same value.
+
+    The first member contributes its hash times -(n - 1). Sums of several groups can be added. A difference is missed once in 2**40.
+    """
+    return xxh3_64_intdigest(f"{members[0]} {value}".encode()) * (1 - len(members) if rank == members[0] else 1) % MODULUS

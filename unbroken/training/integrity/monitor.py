@@ -1,0 +1,217 @@
+"""Act on silent data corruption: journal it, report the device, and roll back to the last verified step.
+
+The rollback opens a new generation at that step, so no later snapshot can be restored again, from any node or from storage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+
+import torch
+from msgspec import Struct
+from msgspec.structs import replace
+
+from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
+from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.log import logger
+from unbroken.core.messages import Plan
+from unbroken.core.os import hostname
+from unbroken.core.records import EventRecord, Piece
+from unbroken.health.faults import report_fault
+from unbroken.health.files import job_directory, read_json, write_json
+from unbroken.state.flatten import Item
+from unbroken.state.freeze import fingerprints
+from unbroken.store.tiers.choose import absolute, local_folder
+from unbroken.training.integrity.digests import MODULUS, balanced_term, is_compared
+from unbroken.training.integrity.replicas import Dispute, ReplicaComparison
+from unbroken.training.recovery.restore import Counters
+from unbroken.training.startup import Startup
+from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.step.facts import Flags
+
+MAX_STRIKES = 3
+"""A fault is persistent after this many detections on one device without getting past the step of the previous one."""
+
+RECORD_FILE = "corruption.json"
+
+
+class FaultRecord(Struct, frozen=True, kw_only=True):
+    """What must survive a restart. Rank 0 stores it beside the health reports.
+
+    Attributes:
+        last: The latest corruption.
+        strikes: The devices of the corruptions since training last got past one. "" stands for an unidentified device.
+        dispute: The evidence for `last`, while a replay has yet to name the rank.
+        evicted: The devices that were found persistently faulty.
+    """
+
+    run_id: str = ""
+    last: Corruption | None = None
+    strikes: tuple[str, ...] = ()
+    dispute: Dispute | None = None
+    evicted: tuple[str, ...] = ()
+
+
+class IntegrityMonitor:
+    """Watches one generation, under any loop driver. All ranks make the same calls and reach the same decisions.
+
+    Attributes:
+        corruption: What has been detected. The driver must call `roll_back` before it takes another snapshot.
+        record: See `FaultRecord`.
+    """
+
+    def __init__(self, startup: Startup, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
+        self.corruption: Corruption | None = None
+        self.record = FaultRecord(run_id=plan.run_id)
+        self._startup, self._exchange, self._counters, self._journal = startup, startup.exchange, counters, journal
+        self._path = job_directory(local_folder(absolute(startup.directory), plan.run_id), startup.config.lineage) / RECORD_FILE
+        self._replicas = ReplicaComparison(startup.exchange)
+        self._is_comparing = startup.exchange.world_size > 1 and startup.config.verify is not None
+        self._agreed_step = plan.step
+        self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
+        self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
+
+    def load(self) -> None:
+        """Read the record of earlier generations. Call on all ranks."""
+        stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
+        self.record = self._exchange.share(stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord)[0]
+
+    def terms(self, snapshot: tuple[int, Mapping[Piece, bytes]]) -> tuple[int, int]:
+        """Return `Flags.snapshot_sum` and `Flags.replica_sum`, given the step and the fingerprints of this rank's newest snapshot."""
+        if not self._is_comparing:
+            return 0, 0
+        if snapshot[0] != self._snapshot[0]:
+            self._snapshot = snapshot
+            self._terms = (
+                balanced_term(snapshot[0], self._exchange.rank, range(self._exchange.world_size)),
+                self._replicas.term(snapshot[1]),
+            )
+        return self._terms
+
+    def check(self, flags: Flags) -> bool:
+        """Evaluate the combined flags of a step. Returns True if a rollback is needed. Raises ExchangeFailed if a collective fails."""
+        if self.corruption is not None or not self._is_comparing:
+            return self.corruption is not None
+        self._settle_dispute()
+        step, found = self._snapshot
+        if flags.snapshot_sum % MODULUS or step <= self._agreed_step:  # a rank has skipped this snapshot, or is still copying it
+            return False
+        if flags.replica_sum % MODULUS and self._examine(step, found):
+            return True
+        self._agreed_step = step
+        return False
+
+    def inspect(self) -> bool:
+        """Compare the live state now, at the cost of a pass over it. Otherwise like `check`."""
+        if self.corruption is not None or not self._is_comparing:
+            return self.corruption is not None
+        self._settle_dispute()
+        return self._examine(self._counters.step, fingerprints(self._items()))
+
+    def found(self, corruption: Corruption) -> None:
+        """Schedule the rollback for a corruption. Its `devices` are filled in here."""
+        self.corruption = self._attribute(corruption, is_new=True)
+
+    def irreproducible(self, step: int, text: str) -> None:
+        """Journal and log a mismatch for which no device is to blame."""
+        self._journal(EventRecord(name=IRREPRODUCIBLE, step=step, facts={"reason": text}))
+        if self._exchange.rank == 0:
+            logger.warning(f"WARNING: step {step}: {text}")
+
+    def device(self) -> str:
+        """Return the name of this rank's device, which identifies it across restarts."""
+        device = self._startup.device
+        if device.type == "cpu":
+            return f"{hostname()} cpu of rank {self._exchange.rank}"
+        properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
+        return f"{hostname()} {device} {getattr(properties, 'uuid', '')}".rstrip()
+
+    def roll_back(self) -> tuple[Plan, Counters]:
+        """Restore the last verified step in a new generation. Call on all ranks.
+
+        Raises:
+            StepLost: A device is persistently faulty. The launcher may replace its node.
+            GaveUp: That device was not replaced, the fault keeps recurring and cannot be located, or no verified snapshot is left.
+        """
+        corruption, startup, record = self.corruption, self._startup, self.record
+        assert corruption is not None
+        self._journal(corruption.event())
+        facts = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
+        self._journal(EventRecord(name="rollback", step=corruption.step, facts=facts))
+        if corruption.persistent:
+            self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
+        self._store()
+        try:
+            plan, counters = startup.go_back(corruption.verified_step)
+        except ExchangeFailed as error:
+            raise StepLost(f"{corruption}. The rollback failed: {error}") from error
+        except NoCheckpoint as error:
+            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
+        startup.link.failures = [failure for failure in startup.link.failures if failure.step <= plan.step]
+        text = f"{corruption}. Rolled back to step {plan.step}"
+        if corruption.persistent and not corruption.ranks:
+            raise GaveUp(f"{text}. It recurs: test the devices, and check that the script treats the weights alike on all ranks")
+        if corruption.persistent and set(corruption.devices) & set(record.evicted):
+            raise GaveUp(f"{text}. The device is still in the job: replace it, and start the run again")
+        if corruption.persistent:
+            raise StepLost(f"{text}. Exiting, so that the device can be replaced")
+        if self._exchange.rank == 0:
+            logger.warning(f"WARNING: {text}")
+        return plan, counters
+
+    def _items(self) -> list[Item]:
+        return [item for item in self._startup.pieces(self._counters) if is_compared(item.piece)]
+
+    def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
+        mismatch = self._replicas.examine(found)
+        if mismatch is None:
+            self._terms = self._terms[0], self._replicas.term(self._snapshot[1])  # the groups may have changed
+            return False
+        reason = f"replicas differ in {', '.join(mismatch.pointers)}"
+        if not mismatch.ranks and (mismatch.is_widespread or mismatch.num_replicas > 2) and not self._agreed_step:
+            self._is_comparing = False
+            cause = "Gradients are not reduced, or the optimizer is nondeterministic. No device is blamed, but such a state is not saved"
+            self.irreproducible(step, f"{reason}, and have never agreed. {cause}")
+            return False
+        verified_step = min(self._agreed_step, max(step - 1, 0))
+        corruption = Corruption(step=step, kind="state", reason=reason, verified_step=verified_step)
+        self.found(replace(corruption, ranks=mismatch.ranks, evidence="majority") if mismatch.ranks else corruption)
+        if not mismatch.ranks and mismatch.num_replicas == 2:
+            self.record = replace(self.record, dispute=self._replicas.sample(mismatch, self._items(), self._counters.step))
+        return True
+
+    def _settle_dispute(self) -> None:
+        """Name the rank of the last corruption, if the replay has reached the step at which two replicas differed."""
+        dispute, last = self.record.dispute, self.record.last
+        if dispute is None or last is None or dispute.step != self._counters.step:
+            return
+        rank = self._replicas.settle(dispute, self._items())
+        self.record = replace(self.record, dispute=None)
+        if rank is not None:
+            traced = self._attribute(replace(last, ranks=(rank,), evidence="replay"), is_new=False)
+            self._journal(traced.event(TRACED))
+            if self._exchange.rank == 0:
+                logger.warning(f"WARNING: {traced}")
+        self._store()
+
+    def _attribute(self, corruption: Corruption, *, is_new: bool) -> Corruption:
+        """Look up the devices of the named ranks, count the strike and report them to the health monitor."""
+        names = self._exchange.share(self.device() if self._exchange.rank in corruption.ranks else "", str)
+        devices, record = tuple(names[rank] for rank in corruption.ranks), self.record
+        if is_new:
+            got_past = record.last is None or corruption.verified_step >= record.last.step
+            record = replace(record, strikes=(*(() if got_past else record.strikes), *(devices or [""])), dispute=None)
+            recurs = any(record.strikes.count(device) >= MAX_STRIKES for device in devices or [""])
+            corruption = replace(corruption, persistent=corruption.persistent or recurs)
+        corruption = replace(corruption, devices=devices)
+        self.record = replace(record, last=corruption)
+        if self._exchange.rank in corruption.ranks:
+            report_fault(str(self._startup.device), str(corruption), severity="failing" if corruption.persistent else "suspect")
+        return corruption
+
+    def _store(self) -> None:
+        if self._exchange.rank == 0:
+            with contextlib.suppress(OSError):  # without it a recurring fault is left to the launcher's restart limit
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                write_json(self._path, self.record)
