@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from unbroken.agent.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.checkpoint.committer import Committer, LiveJournal
+from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, Transient, UnbrokenError
 from unbroken.core.limits import MAX_HANG_FILES
 from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules

@@ -14,12 +14,12 @@ from unbroken.agent.network import FollowerSocket
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import CopyPart, Directive, Done, Inventory, Left, LocalSnapshot, Task, ToCoordinator
 from unbroken.agent.receipts import report_of
-from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.server import Client
 from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.slot_table import SlotTable, SnapshotId
 from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
+from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord

@@ -19,11 +19,11 @@ from unbroken.agent.memory_source import Diverged, first_few
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import Prepare, Report, Task, Write
 from unbroken.agent.receipts import ReceiptBox, require_intact, run_task
-from unbroken.agent.restore_plan import MemoryCut
 from unbroken.agent.slot_table import SnapshotId
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt
+from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import CheckFailed, Fenced, SaveFailed, Transient, UnbrokenError, Unsound, describe
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import yield_to_others

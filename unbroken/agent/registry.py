@@ -15,8 +15,8 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.persist import Outcome, Persister, PersistJob
 from unbroken.agent.receipts import ReceiptBox
-from unbroken.agent.restore_plan import MemoryCut
 from unbroken.checkpoint.committer import LiveJournal
+from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import StoreError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready

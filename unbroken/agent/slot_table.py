@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from unbroken.agent.allocator import create_slot
-from unbroken.agent.restore_plan import MemoryCut
+from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import NeedSlots, SlotSource
 from unbroken.core.slots import HEADER_BYTES, Slot

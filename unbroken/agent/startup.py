@@ -9,8 +9,8 @@ from msgspec import structs
 from unbroken.agent.background import BackgroundTasks
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.registry import SnapshotRegistry
-from unbroken.agent.restore_plan import Key, MemoryCut
 from unbroken.agent.server import Client
+from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Bad, Begin
 from unbroken.core.vector_clock import why_mixed

@@ -10,9 +10,9 @@ from msgspec import UNSET
 from unbroken.checkpoint.placement import Placement, place, size_of
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.core.codec.digest import digest
-from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import SaveFailed, StoreError
 from unbroken.core.limits import LEAF_BYTES
+from unbroken.core.ownership import DIGEST_BYTES, Tiling, hash_spans, tensor_digest
 from unbroken.core.ports import Clock, Tier, failpoint
 from unbroken.core.records import (
     BeginRecord,
@@ -34,7 +34,6 @@ from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.packs.index import Layout, make_index, on_node, root_of
-from unbroken.store.packs.leaves import DIGEST_BYTES, hash_runs, leaf_runs, tensor_digest
 from unbroken.store.packs.manifests import kind_of, load_written
 from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.repository import Part, Repository
@@ -265,16 +264,20 @@ class Committer:
         for receipt in receipts:
             for number, first, digests in receipt.leaves:
                 leaves[placement.pieces[number][0].pointer][first] = digests
-        missing = (
-            (piece.pointer, run)
+        incomplete = (
+            (piece.pointer, Tiling.stored(piece, layout))
             for piece, layout in tensors
             if sum(map(len, leaves[piece.pointer].values())) // DIGEST_BYTES * LEAF_BYTES < size_of(piece)
-            for run in leaf_runs(piece.shape, ITEM_BYTES[piece.dtype], layout)
-            if run.first not in leaves[piece.pointer]
+        )
+        missing = (
+            (pointer, tiling, span)
+            for pointer, tiling in incomplete
+            for span in tiling.all_spans
+            if span.start // LEAF_BYTES not in leaves[pointer]
         )
         tier = self.repository.tier
         storage = ShardReader(tier, lambda node: load_written(tier, receipts[node].manifest, "its receipt"))
-        for pointer, first, digests in hash_runs(missing, storage.read_regions):
+        for pointer, first, digests in hash_spans(missing, storage.read_regions):
             leaves[pointer][first] = digests
         return [
             (StoredPiece(piece=piece, size_bytes=size_of(piece), digest=tensor_digest(leaves[piece.pointer].items()), extents=()), layout)

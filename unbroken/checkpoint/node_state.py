@@ -12,9 +12,8 @@ from unbroken.checkpoint.protocol import Holdings
 from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ownership import whole_piece
+from unbroken.core.ownership import Region, whole_piece
 from unbroken.core.records import Piece
-from unbroken.store.packs.leaves import Region
 from unbroken.store.packs.parts import AnyPart, Part, bytes_of
 from unbroken.store.packs.ranges import crop, join
 

@@ -17,13 +17,12 @@ from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed, NoCheckpoint, Refused, SaveFailed
 from unbroken.core.limits import REPLY_TIMEOUT_S
-from unbroken.core.ownership import shard_piece
+from unbroken.core.ownership import Region, Tiling, hash_spans, shard_piece
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemClock, Tier
 from unbroken.core.records import MAIN_LINEAGE, Manifest, ManifestRef, Piece
 from unbroken.store.packs.deltas import Remembered
 from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.layout import Look
-from unbroken.store.packs.leaves import LeafRun, Region, hash_runs, leaf_runs
 from unbroken.store.packs.parts import LEAVES, AnyPart, LatePart, Part
 from unbroken.store.packs.shards import shard_pointer, tensor_pointer
 from unbroken.store.repository import Repository
@@ -195,8 +194,8 @@ def _hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fet
     """Hash this node's leaves of the tensors that it stored as shards."""
 
     @cache
-    def own_runs(shape: tuple[int, ...], dtype: str, layout: int) -> list[LeafRun]:
-        return [run for run in leaf_runs(shape, ITEM_BYTES[dtype], placement.layouts[layout]) if run.node == manifest.node]
+    def tiling_of(form: Piece, layout: int) -> Tiling:
+        return Tiling.stored(form, placement.layouts[layout])
 
     def read(node: int, regions: Sequence[Region]) -> list[memoryview] | None:
         if node == manifest.node:
@@ -210,5 +209,6 @@ def _hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fet
 
     sharded = {tensor_pointer(stored.piece) for stored in manifest.pieces if stored.piece.offsets is not UNSET}
     numbers = {piece.pointer: number for number, (piece, _) in enumerate(placement.pieces)}
-    runs = ((p.pointer, run) for p, layout in placement.pieces if p.pointer in sharded for run in own_runs(p.shape, p.dtype, layout))
-    return tuple((numbers[pointer], first, digests) for pointer, first, digests in hash_runs(runs, read))
+    tilings = ((p.pointer, tiling_of(replace(p, pointer=""), layout)) for p, layout in placement.pieces if p.pointer in sharded)
+    spans = ((pointer, tiling, span) for pointer, tiling in tilings for span in tiling.spans(pointer, manifest.node))
+    return tuple((numbers[pointer], first, digests) for pointer, first, digests in hash_spans(spans, read))

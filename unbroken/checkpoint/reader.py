@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 import msgspec
 from msgspec import UNSET
 
 from unbroken.checkpoint.dcp_state import is_dcp
 from unbroken.checkpoint.dcp_tree import DcpTree
-from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused, Unreadable
+from unbroken.checkpoint.restore_plan import MAX_TRIES, Found, PassedOver, is_withdrawn, read_newest
+from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused
 from unbroken.core.limits import MAX_MESSAGE_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.ports import Buffer, Tier
@@ -35,38 +35,6 @@ T = TypeVar("T")
 Wanted = Callable[[StoredPiece], bool]
 
 _MAX_LISTED = 20
-_MAX_TRIES = 16
-"""Attempts when retention removes a checkpoint during a read. Each starts at the newest, which is removed last."""
-
-
-class Unsuitable(Damaged):
-    """An intact checkpoint that the reader cannot use. It is skipped, but never condemned."""
-
-
-@dataclass(frozen=True, slots=True)
-class PassedOver:
-    """A skipped checkpoint, its damaged objects and the reason. `generation` is None if the log does not list it.
-
-    `is_unreadable` means that the bytes could not be read. They may be intact, so the checkpoint must not be condemned.
-    """
-
-    step: int
-    generation: int | None
-    objects: tuple[str, ...]
-    reason: str
-    is_unreadable: bool = False
-
-    def __str__(self) -> str:
-        return f"step {self.step}: {self.reason}"
-
-
-@dataclass(frozen=True, slots=True)
-class Found(Generic[T]):
-    """The verified result of reading a checkpoint, and the newer checkpoints that were skipped."""
-
-    commit: CommitEntry
-    value: T
-    passed_over: tuple[PassedOver, ...] = ()
 
 
 def logical(stored: StoredPiece) -> bool:
@@ -190,51 +158,21 @@ def find(repository: Repository, step: int | None, use: Callable[[CommitEntry], 
 
 
 def exactly(repository: Repository, step: int, use: Callable[[CommitEntry], T], *, lossy: bool = False) -> Found[T]:
-    """The checkpoint of this step; Damaged if it is damaged, NoCheckpoint if there is none, also if it was withdrawn meanwhile."""
-    for _ in range(_MAX_TRIES):
-        commit = commit_of(repository, step, lossy=lossy)  # at a second try it says what there is now, or finds what was stored anew
+    """Read the checkpoint of this step. Raises Damaged, or NoCheckpoint if it does not exist or was withdrawn during the read."""
+    for _ in range(MAX_TRIES):
+        commit = commit_of(repository, step, lossy=lossy)  # compaction may have committed the step again
         try:
             return Found(commit, use(commit))
         except Damaged as error:
             damage = error
-            if not _is_withdrawn(repository, commit):
+            if not is_withdrawn(repository, commit):
                 break
     raise damage
 
 
-def _is_withdrawn(repository: Repository, commit: CommitEntry) -> bool:
-    """True if the log, read again, does not hold this very commit any more: then its objects may go at any time."""
-    repository.refresh()
-    return commit not in repository.log.state.commits
-
-
-def fall_back(
-    repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None
-) -> tuple[Found[T] | None, tuple[PassedOver, ...]]:
-    """Try checkpoints from the newest back, or from before step `below`, until `use` does not raise Damaged.
-
-    Returns the result, or None if all failed, and the checkpoints that were skipped. One that retention withdrew during the read is not
-    damaged: the search then starts again from the current log.
-    """
-    passed: list[PassedOver] = []
-    for _ in range(_MAX_TRIES):
-        passed.clear()
-        for commit in (c for c in reversed(repository.visible(lossy=lossy)) if below is None or c.step < below):
-            try:
-                return Found(commit, use(commit)), tuple(passed)
-            except Damaged as error:
-                generation = None if isinstance(error, Unsuitable) else commit.generation
-                passed.append(PassedOver(commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable)))
-                if _is_withdrawn(repository, commit):
-                    break
-        else:
-            break
-    return None, tuple(passed)
-
-
 def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None) -> Found[T]:
-    """Return the result of `fall_back`, with interrupted saves among the skipped. Raises NoCheckpoint with all reasons."""
-    found, passed = fall_back(repository, use, lossy=lossy, below=below)
+    """Return the result of `read_newest`, with interrupted saves among the skipped. Raises NoCheckpoint with all reasons."""
+    found, passed = read_newest(repository, use, lossy=lossy, below=below)
     if found is not None:
         return Found(found.commit, found.value, (*_uncommitted(repository, found.commit.step), *passed))
     reasons = [*map(str, passed), *map(str, _uncommitted(repository, -1)), *repository.log.damage[:_MAX_LISTED]]

@@ -1,7 +1,8 @@
-"""Locate the shards of a state that is in the memory of several holders (nodes or ranks).
+"""Describe how tensors are sharded over holders (nodes or ranks), and hash them without gathering them.
 
-Holders exchange `Layout`s, and each builds the same `ShardMap` from them. It says who has which box, who must have equal bytes, and who
-hashes which leaves for the state root. A leaf belongs to a holder of the row that it starts in, who fetches the rest of it from the others.
+A `Tiling` says who has which box of a tensor, in memory or in a checkpoint, and who hashes which leaves. A tensor's digest is built from
+the 1 MiB leaves of the global tensor, so it is the same on every mesh. A leaf belongs to a holder of the row that it starts in, who fetches
+the rest of it from the others. Holders exchange `Layout`s, and each builds the same `ShardMap` of tilings from them.
 """
 
 from __future__ import annotations
@@ -12,31 +13,40 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
+from blake3 import blake3
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from unbroken.core.boxes import Box, flat_range, misfit, whole
-from unbroken.core.codec.digest import digest
+from unbroken.core.codec.digest import digest, join_leaves
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
 from unbroken.core.limits import LEAF_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.records import Piece, ShardRef
 
 SPAN_BYTES = 32 * LEAF_BYTES
 """The most that a holder assembles at a time."""
 
+DIGEST_BYTES = 32
+
 ShardKey = tuple[str, Box]
+Region = tuple[str, Box]
+"""A tensor's pointer and a box of it."""
+
 Names = tuple[tuple[Piece, tuple[str, ...]], ...]
 Boxes = tuple[tuple[Box, ...], ...]
 
 ReadShard = Callable[[Box, int, int], Buffer]
 """Returns the bytes [start, end) of the shard with this box."""
+
+ReadRegions = Callable[[int, Sequence[Region]], Sequence[Buffer] | None]
+"""Returns the bytes of regions that one holder has, or None if it cannot be reached."""
 
 
 def whole_piece(piece: Piece) -> Piece:
@@ -108,6 +118,16 @@ class Tiling:
         self.size_bytes = self.whole.volume * self._item
         self._eligible: dict[int, list[tuple[int, range, Sequence[int]]]] = {}
 
+    @classmethod
+    def stored(cls, piece: Piece, shards: Iterable[ShardRef]) -> Tiling:
+        """Return the tiling of a tensor in a checkpoint, where each box has one holder: the node that writes it."""
+        return cls(piece, {Box(shard.offsets, shard.shape): (shard.node,) for shard in shards})
+
+    @property
+    def all_spans(self) -> list[range]:
+        """The byte ranges of all holders, in order."""
+        return [span for span, _ in self._spans]
+
     @property
     def is_sharded(self) -> bool:
         return self.whole not in self.holders
@@ -156,6 +176,10 @@ class Tiling:
                 target[common.slices(box)] = np.ndarray((*common.shape, self._item), np.uint8, read(shard, start, end), strides=strides)
         return out.data
 
+    def hash_leaves(self, span: range, read: ReadShard) -> bytes:
+        """Return the concatenated digests of the leaves in a byte range. `read` is called once for each overlap of each of its boxes."""
+        return b"".join(leaf_digests(self.assemble([box], read) for box in self.boxes(span)))
+
     def needs(self, span: range) -> dict[Box, range]:
         """Return the bytes of each shard that lie in a byte range of the tensor. They are always contiguous in the shard."""
         found: dict[Box, range] = {}
@@ -198,11 +222,13 @@ class Tiling:
             first_byte = next(bands)[0] * (size // self.piece.shape[0])
             starts.append(min(size, first_byte + -first_byte % LEAF_BYTES))
             owners.append(among)
-        return [
-            (range(at, min(end, at + SPAN_BYTES)), among)
-            for start, end, among in zip(starts, [*starts[1:], size], owners, strict=True)
-            for at in range(start, end, SPAN_BYTES)
-        ]
+        spans: list[tuple[range, Sequence[int]]] = []
+        for start, end, among in zip(starts, [*starts[1:], size], owners, strict=True):
+            if start < end:
+                last = end if end == size else end - LEAF_BYTES  # this leaf may reach into the next rows, so it gets its own span
+                step = min(SPAN_BYTES, -(-(end - start) // (len(among) * LEAF_BYTES)) * LEAF_BYTES)
+                spans += [(range(*ends), among) for ends in pairwise(sorted({*range(start, last, step), last, end}))]
+        return spans
 
 
 class ShardMap:
@@ -262,6 +288,59 @@ def disagreements(fingerprints: Iterable[Mapping[str, str]]) -> dict[int, int]:
             if value != expected:
                 found[holder] = other
     return found
+
+
+def hash_spans(spans: Iterable[tuple[str, Tiling, range]], read: ReadRegions) -> Iterator[tuple[str, int, bytes]]:
+    """Yield the pointer, first leaf and leaf digests of each span. Spans that need an unreachable holder are left out.
+
+    Holds less than twice SPAN_BYTES at a time, and makes one call per holder for them.
+    """
+    batch: list[tuple[str, Tiling, range]] = []
+    size = 0
+    for pointer, tiling, span in spans:
+        batch.append((pointer, tiling, span))
+        size += len(span)
+        if size >= SPAN_BYTES:
+            yield from _hash_batch(batch, read)
+            batch, size = [], 0
+    yield from _hash_batch(batch, read)
+
+
+def leaf_digests(blocks: Iterable[memoryview]) -> Iterator[bytes]:
+    """Yield the digest of each leaf of the concatenated blocks. No bytes at all count as one empty leaf."""
+    hasher, filled = blake3(), 0
+    for block in blocks:
+        at = 0
+        while at < len(block):
+            if filled == LEAF_BYTES:
+                yield hasher.digest()
+                hasher, filled = blake3(), 0
+            part = block[at : at + LEAF_BYTES - filled]
+            hasher.update(part)
+            at, filled = at + len(part), filled + len(part)
+    yield hasher.digest()
+
+
+def tensor_digest(spans: Iterable[tuple[int, bytes]]) -> str:
+    """Return a tensor's digest from the position and the leaf digests of each of its spans."""
+    leaves = b"".join(digests for _, digests in sorted(spans))
+    return join_leaves([leaves[at : at + DIGEST_BYTES] for at in range(0, len(leaves), DIGEST_BYTES)])
+
+
+def _hash_batch(batch: Sequence[tuple[str, Tiling, range]], read: ReadRegions) -> Iterator[tuple[str, int, bytes]]:
+    overlaps = [[one for box in tiling.boxes(span) for one in tiling.overlaps(box)] for _, tiling, span in batch]
+    wanted: defaultdict[int, list[Region]] = defaultdict(list)
+    for (pointer, tiling, _), found in zip(batch, overlaps, strict=True):
+        for one in found:
+            wanted[tiling.holders[one.shard][0]].append((pointer, one.common))
+    data: dict[Region, Buffer] = {}
+    for holder, regions in wanted.items():
+        if (answer := read(holder, regions)) is not None:
+            data.update(zip(regions, answer, strict=True))
+    for (pointer, tiling, span), found in zip(batch, overlaps, strict=True):
+        if all((pointer, one.common) in data for one in found):
+            parts = {(one.shard, one.start, one.end): data[pointer, one.common] for one in found}  # a span is contiguous in each shard
+            yield pointer, span.start // LEAF_BYTES, tiling.hash_leaves(span, lambda *part: parts[part])  # noqa: B023
 
 
 def _tiling(pointer: str, groups: Sequence[tuple[Piece, list[tuple[int, tuple[Box, ...]]]]], complete: bool) -> Tiling:

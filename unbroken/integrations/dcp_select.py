@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, ReadIte
 
 from unbroken.checkpoint import reader
 from unbroken.checkpoint.dcp_state import DcpState
-from unbroken.checkpoint.reader import PassedOver
+from unbroken.checkpoint.restore_plan import PassedOver, Unsuitable, read_newest
 from unbroken.core.boxes import Box
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.records import CommitEntry, TensorEntry
@@ -58,7 +58,7 @@ class Chooser:
         if self._step is not None:
             return Choice(_key(self.first.commit))
         below = self.first.commit.step + 1
-        found, passed = reader.fall_back(self._repository, lambda commit: self._verify(commit, plan), lossy=self._lossy, below=below)
+        found, passed = read_newest(self._repository, lambda commit: self._verify(commit, plan), lossy=self._lossy, below=below)
         self._passed += passed
         return Choice(None if found is None else _key(found.commit), tuple(self._passed))
 
@@ -79,7 +79,7 @@ class Chooser:
         for item in plan.items:
             name = item.storage_index.fqn
             if not _is_alike(self.first, state, name):
-                raise reader.Unsuitable(commit.manifests[-1].path, f"step {commit.step} has no {name!r} of the dtype and shape wanted")
+                raise Unsuitable(commit.manifests[-1].path, f"step {commit.step} has no {name!r} of the dtype and shape wanted")
             if item.type == LoadItemType.BYTE_IO:
                 state.value(name)
             else:

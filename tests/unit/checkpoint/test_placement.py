@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from unbroken.checkpoint.placement import holdings_of, place
+from unbroken.core.ownership import Tiling
 from unbroken.core.records import Piece
-from unbroken.store.packs.leaves import leaf_runs
 
 LAYER = [(8192, 8192)] * 2 + [(1024, 8192)] * 2 + [(28672, 8192)] * 2 + [(8192, 28672)] + [(8192,)] * 2
 SHAPES = [(128256, 8192)] * 2 + [(8192,)] + LAYER * 80
@@ -37,7 +37,8 @@ def test_the_nodes_write_equal_shares_and_exchange_little(nodes_per_replica: int
     written, fetched = Counter[int](), 0
     for (shape, layout), num in Counter((piece.shape, placement.layouts[at]) for piece, at in placement.pieces).items():
         written.update({shard.node: 4 * num * math.prod(shard.shape) for shard in layout})
-        for run in leaf_runs(shape, 4, layout):
-            fetched += 4 * num * sum(box.volume for _, fragments in run.blocks for node, box in fragments if node != run.node)
+        tiling = Tiling.stored(Piece(pointer="", dtype="float32", shape=shape), layout)
+        for node, span in ((shard.node, span) for shard in layout for span in tiling.spans("/w", shard.node)):
+            fetched += num * sum(len(part) for box, part in tiling.needs(span).items() if node not in tiling.holders[box])
     assert written.total() == STATE_BYTES and max(written.values()) < 1.01 * STATE_BYTES / 128
     assert fetched < 0.015 * STATE_BYTES

@@ -5,11 +5,12 @@ import random
 
 import numpy as np
 import pytest
+from blake3 import blake3
 
 from unbroken.core import ownership
 from unbroken.core.boxes import Box, whole
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ownership import Layout, ShardMap, disagreements, shard_piece
+from unbroken.core.ownership import Layout, ShardMap, disagreements, hash_spans, shard_piece
 from unbroken.core.records import Piece
 
 
@@ -41,6 +42,9 @@ def test_the_spans_of_all_holders_make_up_the_tensor(seed, monkeypatch):
     spans = sorted((span for holder in range(len(boxes)) for _, _, span in shards.share(holder)), key=lambda span: span.start)
     assert b"".join(tiling.assemble(tiling.boxes(span), read) for span in spans) == value.tobytes()
     assert all(span.start % 16 == 0 and sum(map(len, tiling.needs(span).values())) == len(span) <= 64 for span in spans)
+    hashed = hash_spans([("/w", tiling, span) for span in spans], lambda _, regions: [read(box) for _, box in regions])
+    leaves = [blake3(value.tobytes()[at : at + 16]).digest() for at in range(0, value.nbytes, 16)]
+    assert b"".join(digests for _, _, digests in hashed) == b"".join(leaves)
     for box in grid(shape, chance):
         assert bytes(tiling.assemble([box], read)) == read(box)
 

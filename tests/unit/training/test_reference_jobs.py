@@ -16,15 +16,14 @@ from unbroken.checkpoint.placement import holdings_of, place
 from unbroken.checkpoint.protocol import Receipt, Ticket
 from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
-from unbroken.core.limits import MAX_MESSAGE_BYTES, PACK_BYTES
+from unbroken.core.limits import LEAF_BYTES, MAX_MESSAGE_BYTES, PACK_BYTES
 from unbroken.core.messages import Begin, SnapshotPart
 from unbroken.core.order.schedule import Schedule
-from unbroken.core.ownership import Layout, ShardMap, shard_key, shard_piece
-from unbroken.core.records import Generation, ManifestRef, StoredPiece
+from unbroken.core.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key, shard_piece
+from unbroken.core.records import Generation, ManifestRef, Piece, StoredPiece
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.store import paths
-from unbroken.store.packs.leaves import DIGEST_BYTES, leaf_runs
 from unbroken.training.memory_plan import plan_memory, rank_memory, tensor_item
 from unbroken.training.step.bucket import gradient_buffer_bytes
 from unbroken.training.step.sharded import added_device_bytes
@@ -147,15 +146,16 @@ def test_each_node_writes_its_share_and_the_coordinator_gets_no_tensors(job):
     holdings = job.per_node(holdings_of)
     placement = place(holdings)
     written, pieces, leaves = Counter(), [[] for _ in job.parts], [[] for _ in job.parts]
-    runs_of = cache(lambda shape, item, layout: leaf_runs(shape, item, placement.layouts[layout]))
+    tiling_of = cache(lambda shape, dtype, at: Tiling.stored(Piece(pointer="", dtype=dtype, shape=shape), placement.layouts[at]))
     for number, (piece, layout) in enumerate(placement.pieces):
         shards, item = placement.layouts[layout], ITEM_BYTES[piece.dtype]
         for shard in shards:
             written[shard.node] += Box(shard.offsets, shard.shape).volume * item
         if len(shards) == 1:
             pieces[shards[0].node].append(StoredPiece(piece=piece, size_bytes=GB, digest=DIGEST, extents=()))
-        for run in runs_of(piece.shape, item, layout) if len(shards) > 1 else ():
-            leaves[run.node].append((number, run.first, bytes(run.count * DIGEST_BYTES)))
+        for node in {shard.node for shard in shards} if len(shards) > 1 else ():
+            for span in tiling_of(piece.shape, piece.dtype, layout).spans(piece.pointer, node):
+                leaves[node].append((number, span.start // LEAF_BYTES, bytes(-(-len(span) // LEAF_BYTES) * DIGEST_BYTES)))
     state_bytes = sum(item.nbytes for item in job.state)
     assert written.total() == state_bytes and max(written.values()) <= 1.02 * state_bytes / job.nodes
 

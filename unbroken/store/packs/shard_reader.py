@@ -11,9 +11,9 @@ from msgspec import UNSET
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
+from unbroken.core.ownership import Region, Tiling, hash_spans, tensor_digest
 from unbroken.core.ports import Buffer, Tier
 from unbroken.core.records import CheckpointIndex, Manifest, StoredPiece
-from unbroken.store.packs.leaves import Region, hash_runs, leaf_runs, tensor_digest
 from unbroken.store.packs.loading import OWN_PAGES_BYTES, Chunks, check_claim, read_pieces
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.ranges import cut, join, spans
@@ -131,13 +131,13 @@ class ShardReader:
 
     def sharded_digests(self, index: CheckpointIndex) -> dict[str, str]:
         """Recompute the digests of all sharded tensors from the stored data, by pointer."""
-        runs = (
-            (one.piece.pointer, run)
+        tilings = (
+            (one.piece.pointer, Tiling.stored(one.piece, index.layouts[one.layout]))
             for one in index.pieces
             if self.node(index.layouts[one.layout][0].node).pieces[one.piece.pointer][0].piece.offsets is not UNSET
-            for run in leaf_runs(one.piece.shape, ITEM_BYTES[one.piece.dtype], index.layouts[one.layout])
         )
-        by_tensor = itertools.groupby(hash_runs(runs, self.read_regions), key=lambda hashed: hashed[0])
+        spans = ((pointer, tiling, span) for pointer, tiling in tilings for span in tiling.all_spans)
+        by_tensor = itertools.groupby(hash_spans(spans, self.read_regions), key=lambda hashed: hashed[0])
         return {pointer: tensor_digest(hashed[1:] for hashed in group) for pointer, group in by_tensor}
 
     def _read_rows(self, one: Fragment) -> memoryview:

@@ -14,10 +14,20 @@ import msgspec
 import torch
 
 from unbroken.core.boxes import Box
-from unbroken.core.codec.digest import join_leaves, leaf_digest, state_root
+from unbroken.core.codec.digest import state_root
 from unbroken.core.errors import CheckFailed
-from unbroken.core.limits import LEAF_BYTES
-from unbroken.core.ownership import SPAN_BYTES, Boxes, Layout, Names, ShardKey, ShardMap, disagreements, shard_key
+from unbroken.core.ownership import (
+    SPAN_BYTES,
+    Boxes,
+    Layout,
+    Names,
+    ShardKey,
+    ShardMap,
+    disagreements,
+    leaf_digests,
+    shard_key,
+    tensor_digest,
+)
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state.tensors import host_bytes
@@ -48,14 +58,13 @@ def whole_digests(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -
     digests = {key: value for key, (_, _, value) in own.items()}
     _compare_replicas(exchange, shards, digests)
     joiner = {pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)}
-    outgoing: list[list[tuple[str, int, list[bytes]]]] = [[] for _ in range(exchange.world_size)]
-    for pointer, start, data in _owned_bytes(exchange, shards, {key: data for key, (_, data, _) in own.items()}):
-        found = [leaf_digest(data[at : at + LEAF_BYTES]) for at in range(0, len(data) or 1, LEAF_BYTES)]
+    outgoing: list[list[tuple[str, int, bytes]]] = [[] for _ in range(exchange.world_size)]
+    for pointer, start, found in _owned_leaves(exchange, shards, {key: data for key, (_, data, _) in own.items()}):
         outgoing[joiner[pointer]].append((pointer, start, found))
-    leaves: defaultdict[str, list[bytes]] = defaultdict(list)
-    for pointer, _, found in sorted(one for part in _all_to_all(exchange, outgoing, list[tuple[str, int, list[bytes]]]) for one in part):
-        leaves[pointer] += found
-    tables = exchange.share({pointer: join_leaves(found) for pointer, found in leaves.items()}, dict[str, str])
+    leaves: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
+    for pointer, start, found in (one for part in _all_to_all(exchange, outgoing, list[tuple[str, int, bytes]]) for one in part):
+        leaves[pointer].append((start, found))
+    tables = exchange.share({pointer: tensor_digest(found) for pointer, found in leaves.items()}, dict[str, str])
     return {pointer: (shards.piece(pointer), tables[rank][pointer]) for pointer, rank in joiner.items()}
 
 
@@ -78,11 +87,11 @@ def _compare_replicas(exchange: Exchange, shards: ShardMap, digests: Mapping[Sha
         raise CheckFailed(f"{len(wrong)} pieces differ, first {wrong[:3]} (ranks {other} and {rank})")
 
 
-def _owned_bytes(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[tuple[str, int, memoryview]]:
-    """Yield this rank's byte ranges, each with its pointer and start."""
+def _owned_leaves(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[tuple[str, int, bytes]]:
+    """Yield the pointer, start and leaf digests of each of this rank's byte ranges."""
     for pointer, tiling, span in shards.share(exchange.rank):
         if not tiling.is_sharded:
-            yield pointer, span.start, _slice(own[pointer, tiling.whole], span.start, span.stop or None)
+            yield pointer, span.start, b"".join(leaf_digests([_slice(own[pointer, tiling.whole], span.start, span.stop or None)]))
     rounds = _rounds(shards, exchange.rank)
     rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
     for spans in rounds:
@@ -100,8 +109,7 @@ def _owned_bytes(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Da
                 data, base = parts.get(box) or (own[pointer, box], 0)
                 return _slice(data, start - base, end - base)
 
-            tiling = shards.tilings[pointer]
-            yield pointer, span.start, tiling.assemble(tiling.boxes(span), read)
+            yield pointer, span.start, shards.tilings[pointer].hash_leaves(span, read)
 
 
 def _rounds(shards: ShardMap, rank: int) -> list[list[_Span]]:

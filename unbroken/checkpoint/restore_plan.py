@@ -1,20 +1,61 @@
-"""Choose the memory snapshot or committed checkpoint to resume from. The functions are pure and return their reason."""
+"""The restore planner: choose the memory snapshot or committed checkpoint to load.
+
+`newest` ranks the candidates. The caller loads the best one, and excludes it and asks again if it does not verify. `read_newest` runs that
+loop in one process, for `Store`, DCP and the commands. For a training run, the agent calls `choose` once for each attempt of the ranks.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Generic, Literal, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
-from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Unreadable
 from unbroken.core.messages import SlotSource
 from unbroken.core.records import CommitEntry, Generation, LogState
+from unbroken.store.repository import Repository
 
+T = TypeVar("T")
 Source = Literal["fresh", "memory", "disk"]
 Resume = Literal["auto", "must", "never"]
 Key = tuple[Source, int, int]
 """(source, step, generation) of a candidate."""
+
+MAX_TRIES = 16
+"""Attempts when retention removes a checkpoint during a read. Each starts at the newest, which is removed last."""
+
+
+class Unsuitable(Damaged):
+    """An intact checkpoint that the reader cannot use. It is skipped, but never condemned."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassedOver:
+    """A skipped checkpoint, its damaged objects and the reason. `generation` is None if the log does not list it.
+
+    `is_unreadable` means that the bytes could not be read. They may be intact, so the checkpoint must not be condemned.
+    """
+
+    step: int
+    generation: int | None
+    objects: tuple[str, ...]
+    reason: str
+    is_unreadable: bool = False
+
+    def __str__(self) -> str:
+        return f"step {self.step}: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class Found(Generic[T]):
+    """The verified result of reading a checkpoint, and the newer checkpoints that were skipped."""
+
+    commit: CommitEntry
+    value: T
+    passed_over: tuple[PassedOver, ...] = ()
 
 
 class MemoryCut(Struct, frozen=True, kw_only=True):
@@ -46,6 +87,51 @@ class Choice(Struct, frozen=True, kw_only=True):
         return self.source, self.step, self.generation
 
 
+def newest(memory: Sequence[MemoryCut], commits: Sequence[CommitEntry], exclude: Container[Key], at_most: int | None) -> Choice | None:
+    """Return the newest candidate up to step `at_most` that is not excluded, or None. At the same step, memory is preferred to disk.
+
+    `commits` must be in ascending order.
+    """
+
+    def is_allowed(choice: Choice) -> bool:
+        return choice.key not in exclude and (at_most is None or choice.step <= at_most)
+
+    in_memory = (Choice(source="memory", step=cut.step, generation=cut.generation, cut=cut) for cut in memory)
+    on_disk = (Choice(source="disk", step=commit.step, generation=commit.generation, commit=commit) for commit in reversed(commits))
+    return max([*filter(is_allowed, in_memory), *islice(filter(is_allowed, on_disk), 1)], key=lambda choice: choice.step, default=None)
+
+
+def read_newest(
+    repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None
+) -> tuple[Found[T] | None, tuple[PassedOver, ...]]:
+    """Try checkpoints from the newest back, or from before step `below`, until `use` does not raise Damaged.
+
+    Returns the result, or None if all failed, and the checkpoints that were skipped. One that retention withdrew during the read is not
+    damaged: the search then starts again from the current log.
+    """
+    passed: dict[Key, PassedOver] = {}
+    commits, tries = repository.visible(lossy=lossy), 1
+    while (choice := newest((), commits, passed, None if below is None else below - 1)) and (commit := choice.commit):
+        try:
+            return Found(commit, use(commit)), tuple(passed.values())
+        except Damaged as error:
+            generation = None if isinstance(error, Unsuitable) else commit.generation
+            passed[choice.key] = PassedOver(commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable))
+        if not is_withdrawn(repository, commit):
+            commits = commits[: commits.index(commit)]
+        elif tries < MAX_TRIES:
+            passed, commits, tries = {}, repository.visible(lossy=lossy), tries + 1
+        else:
+            break
+    return None, tuple(passed.values())
+
+
+def is_withdrawn(repository: Repository, commit: CommitEntry) -> bool:
+    """Read the log again, and return True if it no longer lists this commit. Its files may then be deleted at any time."""
+    repository.refresh()
+    return commit not in repository.log.state.commits
+
+
 def choose(
     memory: Sequence[MemoryCut],
     commits: Sequence[CommitEntry],
@@ -57,7 +143,7 @@ def choose(
     witnessed: bool = False,
     at_most: int | None = None,
 ) -> tuple[Choice, str]:
-    """Return the newest restorable step and the reason. At the same step, memory is preferred to disk.
+    """Return the step that a run resumes from, and the reason. The function is pure.
 
     Args:
         memory: The complete memory snapshots.
@@ -78,23 +164,13 @@ def choose(
             raise Refused('resume="never", but a run exists here: choose another folder, or resume="auto"')
         return Choice(source="fresh"), 'resume="never" and nothing is here'
     passed: dict[Key, str] = dict(exclude) | dict(_condemned(state))
-    best: Choice | None = None
-    newest = float("inf") if at_most is None else at_most
-    for cut in (cut for cut in memory if cut.step <= newest):
-        reason = passed.get(cut.key) or _off_lineage(cut, state)
-        if reason:
-            passed[cut.key] = reason
-        elif best is None or cut.step > best.step:
-            best = Choice(source="memory", step=cut.step, generation=cut.generation, cut=cut)
-    for commit in commits:
-        if commit.step > newest or ("disk", commit.step, commit.generation) in exclude:
-            continue
-        if best is None or commit.step > best.step:
-            best = _from_disk(commit)
-    if best is not None:
+    for cut in memory:
+        if (at_most is None or cut.step <= at_most) and (reason := _off_lineage(cut, state)):
+            passed.setdefault(cut.key, reason)
+    if best := newest(memory, commits, passed, at_most):
         why = f"step {best.step} of generation {best.generation} is the newest available, from {best.source}"
         notes = tuple(f"passed over: {text}" for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step}))
-        return Choice(source=best.source, step=best.step, generation=best.generation, cut=best.cut, commit=best.commit, notes=notes), why
+        return structs.replace(best, notes=notes), why
     if at_most is not None:
         raise NoCheckpoint(f"no checkpoint of step {at_most} or an earlier one is left to go back to")
     return _nothing_usable(resume, state, passed, restart_count, witnessed)
@@ -119,10 +195,6 @@ def _nothing_usable(
     else:
         note = "the run here never made a checkpoint: starting fresh at step 0"
     return Choice(source="fresh", notes=(note, *(f"passed over: {text}" for text in _listing(passed)))), note
-
-
-def _from_disk(commit: CommitEntry) -> Choice:
-    return Choice(source="disk", step=commit.step, generation=commit.generation, commit=commit)
 
 
 def lineage(state: LogState | None) -> dict[int, int | None]:

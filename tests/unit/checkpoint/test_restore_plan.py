@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from unbroken.agent.restore_plan import Key, MemoryCut, Resume, choose, lineage
+from unbroken.checkpoint.restore_plan import Key, MemoryCut, Resume, choose, lineage
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.messages import SlotSource
 from unbroken.core.records import CommitEntry, CondemnEntry, Generation, LogState, ManifestRef
