@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -35,6 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.chdir("/")
     say(f"process {os.getpid()} serves {directory}, lineage {lineage}")
     folder = RunFolder(directory, clock, SystemNonces(), lineage)
+    gc.freeze()  # a checkpoint makes thousands of objects, and each full collection would walk all modules again
     if first_rank == 0:
         return Coordinator(folder, lock, listener).run()
     from unbroken.agent.follower import Follower  # a single node does not load ZeroMQ

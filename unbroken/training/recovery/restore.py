@@ -26,6 +26,7 @@ from unbroken.state.tree import Item, flatten, rebuild
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far
 from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.once import Once
@@ -173,6 +174,7 @@ class Restorer:
             self.root = self._initial_root(items)
         else:
             together(self.exchange, lambda: self._check_loaded(items))
+            keep_heap(items)
         if plan.state_root and plan.state_root != self.root:
             raise CheckFailed(_other_root(plan, self.root))
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=self.root, differences=self.differences, origin=self.origin)

@@ -1,0 +1,36 @@
+"""Keep a resumed run on CPUs as fast as it was before, by tuning glibc's allocator.
+
+A new run allocates its optimizer state after the first gradients, so that state stays at the top of the heap. A resumed run allocates it
+first. The gradients are then at the top, where `free` returns them to the kernel, and the next step takes a page fault for every 4 KiB.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import platform
+from collections.abc import Sequence
+
+from unbroken.core.ports import environment
+from unbroken.state.flatten import Item
+from unbroken.state.tensors import empty_host
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_MMAP_BYTES = 32 << 20
+"""Where glibc's self-adjusting mmap threshold ends. Setting the trim threshold stops that adjustment, so it is set as well."""
+
+_MAX_INT = (1 << 31) - 1
+_USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
+
+
+def keep_heap(items: Sequence[Item]) -> None:
+    """Let the allocator keep as much free memory as the trained state in host memory takes, unless the user has tuned it."""
+    trained = [i for i in items if i.piece.kind in ("parameter", "optimizer_state") and not isinstance(i.data, bytes) and i.data.is_cpu]
+    size = sum(item.nbytes for item in trained)
+    if size <= 2 * _MMAP_BYTES or platform.libc_ver()[0] != "glibc" or any(map(environment, _USER_SETTINGS)):
+        return
+    libc = ctypes.CDLL(None)
+    libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
+    libc.mallopt(_M_TRIM_THRESHOLD, min(size, _MAX_INT))
+    if environment("HUGE"):
+        import torch
+        [empty_host((i.nbytes,), torch.uint8) for i in trained if i.piece.kind == "parameter"]
