@@ -14,7 +14,7 @@ from unbroken.checkpoint.dcp_state import INDEX, decode_index, describes, state_
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.placement import Placement
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
-from unbroken.checkpoint.reader import PassedOver
+from unbroken.checkpoint.restore_plan import PassedOver
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed, Refused
 from unbroken.core.limits import DRAIN_TIMEOUT_S

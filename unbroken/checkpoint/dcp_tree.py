@@ -26,6 +26,8 @@ class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
         self._state = state
         self._flat = DcpState(state)
         self._sources: dict[str, Source] = {}
+        self.stored_as: dict[str, str] = {}
+        """The pointer of each tensor in the stored state."""
         self._where = state.commit.manifests[-1].path
         tree: dict[str | int, Any] = {}
         for entry in self._flat.entries.values():
@@ -63,6 +65,7 @@ class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
     def _walk(self, pointer: str, node: Any) -> None:
         if isinstance(node, TensorEntry):
             self._sources[pointer] = Piece(pointer=pointer, dtype=node.dtype, shape=node.shape), lambda: self._tensor(node)
+            self.stored_as[pointer] = state_pointer(node.name)
         elif isinstance(node, ValueEntry):
             self._value(pointer, node)
         elif any(isinstance(key, int) for key in node):

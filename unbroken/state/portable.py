@@ -47,10 +47,10 @@ class Exported(NamedTuple):
     notes: tuple[str, ...]
 
 
-def state_dicts(pieces: Pieces) -> tuple[dict[str, Any], list[str]]:
+def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None) -> tuple[dict[str, Any], list[str]]:
     """Convert stored pieces to state dicts with torch's names and numbering. Also return notes on what had to be assumed."""
     restored = {pointer: found for pointer, found in pieces.items() if found[0].role == "restored"}
-    whole = assemble(restored)
+    whole = assemble(restored, built)
     if "/model/parameters/stage0" in pieces and "stages" in whole:
         return whole | {"model": _pipeline_weights(pieces, whole)}, ["the optimizers of a pipeline are under 'stages', by parameter name"]
     if "/model/parameters" not in pieces or "/optimizer/groups" not in pieces:

@@ -34,12 +34,12 @@ class Builder:
     With `adopt`, tensors take over the pieces' memory, which must not be used elsewhere.
     """
 
-    def __init__(self, pieces: Pieces, *, adopt: bool = False) -> None:
+    def __init__(self, pieces: Pieces, *, adopt: bool = False, built: Mapping[str, torch.Tensor] | None = None) -> None:
         self._pieces = pieces
         self._adopt = adopt
         self.device: torch.device | None = None
         """Where `build` creates tensors, by default the CPU. Scalars stay on the CPU."""
-        self._tensors: dict[str, Any] = {}
+        self._tensors: dict[str, Any] = dict(built or {})  # the pieces of tensors that are already built need no bytes
 
     def node(self, pointer: str) -> tuple[Piece, memoryview]:
         """The piece at `pointer` and its bytes."""

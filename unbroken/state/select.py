@@ -36,9 +36,9 @@ def _part(builder: Builder, pieces: Pieces, top: str, key: str) -> Any:
     return _nested(builder, beneath, top)
 
 
-def assemble(pieces: Pieces) -> Any:
+def assemble(pieces: Pieces, built: Mapping[str, Any] | None = None) -> Any:
     """Rebuild the whole state, taking over the pieces' memory. Separately flattened parts such as "/optimizer" become nested dicts."""
-    builder = Builder(pieces, adopt=True)
+    builder = Builder(pieces, adopt=True, built=built)
     return builder.build("") if "" in pieces else _nested(builder, pieces, "")
 
 

@@ -10,13 +10,16 @@ import math
 import os
 from collections import defaultdict
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 
+from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import member, printable, read_bytes, size_of
 from unbroken.checkpoint.importing.pickles import Global, Made, Table, describe_pickle, everything
 from unbroken.checkpoint.importing.torch_file import read_torch_bytes
+from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.limits import MAX_PIECES
 from unbroken.state import tensors
@@ -36,9 +39,6 @@ _KNOWN = _RECORDS | {
     "pathlib.PosixPath", "pathlib.Path", "pathlib._local.PosixPath", "pathlib._local.Path",
 } | {f"torch.{name}" for name in tensors.DTYPES}  # fmt: skip
 
-Box = tuple[tuple[int, ...], tuple[int, ...]]
-"""Offsets and sizes of a chunk."""
-
 _ROOM = 1 << 16
 """Bytes that an item may have besides its tensor."""
 
@@ -54,7 +54,7 @@ class _Place:
 class _Tensor:
     dtype: str
     shape: tuple[int, ...]
-    boxes: tuple[Box, ...]
+    boxes: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]  # the offsets and sizes of each chunk
 
 
 class _Reader:
@@ -146,7 +146,7 @@ class _Reader:
         return _Tensor(dtype, self._sizes_of(fields.get("size")), tuple(boxes))
 
     def _tensor(self, name: str, form: _Tensor) -> torch.Tensor:
-        """Assemble a tensor from its chunks. The declared sizes are checked against the files before anything is allocated."""
+        """Return a deferred tensor. The declared sizes are checked against the files before anything is allocated."""
         width = tensors.DTYPES[form.dtype].itemsize
         if math.prod(form.shape) != sum(math.prod(sizes) for _, sizes in form.boxes) or len(form.shape) > 64:
             raise self._damaged(f"the chunks of {name!r} are not as large as it is")
@@ -161,18 +161,20 @@ class _Reader:
             if place.length > math.prod(sizes) * width + _ROOM:
                 raise self._damaged(f"the chunk of {name!r} at {list(offsets)} takes {place.length} bytes, far more than it holds")
             places.append(place)
-        out = torch.empty(form.shape, dtype=tensors.DTYPES[form.dtype])
-        seen = torch.zeros(form.shape, dtype=torch.bool) if len(places) > 1 else None
-        for (offsets, sizes), place in zip(form.boxes, places, strict=True):
-            part = self._read(place)
-            if not isinstance(part, torch.Tensor) or part.dtype is not out.dtype or tuple(part.shape) != sizes:
-                raise Damaged(place.path, f"the chunk of {name!r} at {list(offsets)} is not what the metadata say")
-            box = tuple(slice(o, o + s) for o, s in zip(offsets, sizes, strict=True))
-            if seen is not None:
-                if bool(seen[box].any()):
-                    raise self._damaged(f"two chunks of {name!r} overlap")
-                seen[box] = True
-            out[box] = part
+        chunks = [(Box(*box), place) for box, place in zip(form.boxes, places, strict=True)]
+        if misfit(whole(form.shape), (box for box, _ in chunks)):
+            raise self._damaged(f"two chunks of {name!r} overlap")
+        return DeferredTensor(form.shape, tensors.DTYPES[form.dtype], partial(self._read_box, name, tensors.DTYPES[form.dtype], chunks))
+
+    def _read_box(self, name: str, dtype: torch.dtype, chunks: list[tuple[Box, _Place]], want: Box) -> torch.Tensor:
+        """Assemble a box of a tensor from the chunks that overlap it."""
+        out = torch.empty(want.shape, dtype=dtype, device="cpu")
+        for box, place in chunks:
+            if common := box.common(want):
+                part = self._read(place)
+                if not isinstance(part, torch.Tensor) or part.dtype is not dtype or tuple(part.shape) != box.shape:
+                    raise Damaged(place.path, f"the chunk of {name!r} at {list(box.offsets)} is not what the metadata say")
+                out[common.slices(want)] = part[common.slices(box)]
         return out
 
     def _value(self, name: str) -> Any:
@@ -212,9 +214,10 @@ class _Reader:
             here = there
 
 
-def read_dcp(folder: str) -> dict[Any, Any]:
-    """The state in a folder that torch.distributed.checkpoint has written. Keys of dicts are texts, as DCP makes them.
+def read_dcp(folder: str, *, lazy: bool = False) -> dict[Any, Any]:
+    """Return the state in a folder of torch.distributed.checkpoint. As in DCP, dict keys are strings. With `lazy`, tensors are deferred.
 
-    Refused, Damaged, NoCheckpoint name the file. Cost: one read of the files; memory: the state.
+    Raises Refused, Damaged or NoCheckpoint, naming the file.
     """
-    return _Reader(folder).state()
+    state = _Reader(folder).state()
+    return state if lazy else loaded(state)

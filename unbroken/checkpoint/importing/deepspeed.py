@@ -16,8 +16,10 @@ from typing import Any
 
 import torch
 
+from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import member, read_bytes
 from unbroken.checkpoint.importing.torch_file import read_torch_file
+from unbroken.core.boxes import Box, whole
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused
 
 _MODEL = re.compile(r"(?:zero_pp_rank_(\d{1,6})_)?mp_rank_(\d{1,4})_model_states\.pt")
@@ -54,10 +56,10 @@ def tag_folder(folder: str, step: int | None = None) -> str | None:
     return place
 
 
-def read_deepspeed(folder: str) -> tuple[dict[str, Any], int | None, list[str]]:
-    """State, step and notes of one tag. Weights are float32 where there are masters (what is frozen widens exactly).
+def read_deepspeed(folder: str, *, lazy: bool = False) -> tuple[dict[str, Any], int | None, list[str]]:
+    """Return the state, step and notes of one tag. If it has master weights, all weights are float32. With `lazy`, tensors are deferred.
 
-    Refused for models cut by tensor or pipeline parallelism; Damaged where a rank's file is missing. Memory: twice the state.
+    Raises Refused for tensor or pipeline parallelism, and Damaged if a rank's file is missing.
     """
     models, parts = _files(folder)
     told = read_torch_file(models[0], pass_over=True)
@@ -74,7 +76,7 @@ def read_deepspeed(folder: str) -> tuple[dict[str, Any], int | None, list[str]]:
     state = {"model": model} | ({"optimizer": optimizer} if optimizer else {})
     state |= {name: value for name, value in told.items() if name not in _ITS_OWN and value is not None}
     step = told.get("global_steps")
-    return state, step if type(step) is int and step >= 0 else None, notes
+    return state if lazy else loaded(state), step if type(step) is int and step >= 0 else None, notes
 
 
 def _files(folder: str) -> tuple[list[str], list[str]]:
@@ -109,27 +111,14 @@ class _Group:
     file: str
 
     def whole(self, ranks: Sequence[Any]) -> dict[str, torch.Tensor]:
-        """Assemble the group's tensors, by name, from all ranks' flat tensors."""
-        cuts = [torch.cat([flats[number].reshape(-1) for number in self.numbers]) for flats in ranks]
-        return self._by_row(cuts) if self.stage == 3 else self._by_vector(torch.cat(cuts))
-
-    def _by_vector(self, vector: torch.Tensor) -> dict[str, torch.Tensor]:
-        """ZeRO 1 and 2: the ranks' parts make one vector, in which the parameters follow each other."""
+        """Return the group's deferred tensors by name, given all ranks' flat tensors."""
+        cuts = [[flats[number].reshape(-1) for number in self.numbers] for flats in ranks]
+        vectors = cuts if self.stage == 3 else [[flat for cut in cuts for flat in cut]]  # ZeRO 3 splits each parameter evenly
         offset, out = 0, {}
         for (name, shape), padding in zip(self.shapes.items(), self.paddings, strict=True):
-            size = math.prod(shape)
-            out[name] = _cut(vector, offset, size, name, self.file).reshape(tuple(shape))
-            offset += size + padding
-        return out
-
-    def _by_row(self, cuts: list[torch.Tensor]) -> dict[str, torch.Tensor]:
-        """ZeRO 3: every rank has an equal part of each parameter, padded at the end."""
-        offset, out = 0, {}
-        for name, shape in self.shapes.items():
-            size = math.prod(shape)
-            part = -(-size // len(cuts))
-            out[name] = torch.cat([_cut(cut, offset, part, name, self.file) for cut in cuts])[:size].reshape(tuple(shape))
-            offset += part
+            size = -(-math.prod(shape) // len(vectors))
+            out[name] = _tensor([part for vector in vectors for part in _cut(vector, offset, size, name, self.file)], shape)
+            offset += size + (0 if self.stage == 3 else padding)
         return out
 
 
@@ -152,7 +141,7 @@ def _joined(models: list[str], told: dict[str, Any], files: list[str], notes: li
     for group in groups:
         model |= group.whole([rank["fp32_flat_groups" if stage == 3 else "single_partition_of_fp32_groups"] for rank in ranks])
     model |= {name: model[other] for name, other in told["shared_params"].items() if other in model}
-    model = {name: value.float() if value.is_floating_point() else value for name, value in model.items()}
+    model = {name: _as_float32(value) if value.is_floating_point() else value for name, value in model.items()}
     if not saved:
         notes.append("its optimizer state is of a form that is not known, and is left out")
         return model, None
@@ -185,10 +174,33 @@ def _partition(file: str) -> dict[str, Any]:
     return inner
 
 
-def _cut(vector: torch.Tensor, offset: int, size: int, name: str, file: str) -> torch.Tensor:
-    if offset + size > vector.numel():
-        raise Damaged(file, f"has {vector.numel()} elements where {name} ends at {offset + size}")
-    return vector[offset : offset + size]
+def _cut(vector: Sequence[torch.Tensor], offset: int, size: int, name: str = "", file: str = "") -> list[torch.Tensor]:
+    """Return views of `size` elements at `offset` of a vector that is given in parts."""
+    found, at = [], 0
+    for part in vector:
+        if max(offset, at) < min(offset + size, at + len(part)):
+            found.append(part[max(0, offset - at) : offset + size - at])
+        at += len(part)
+    if offset + size > at:
+        raise Damaged(file, f"has {at} elements where {name} ends at {offset + size}")
+    return found or [vector[0][:0]]
+
+
+def _tensor(vector: Sequence[torch.Tensor], shape: Sequence[int]) -> DeferredTensor:
+    """Return the tensor at the start of a vector. Reading a box copies only its rows."""
+    row = math.prod(shape[1:])
+
+    def read(box: Box) -> torch.Tensor:
+        rows = Box((*box.offsets[:1], *whole(shape).offsets[1:]), (*box.shape[:1], *shape[1:]))
+        return torch.cat(_cut(vector, sum(rows.offsets) * row, rows.volume)).reshape(rows.shape)[box.slices(rows)]
+
+    return DeferredTensor(shape, vector[0].dtype, read)
+
+
+def _as_float32(value: torch.Tensor) -> torch.Tensor:
+    if value.dtype is torch.float32:
+        return value
+    return DeferredTensor(value.shape, torch.float32, lambda box: value[box.slices(whole(value.shape))].float())
 
 
 def _untrained(models: list[str], told: dict[str, Any]) -> dict[str, torch.Tensor]:
@@ -197,6 +209,6 @@ def _untrained(models: list[str], told: dict[str, Any]) -> dict[str, torch.Tenso
     shapes = told.get("frozen_param_shapes") or {}
     parts = [told, *(read_torch_file(file, pass_over=True) for file in models[1:] if shapes)]
     for name, shape in shapes.items():
-        whole = torch.cat([part["frozen_param_fragments"][name].reshape(-1) for part in parts])
-        out[name] = _cut(whole, 0, math.prod(shape), name, models[0]).reshape(tuple(shape))
+        vector = [part["frozen_param_fragments"][name].reshape(-1) for part in parts]
+        out[name] = _tensor(_cut(vector, 0, math.prod(shape), name, models[0]), shape)
     return out

@@ -1,4 +1,4 @@
-"""Estimate the private memory that a process needs to read a checkpoint with `open_source`."""
+"""Estimate the private memory that a process needs to read a whole checkpoint with `open_source`."""
 
 from __future__ import annotations
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -38,18 +37,23 @@ class Foreign:
     root: str = ""
     notes: tuple[str, ...] = ()
     lost: str = ""
+    is_newest: bool = False  # the newest checkpoint of an unbroken folder, so an older one may replace it
     rng: dict[int, Any] = field(default_factory=dict)
 
 
-def open_source(source: str | os.PathLike[str], step: int | None = None, *, lossy: bool = False) -> Foreign:
+def open_source(
+    source: str | os.PathLike[str], step: int | None = None, *, lossy: bool = False, lazy: bool = False, below: int | None = None
+) -> Foreign:
     """Read a whole checkpoint of any supported format. Nothing in it is executed, and nothing outside it is read.
 
-    torch and safetensors files are memory-mapped. Other formats are read into memory.
+    torch and safetensors files are memory-mapped. Other formats are read into memory, unless `lazy` is set.
 
     Args:
         source: The file or folder.
         step: The checkpoint to read, if the source has several.
         lossy: Accept a quantised checkpoint.
+        lazy: Return `DeferredTensor`s, which are read and verified when they are used.
+        below: Take the newest checkpoint of an unbroken folder before this step.
 
     Raises:
         Refused: The format is unknown, or reading it would execute code.
@@ -61,16 +65,15 @@ def open_source(source: str | os.PathLike[str], step: int | None = None, *, loss
     if "://" in text:
         raise Refused(f"{text}: checkpoints are read from a disk only: copy it there first")
     path = os.path.abspath(text)
-    found = native.read_own(path, step, lossy=lossy)
+    found = native.read_own(path, step, lossy=lossy, lazy=lazy, below=below)
     if found is not None:
-        state, at, root, notes, lost = found
-        return Foreign(path=path, format="unbroken", state=state, step=at, root=root, notes=tuple(notes), lost=lost)
+        state, at, root, notes, lost, is_newest = found
+        return Foreign(path=path, format="unbroken", state=state, step=at, root=root, notes=tuple(notes), lost=lost, is_newest=is_newest)
     if not os.path.lexists(path):
         raise NoCheckpoint(f"{path}: nothing is there")
-    read: Callable[[str], Foreign] = _from_folder if os.path.isdir(path) else _from_file
-    if read is _from_folder and not _is_known(path):
+    if os.path.isdir(path) and not _is_known(path):
         path = tag_folder(path, step) or _trainer_checkpoint(path, step)
-    opened = read(path)
+    opened = _from_folder(path, lazy) if os.path.isdir(path) else _from_file(path)
     if step is not None and opened.step is not None and opened.step != step:
         raise NoCheckpoint(f"{path}: holds step {opened.step} only, not step {step}")
     return opened
@@ -94,15 +97,15 @@ def _is_known(folder: str) -> bool:
     return any(name.endswith((".safetensors", ".safetensors.index.json")) for name in names)
 
 
-def _from_folder(folder: str) -> Foreign:
+def _from_folder(folder: str, lazy: bool) -> Foreign:
     names = os.listdir(folder)
     if METADATA in names:
-        state = read_dcp(folder)
+        state = read_dcp(folder, lazy=lazy)
         return Foreign(path=folder, format="dcp", state=state, step=step_of(state))
     if _TRAINER_STATE in names:
-        return _from_trainer(folder, names)
+        return _from_trainer(folder, names, lazy)
     if is_of_deepspeed(names):
-        state, step, notes = read_deepspeed(folder)
+        state, step, notes = read_deepspeed(folder, lazy=lazy)
         return Foreign(path=folder, format="deepspeed", state=state, step=step, notes=tuple(notes))
     if any(name.endswith(".distcp") for name in names):
         raise Damaged(folder, f"holds files of torch.distributed.checkpoint, but no {METADATA}: that save was never finished")
@@ -126,13 +129,13 @@ def _trainer_checkpoint(folder: str, step: int | None) -> str:
     return place
 
 
-def _from_trainer(folder: str, names: list[str]) -> Foreign:
+def _from_trainer(folder: str, names: list[str], lazy: bool) -> Foreign:
     """A Hugging Face Trainer's folder: weights, and a file each for optimizer, scheduler, scaler and random states, or DeepSpeed's."""
     trainer = read_json(member(folder, _TRAINER_STATE, named_by=folder))
     if not isinstance(trainer, dict):
         raise Damaged(os.path.join(folder, _TRAINER_STATE), "is no JSON object")
     place = tag_folder(folder)
-    state: dict[str, Any] = {} if place is None else read_deepspeed(place)[0]
+    state: dict[str, Any] = {} if place is None else read_deepspeed(place, lazy=lazy)[0]
     weights: Any = state.get("model") or safetensors_files.weights_of(folder)
     if weights is None and "pytorch_model.bin" in names:
         weights = read_torch_file(member(folder, "pytorch_model.bin", named_by=folder))

@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 from msgspec import Struct
-from msgspec.structs import replace
 
+from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import printable, short_name
 from unbroken.checkpoint.importing.foreign import Foreign, open_source
 from unbroken.checkpoint.importing.optimizers import Unfit, fitted
@@ -22,13 +22,15 @@ from unbroken.checkpoint.importing.random_states import as_streams
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.checkpoint.importing.weights import Live, pair
 from unbroken.core.boxes import whole
-from unbroken.core.codec.items import ITEM_BYTES
-from unbroken.core.errors import LayoutMismatch
+from unbroken.core.errors import Damaged, LayoutMismatch
+from unbroken.core.ownership import shard_piece
+from unbroken.core.ports import Buffer
+from unbroken.core.records import Piece
 from unbroken.state import local_shards, sharded
 from unbroken.state.restore import differences, load_into, load_optimizer
+from unbroken.state.tensors import host_bytes
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import flatten, view
-from unbroken.store.packs.ranges import join
 
 _MAX_LISTED = 40
 _LOOSE = frozenset({"verbose", "_is_initial", "_get_lr_called_within_step", "_initial_step"})
@@ -50,6 +52,7 @@ class StartReport(Struct, frozen=True, kw_only=True):
     left_over: list[str] = []
     notes: list[str] = []
     lost: str = ""
+    damage: str = ""  # found while reading this rank's shards: all ranks must load an older checkpoint
 
     def lines(self) -> list[str]:
         """Format the report for the startup banner."""
@@ -88,14 +91,32 @@ class _Plan:
         self.report["missing"].append(f"{part}: not in the source, starts fresh")
 
 
-def start_from(stack: TrainingState, spec: StartFrom, rank: int) -> StartReport:
-    """Read the source and put its parts into the live objects of a fresh run; what was taken, what it lacked, what was left over.
+def start_from(stack: TrainingState, spec: StartFrom, rank: int, below: int | None = None) -> StartReport:
+    """Load a source into the live objects of a new run. A rank of a sharded model reads only its own shards.
 
-    LayoutMismatch names every misfit at once and leaves the live objects as they were; errors of `open_source` besides. Random states are
-    this rank's own; of what is sharded it takes its part. Cost: one read of the source.
+    Args:
+        stack: The live objects.
+        spec: The source, and the parts to take.
+        rank: This rank, which gets its own random state.
+        below: The step of an earlier report with `damage`.
+
+    Returns:
+        What was taken, missing and left over.
+
+    Raises:
+        LayoutMismatch: It names every mismatch, and the live objects are unchanged. See `open_source` for other errors.
     """
     sharded.reshard(stack.parts.models)
-    foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy)
+    foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=stack.is_sharded, below=below)
+    try:
+        return _load(stack, foreign, spec, rank)
+    except Damaged as error:
+        if not foreign.is_newest:
+            raise
+        return StartReport(source=spec.source, format=foreign.format, step=foreign.step, damage=str(error))
+
+
+def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) -> StartReport:
     parts, plan = understand(foreign), _Plan()
     plan.report["left_over"] += parts.left_over
     plan.report["notes"] += parts.notes
@@ -118,6 +139,8 @@ def start_from(stack: TrainingState, spec: StartFrom, rank: int) -> StartReport:
     try:
         for act in plan.acts:
             act()
+    except Damaged:
+        raise
     except Exception as error:  # re-raised: a user's object rejected state that looked compatible
         raise LayoutMismatch(
             f"{spec.source}: a live object did not take its state ({type(error).__name__}: {error}); create them all again, and "
@@ -187,7 +210,11 @@ def _optimizers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan
         if not _has_names(saved, listed):
             notes.append(f"{label}: matched by the order of its parameters, since the source has no names; shapes agree")
         plan.report["taken"].append(f"{label} state ({len(state['state'])} of {sum(len(g['params']) for g in state['param_groups'])})")
-        plan.acts.append(lambda optimizer=optimizer, state=state: load_optimizer(optimizer, local_shards.placed_like(optimizer, state)))  # type: ignore[misc]
+        plan.acts.append(lambda optimizer=optimizer, state=state: _put_optimizer(optimizer, state))  # type: ignore[misc]
+
+
+def _put_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+    load_optimizer(optimizer, loaded(local_shards.placed_like(optimizer, state)))
 
 
 def _has_names(saved: Mapping[str, Any], listed: list[str]) -> bool:
@@ -208,7 +235,7 @@ def _schedulers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan
         return
     for key, scheduler in live.items():
         label = f"scheduler {key}".strip()
-        now, saved = scheduler.state_dict(), parts.schedulers[key]
+        now, saved = scheduler.state_dict(), loaded(parts.schedulers[key])
         gone, new = sorted(set(saved) - set(now) - _LOOSE), sorted(set(now) - set(saved) - _LOOSE)
         kinds = [name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])]
         if gone or new or kinds:
@@ -253,11 +280,7 @@ def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
     if not isinstance(saved, dict):
         plan.lacks("extras")
         return
-    pieces = {item.piece.pointer: (item.piece, view(item)) for item in flatten(saved, "/extras")}
-    for pointer, box in stack.shares(piece for piece, _ in pieces.values()).items():
-        piece, data = pieces[pointer]
-        part = join(box, [(whole(piece.shape), data)], ITEM_BYTES[piece.dtype])
-        pieces[pointer] = replace(piece, shape=box.shape, offsets=box.offsets, global_shape=piece.shape), part
+    pieces = _own_pieces(stack, saved)
     found = differences(pieces, stack.parts.extras, pointer="/extras")
     plan.missing += [f"extras.{name}" for name in found.missing]
     plan.wrong += [f"extras.{name}: in the source, not here" for name in found.unexpected]
@@ -269,6 +292,26 @@ def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
         load_into(pieces, stack.parts.extras, pointer="/extras")
 
     plan.acts.append(put)
+
+
+def _own_pieces(stack: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple[Piece, Buffer]]:
+    """Flatten the source's extras, with only this rank's box of each tensor that is sharded here."""
+    deferred: dict[int, DeferredTensor] = {}
+
+    def stand_in(tensor: DeferredTensor) -> torch.Tensor:
+        made = torch.empty((), dtype=tensor.dtype, device="cpu").expand(tensor.shape)
+        deferred[made.data_ptr()] = tensor
+        return made
+
+    items = flatten(loaded(extras, stand_in), "/extras")
+    boxes = stack.shares(item.piece for item in items)
+    pieces: dict[str, tuple[Piece, Buffer]] = {}
+    for item in items:
+        piece, data, box = item.piece, item.data, boxes.get(item.piece.pointer)
+        if isinstance(data, torch.Tensor):
+            data = host_bytes(deferred.get(data.data_ptr(), data)[(box or whole(piece.shape)).slices(whole(piece.shape))])
+        pieces[piece.pointer] = piece if box is None else shard_piece(piece, box), data if isinstance(data, memoryview) else view(item)
+    return pieces
 
 
 def _streams(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int, plan: _Plan) -> None:

@@ -3,30 +3,46 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
 
 from unbroken.checkpoint import reader
+from unbroken.checkpoint.dcp_state import is_dcp
+from unbroken.checkpoint.dcp_tree import DcpTree
+from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.reference import parse_place
-from unbroken.core.errors import ForeignFolder, NoCheckpoint
-from unbroken.core.records import CommitEntry, Loss, StoredPiece
-from unbroken.state import portable
+from unbroken.core.boxes import Box
+from unbroken.core.errors import Damaged, ForeignFolder, NoCheckpoint
+from unbroken.core.records import CommitEntry, Loss, Piece, StoredPiece
+from unbroken.state import portable, tensors
+from unbroken.state.rebuild import raw
 from unbroken.state.select import assemble
+from unbroken.state.structured import CLASS_KEY
 from unbroken.store import paths
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.log import is_exact
+from unbroken.store.packs.layout import is_large
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.disk import DiskTier
 
-Own = tuple[Any, int, str, list[str], str]
-"""The state, its step, its root, notes, and a description of its quantisation error."""
+
+class Own(NamedTuple):
+    """A checkpoint's state. `lost` describes its quantisation error. `is_newest` means that the source names no step."""
+
+    state: Any
+    step: int
+    root: str
+    notes: list[str]
+    lost: str
+    is_newest: bool
 
 
-def read_own(source: str, step: int | None, *, lossy: bool = False) -> Own | None:
-    """What a folder of unbroken, DIR or DIR@STEP or DIR@LINEAGE:STEP, holds; None where the source is no such folder.
+def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool = False, below: int | None = None) -> Own | None:
+    """Read DIR, DIR@STEP or DIR@LINEAGE:STEP, or return None if the source is not an unbroken folder. See `open_source`.
 
-    `lossy`: a quantised checkpoint may be taken.
-
-    NoCheckpoint, Damaged, NewerFormat as `unbroken.open(...).load()`; ValueError for two steps.
+    Raises ValueError if two steps are given, and otherwise the errors of `unbroken.open(...).load()`.
     """
     directory, lineage, named = parse_place(source) if "@" in os.path.basename(source) else (source, paths.MAIN, None)
     if not os.path.isdir(directory) or not os.path.lexists(os.path.join(directory, paths.RUN)):
@@ -40,22 +56,49 @@ def read_own(source: str, step: int | None, *, lossy: bool = False) -> Own | Non
             repository = Repository.open(tier, lineage)
         except ForeignFolder:
             return None
-        return _read(repository, wanted, lossy)
-
-
-def _read(repository: Repository, step: int | None, lossy: bool) -> Own:
-    def wanted(stored: StoredPiece) -> bool:
-        return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
-
-    def use(commit: CommitEntry) -> reader.Pieces:
-        return reader.read_commit(repository, commit, wanted)
-
-    found = reader.find(repository, step, use, lossy=lossy)
-    if not found.value:
-        raise NoCheckpoint("its newest checkpoint is empty")
-    is_run = "/model/parameters" in found.value
-    parts, notes = portable.state_dicts(found.value) if is_run else (assemble(found.value), [])
+        use = partial(_open_lazily if lazy else _read_whole, repository)
+        if wanted is None:
+            found = reader.newest_good(repository, use, lossy=lossy, below=below)
+        else:
+            found = reader.exactly(repository, wanted, use, lossy=lossy)
+        (pieces, built), commit = found.value, found.commit
+        if not pieces:
+            raise NoCheckpoint("its newest checkpoint is empty")
+        parts, notes = portable.state_dicts(pieces, built) if "/model/parameters" in pieces else (assemble(pieces, built), [])
     notes += [f"passed over: {bad}" for bad in found.passed_over]
-    loss = found.commit.loss
-    lost = in_words(loss) if isinstance(loss, Loss) and not is_exact(found.commit) else ""
-    return parts, found.commit.step, found.commit.state_root, notes, lost
+    lost = in_words(commit.loss) if isinstance(commit.loss, Loss) and not is_exact(commit) else ""
+    return Own(parts, commit.step, commit.state_root, notes, lost, wanted is None)
+
+
+def _is_wanted(stored: StoredPiece) -> bool:
+    return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
+
+
+def _read_whole(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
+    return reader.read_commit(repository, commit, _is_wanted), {}
+
+
+def _open_lazily(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
+    """Return the pieces, and deferred tensors for the large ones, whose pieces have no bytes."""
+    state = reader.open_checked(repository, commit)
+    tree = DcpTree(state) if is_dcp(state) else None
+    stored_as = {at: at for at, stored in state.pieces.items() if _is_wanted(stored)} if tree is None else tree.stored_as
+    structures = tuple(at.removesuffix(CLASS_KEY) for at in state.pieces if at.endswith(f"/{CLASS_KEY}"))  # such as sparse tensors
+
+    def read(piece: Piece, box: Box) -> torch.Tensor:
+        ((_, data),) = state.read([piece.pointer]) if box.shape == piece.shape else state.read_boxes({piece.pointer: box})
+        try:
+            return tensors.read(piece.dtype, box.shape, raw(data), adopt=True)
+        except ValueError as error:
+            raise Damaged(piece.pointer, str(error)) from error
+
+    built: dict[str, torch.Tensor] = {}
+    pieces: reader.Pieces = {}
+    for at, name in stored_as.items():
+        piece = state.pieces[name].piece
+        if piece.dtype in tensors.DTYPES and is_large(state.pieces[name].size_bytes) and not name.startswith(structures):
+            built[at] = DeferredTensor(piece.shape, tensors.DTYPES[piece.dtype], partial(read, piece))
+            pieces[at] = piece, b""
+    if tree is not None:
+        return pieces | {at: tree[at] for at in tree if at not in built}, built
+    return pieces | {s.piece.pointer: (s.piece, data) for s, data in state.read(at for at in stored_as if at not in built)}, built

@@ -7,8 +7,9 @@ from typing import Any
 
 import torch
 
+from unbroken.checkpoint.importing.deferred import refusal
 from unbroken.checkpoint.importing.weights import peeled
-from unbroken.state.tensors import name_of, refusal
+from unbroken.state.tensors import name_of
 
 _OF_THE_HOST = ("foreach", "fused", "capturable", "differentiable")
 """Options that only select an implementation. The live optimizer's values are kept."""
@@ -133,7 +134,7 @@ def _is_fit(key: str, value: Any, parameter: torch.Tensor) -> bool:
     if key == "step":
         return _is_number(value)
     if torch.is_tensor(value):
-        if refusal(value.detach()) is not None:
+        if refusal(value) is not None:
             return False
         if torch.nn.parameter.is_lazy(parameter):
             return True

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 
 import torch
 
+from unbroken.checkpoint.importing.deferred import refusal
 from unbroken.core.limits import MAX_DEPTH
-from unbroken.state import names, tensors
+from unbroken.state import names, sharded, tensors
 from unbroken.state.training_state import TrainingState
 
 WRAPPERS = ("module.", "_orig_mod.", "model.")
@@ -114,7 +115,7 @@ def form(tensor: torch.Tensor) -> str:
 
 
 def _misfit(name: str, live: torch.Tensor, foreign: torch.Tensor, *, cast: bool) -> list[str]:
-    reason = tensors.refusal(foreign.detach()) if type(foreign) is not torch.Tensor else tensors.refusal(foreign)
+    reason = refusal(foreign)
     castable = foreign.dtype is live.dtype or (cast and torch.can_cast(foreign.dtype, live.dtype))
     if torch.nn.parameter.is_lazy(live):
         return [] if reason is None and castable else [f"{name}: {reason or form(foreign)} in the source, uninitialized {live.dtype} live"]
@@ -132,6 +133,14 @@ def _drifted(live: Live, found: Pairing, foreign: Mapping[str, torch.Tensor]) ->
         first = foreign[found.pairs[have[0]]] if have else None
         for name in have[1:]:
             other = foreign[found.pairs[name]]
-            if first is not None and (first.shape != other.shape or first.dtype != other.dtype or not torch.equal(first, other)):
+            if first is not None and other is not first and not _is_same(first, other, live.tensors[name]):
                 wrong.append(f"{name}: is one tensor with {have[0]} here, and the source has other values for it")
     return wrong
+
+
+def _is_same(first: torch.Tensor, other: torch.Tensor, live: torch.Tensor) -> bool:
+    """Compare two tensors of the source within this rank's shard."""
+    if (first.shape, first.dtype) != (other.shape, other.dtype):
+        return False
+    is_sharded = sharded.is_distributed(live) and live.shape == first.shape
+    return torch.equal(sharded.part_of(first, live), sharded.part_of(other, live)) if is_sharded else torch.equal(first, other)

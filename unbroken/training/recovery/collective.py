@@ -44,8 +44,8 @@ def together(exchange: Exchange, action: Callable[[], T]) -> T:
     return result  # type: ignore[return-value]
 
 
-def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock) -> T:
-    """Like `together`, for a long action that needs `need_bytes` of host memory. Can be used once per connection.
+def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock, name: str = "") -> T:
+    """Like `together`, for a long action that needs `need_bytes` of host memory. Can be used once per connection and `name`.
 
     All hosts work at once, each on as many ranks as fit into its memory. Ranks wait on the store, because a collective would time out.
     After a failure, the ranks that were waiting for that one skip the action.
@@ -55,14 +55,14 @@ def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, 
     hosts = exchange.share((boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int])
     local = [rank for rank, (host, _) in enumerate(hosts) if host == hosts[exchange.rank][0]]
     before = local.index(exchange.rank) - max(1, hosts[local[0]][1])
-    store, deadline_s = exchange.store, clock.monotonic() + TASK_TIMEOUT_S
+    store, key, deadline_s = exchange.store, f"turn {name} of", clock.monotonic() + TASK_TIMEOUT_S
 
     def wait_for(who: str) -> bytes:
-        while not store.check([f"turn of {who}"]):
+        while not store.check([f"{key} {who}"]):
             if clock.monotonic() > deadline_s:
                 raise TimeoutError(f"waited {TASK_TIMEOUT_S:g} s for {who} to finish")
             clock.sleep(LOOK_S)
-        return bytes(store.get(f"turn of {who}"))
+        return bytes(store.get(f"{key} {who}"))
 
     def turn() -> T | None:
         outcome, result = b"failed", None
@@ -70,9 +70,9 @@ def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, 
             if before < 0 or wait_for(f"rank {local[before]}") == b"done":
                 result, outcome = action(), b"done"
         finally:
-            store.set(f"turn of rank {exchange.rank}", outcome)
-            if store.add("turns", 1) == exchange.world_size:
-                store.set("turn of all ranks", b"done")
+            store.set(f"{key} rank {exchange.rank}", outcome)
+            if store.add(f"turns {name}", 1) == exchange.world_size:
+                store.set(f"{key} all ranks", b"done")
             wait_for("all ranks")
         return result
 

@@ -1,0 +1,52 @@
+"""Load `start_from` into a new run, on all ranks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec import structs
+
+from unbroken.checkpoint.importing.footprint import reader_bytes
+from unbroken.checkpoint.importing.live import StartReport, start_from
+from unbroken.checkpoint.importing.spec import StartFrom
+from unbroken.core.errors import NoCheckpoint
+from unbroken.core.messages import Plan
+from unbroken.core.ports import Clock
+from unbroken.state.training_state import TrainingState
+from unbroken.training.recovery.collective import within_memory
+from unbroken.training.recovery.restore import Restorer
+from unbroken.training.step.exchange import Exchange
+
+
+def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
+    """Load `start_from` into a new run, and return the plan with its origin. An existing run only gets a note that it is ignored."""
+    if plan.source != "fresh":
+        ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
+        start.notes += (ignored,) if is_first else ()
+        return plan
+    report = load_source(start.exchange, start.stack, spec, start.clock)
+    start.origin = report.facts()
+    start.notes += tuple(report.lines())
+    return structs.replace(plan, options=plan.options | {"started_from": start.origin})
+
+
+def load_source(exchange: Exchange, stack: TrainingState, spec: StartFrom, clock: Clock) -> StartReport:
+    """Load a source on as many ranks at once as fit into their host's memory. Call on all ranks.
+
+    A rank of a sharded model reads only its shards, and so sees only their damage. If one finds any, all try an older checkpoint.
+    """
+    need_bytes = 0 if stack.is_sharded else reader_bytes(spec.source)
+    below: int | None = None
+    passed: list[str] = []
+    while True:
+        try:
+            report = within_memory(exchange, partial(start_from, stack, spec, exchange.rank, below), need_bytes, clock, name=str(below))
+        except NoCheckpoint as error:
+            if not passed:
+                raise
+            raise NoCheckpoint(f"{spec.source}: no usable checkpoint:\n  " + "\n  ".join(passed)) from error
+        damage = next(filter(None, exchange.share(report.damage, str)), "")
+        if not damage:
+            return structs.replace(report, notes=[*report.notes, *(f"passed over: {text}" for text in passed)])
+        passed.append(f"step {report.step}: {damage}")
+        below = report.step
