@@ -223,7 +223,7 @@ class SnapshotRegistry:
         return journal is not None and cut.step <= journal.last_applied
 
     def _hold(self, cuts: Sequence[MemoryCut]) -> None:
-        """Protect the newest cut (for a restart), the cut being persisted, and any milestone or base not yet persisted.
+        """Protect the newest cut (for a restart), the cut being persisted, and any cut that must still be persisted.
 
         The base must reach the disk so that the generation's initial state can be verified later. The previous cut is kept until the
         newest one can survive the loss of a node (I15).
@@ -232,7 +232,7 @@ class SnapshotRegistry:
         newest_found, copies = False, self._folder.rules.peer_bytes_per_s > 0
         for cut in cuts:
             stamp = _stamp(cut)
-            if newest_found and (stamp in self._fates or not (cut.milestone or self._is_base(stamp))):
+            if newest_found and (stamp in self._fates or not self._must_persist(stamp)):
                 continue
             if stamp in self._held or self.table.hold(cut):
                 wanted[stamp] = cut
@@ -247,12 +247,17 @@ class SnapshotRegistry:
 
     def _next(self) -> MemoryCut | None:
         waiting = [cut for stamp, cut in self._held.items() if stamp not in self._fates and cut is not self._draining]
-        urgent = [cut for cut in waiting if cut.milestone or self._is_base(_stamp(cut))]
+        urgent = [cut for cut in waiting if self._must_persist(_stamp(cut))]
         if urgent:
             return min(urgent, key=_stamp)
         if not self._folder.rules.persists_all and not self._has_lost_rank:
             waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
         return max(waiting, key=_stamp, default=None)
+
+    def _must_persist(self, stamp: Stamp) -> bool:
+        """Return True if a newer snapshot cannot replace this one. With `keep_best`, any checkpoint may turn out to be the best."""
+        keep = self._folder.rules.keep
+        return stamp[2] or self._is_base(stamp) or (keep is not None and keep.best is not None and stamp in self._announced)
 
     def _is_base(self, stamp: Stamp) -> bool:
         """Return True if this generation or an earlier one resumed from this snapshot."""

@@ -31,6 +31,7 @@ class RankMemory(Struct, frozen=True, kw_only=True):
         buffer_bytes: Gradient buffers in host memory.
         device_bytes: Gradient buffers and temporaries on its accelerator.
         growth_bytes: Host memory that training itself will still allocate for gradients and optimizer state.
+        copy_bytes: The memory that another node needs for its copies of this rank's snapshots.
     """
 
     slot_bytes: int = 0
@@ -38,15 +39,21 @@ class RankMemory(Struct, frozen=True, kw_only=True):
     buffer_bytes: int = 0
     device_bytes: int = 0
     growth_bytes: int = 0
+    copy_bytes: int = 0
 
 
 class MemoryPlan(Struct, frozen=True, kw_only=True):
-    """Where a node's slots go. A slot on disk is a mapped file, whose pages the kernel writes out when memory is short."""
+    """Where a node's slots go. A slot on disk is a mapped file, whose pages the kernel writes out when memory is short.
+
+    `peer_bytes` is what the copies of another node's snapshots need. They are made only if `keeps_copies` is set.
+    """
 
     ranks: tuple[RankMemory, ...]
     available_bytes: int
     slots_on_disk: int = 0
     frozen_on_disk: bool = False
+    peer_bytes: int = 0
+    keeps_copies: bool = True
 
     @property
     def state_bytes(self) -> int:
@@ -65,8 +72,13 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
 
     @property
     def host_bytes(self) -> int:
-        """The host memory of slots and gradient buffers."""
-        return self.snapshot_bytes + sum(rank.buffer_bytes for rank in self.ranks)
+        """The host memory of slots, peer copies and gradient buffers."""
+        return self.snapshot_bytes + self.keeps_copies * self.peer_bytes + self.buffer_bytes
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The host memory of gradient buffers."""
+        return sum(rank.buffer_bytes for rank in self.ranks)
 
     @property
     def device_bytes(self) -> int:
@@ -82,20 +94,24 @@ def spare_bytes(size_bytes: int) -> int:
     return size_bytes // 128 + (64 << 10)
 
 
-def plan_memory(ranks: Sequence[RankMemory], available_bytes: int) -> MemoryPlan:
-    """Keep as many slots in memory as fit. Frozen tensors move to disk first, because they are written only once.
+def plan_memory(ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: int = 0) -> MemoryPlan:
+    """Keep as many slots in memory as fit. Peer copies are given up first. Then frozen tensors move to disk, as they are written once.
 
     Args:
         ranks: The needs of each rank of the node.
-        available_bytes: Free host memory within the cgroup's limit, plus that of slots which already exist.
+        available_bytes: Free host memory within the cgroup's limit, plus that of slots and copies which already exist.
+        peer_bytes: The sum of `copy_bytes` over the ranks of the node that this one copies.
     """
     budget = available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in ranks)
-    best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes)
-    plans = [best, *(structs.replace(best, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
+    best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes, peer_bytes=peer_bytes)
+    own = structs.replace(best, keeps_copies=not peer_bytes)
+    plans = [best, own, *(structs.replace(own, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
     return next((plan for plan in plans if plan.host_bytes <= budget), plans[-1])
 
 
-def rank_memory(items: Sequence[Item], future: Sequence[Item], *, rank: int, replicas: Replicas, gradient_bytes: int) -> RankMemory:
+def rank_memory(
+    items: Sequence[Item], future: Sequence[Item], *, rank: int, replicas: Replicas, gradient_bytes: int, remote: Replicas | None = None
+) -> RankMemory:
     """Compute one rank's needs with the same layout code that takes snapshots. Meta tensors count as being on an accelerator.
 
     Args:
@@ -104,6 +120,7 @@ def rank_memory(items: Sequence[Item], future: Sequence[Item], *, rank: int, rep
         rank: Its global rank.
         replicas: The ranks of its node that hold the same tensors.
         gradient_bytes: The size of its gradient buffers.
+        remote: The ranks of other nodes that hold the same tensors, or None if no peer copies are made.
     """
     state = [*items, *future]
     others = left_to_others(state, rank, replicas)
@@ -111,12 +128,14 @@ def rank_memory(items: Sequence[Item], future: Sequence[Item], *, rank: int, rep
     index = plan_slot(state, elsewhere=others | {item.piece for item in frozen})
     largest = max((item.nbytes for item in items if not _is_on_host(item)), default=0)
     trained = [item for item in items if item.piece.kind == "parameter"]
+    copied = [] if remote is None else [item for item in state if item.piece not in others and not _has_replica(item, remote)]
     return RankMemory(
         slot_bytes=slot_bytes(index) + len(future) * _INDEX_BYTES_PER_MOMENT,
         frozen_bytes=slot_bytes(plan_slot(frozen)) if frozen else 0,
         buffer_bytes=0 if largest else gradient_bytes,
         device_bytes=gradient_bytes + WORK_BLOCKS * min(largest, BLOCK_BYTES) if largest else 0,
         growth_bytes=sum(item.nbytes for item in (*future, *trained) if _is_on_host(item)),
+        copy_bytes=sum(item.nbytes * (1 if is_frozen(item) else NUM_SLOTS) for item in copied),
     )
 
 
@@ -136,6 +155,10 @@ def tensor_item(pointer: str, tensor: torch.Tensor, kind: str) -> Item:
     local, box = sharded.local(tensor), sharded.box_of(tensor)
     piece = Piece(pointer=pointer, dtype=tensors.name_of(local.dtype), shape=tuple(local.shape), kind=kind)
     return Item(piece if box is None else structs.replace(piece, offsets=box.offsets, global_shape=tuple(tensor.shape)), local)
+
+
+def _has_replica(item: Item, remote: Replicas) -> bool:
+    return item.piece.scope == "logical" and not item.is_partial and bool(remote.shards if item.piece.offsets else remote.whole)
 
 
 def _is_on_host(item: Item) -> bool:

@@ -33,7 +33,7 @@ from tests.rigs.fake_trainer import (
 from unbroken.agent.channel import address, connect, log_path
 from unbroken.core import messages as m
 from unbroken.core.limits import LINGER_S
-from unbroken.core.records import EventRecord
+from unbroken.core.records import Best, EventRecord, Keep
 
 
 @pytest.fixture
@@ -141,6 +141,20 @@ def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str
         assert steps(directory) == [1, 3]
         shut(directory)
         assert events_of(directory, 0)["memory_only"].step == 2
+
+
+def test_with_keep_best_no_snapshot_is_overtaken(directory: str) -> None:
+    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.3))"):
+        job = FakeJob(directory, 3)
+        job.start(rules=m.Rules(keep=Keep(newest=9, best=Best(metric="val_loss", largest=False, num=1))))
+        for rank in job.ranks:
+            rank.need_slots(num=4)
+        for _ in range(3):
+            job.train(1)
+            job.snapshot()
+        job.committed()
+        assert steps(directory) == [1, 2, 3]
+        shut(directory)
 
 
 def test_memory_that_cannot_be_had_is_an_error_with_a_remedy(directory: str) -> None:

@@ -120,7 +120,7 @@ def test_another_error_is_not_taken_for_that(tmp_path: Path, monkeypatch: pytest
         write(tmp_path / "file", [b"x"])
 
 
-@pytest.mark.parametrize("how", ["alone", "one of two workers", "off the page", "off the block"])
+@pytest.mark.parametrize("how", ["alone", "cached", "one of two workers", "off the page", "off the block"])
 def test_a_read_past_the_cache_gives_whole_pages_or_nothing(folder: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2" if how == "one of two workers" else "1")
     data = os.urandom((1 << 20) + 5000)
@@ -129,6 +129,9 @@ def test_a_read_past_the_cache_gives_whole_pages_or_nothing(folder: Path, how: s
     target = memoryview(mmap.mmap(-1, 2 << 20))[64 if how == "off the page" else 0 :][: len(data) - offset]
     fd = os.open(folder / "read", os.O_RDONLY)
     try:
+        if how != "cached":
+            os.fsync(fd)
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         with past_cache(fd) as read_pages:
             count = read_pages(offset, target)
     finally:

@@ -7,10 +7,12 @@ from functools import partial
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 
 from tests.rigs.step_rank import stack_of
+from unbroken.state.flatten import Item
 from unbroken.state.freeze import Replicas
 from unbroken.training.memory_plan import RankMemory, future_moments, plan_memory, rank_memory, tensor_item
 
@@ -31,6 +33,23 @@ def test_the_slots_planned_before_the_first_step_fit_afterwards(make: Callable[.
     model(torch.ones(1, 30)).sum().backward()
     optimizer.step()
     assert sizes() == pytest.approx(planned, abs=16 << 10)
+
+
+@pytest.mark.parametrize(("remote", "copied"), [(None, 0), (Replicas((8,), (8,)), 0), (Replicas((8,), ()), 3), (Replicas((), ()), 5)])
+def test_a_peer_copies_only_what_no_other_node_holds(remote: Replicas | None, copied: int) -> None:
+    def item(pointer: str, kind: str, **shard: tuple[int]) -> Item:
+        found = tensor_item(pointer, torch.empty(GIB // 4, device="meta"), kind)
+        return Item(replace(found.piece, **shard), found.data)
+
+    shard = {"offsets": (0,), "global_shape": (GIB,)}
+    items = [item("/whole", "parameter"), item("/shard", "parameter", **shard), item("/base", "frozen", **shard)]
+    assert rank_memory(items, [], rank=0, replicas=Replicas((0,), (0,)), gradient_bytes=0, remote=remote).copy_bytes == copied * GIB
+
+
+@pytest.mark.parametrize(("available", "host", "keeps_copies"), [(60, 40, True), (40, 20, False)])
+def test_peer_copies_are_given_up_before_a_slot_moves_to_disk(available: int, host: int, keeps_copies: bool) -> None:
+    plan = plan_memory([RankMemory(slot_bytes=10 * GIB)], available * GIB, peer_bytes=20 * GIB)
+    assert (plan.host_bytes // GIB, plan.keeps_copies, plan.disk_bytes) == (host, keeps_copies, 0)
 
 
 def test_a_frozen_base_on_the_meta_device_counts_once_for_eight_replicas() -> None:

@@ -186,7 +186,7 @@ def _cut(vector: Sequence[torch.Tensor], offset: int, size: int, name: str = "",
     return found or [vector[0][:0]]
 
 
-def _tensor(vector: Sequence[torch.Tensor], shape: Sequence[int]) -> DeferredTensor:
+def _tensor(vector: Sequence[torch.Tensor], shape: Sequence[int]) -> torch.Tensor:
     """Return the tensor at the start of a vector. Reading a box copies only its rows."""
     row = math.prod(shape[1:])
 

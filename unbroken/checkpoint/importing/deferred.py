@@ -24,7 +24,7 @@ class DeferredTensor(torch.Tensor):
     _read: Callable[[Box], torch.Tensor]
 
     def __new__(cls, shape: Sequence[int], dtype: torch.dtype, read: Callable[[Box], torch.Tensor]) -> DeferredTensor:
-        made: DeferredTensor = torch.Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=dtype, device="cpu")
+        made: DeferredTensor = torch.Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=dtype, device=torch.device("cpu"))
         made._read = read
         return made
 

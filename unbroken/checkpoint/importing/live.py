@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import printable, short_name
@@ -30,7 +31,7 @@ from unbroken.state import local_shards, sharded
 from unbroken.state.restore import differences, load_into, load_optimizer
 from unbroken.state.tensors import host_bytes
 from unbroken.state.training_state import TrainingState
-from unbroken.state.tree import flatten, view
+from unbroken.state.tree import flatten
 
 _MAX_LISTED = 40
 _LOOSE = frozenset({"verbose", "_is_initial", "_get_lr_called_within_step", "_initial_step"})
@@ -91,13 +92,14 @@ class _Plan:
         self.report["missing"].append(f"{part}: not in the source, starts fresh")
 
 
-def start_from(stack: TrainingState, spec: StartFrom, rank: int, below: int | None = None) -> StartReport:
-    """Load a source into the live objects of a new run. A rank of a sharded model reads only its own shards.
+def start_from(stack: TrainingState, spec: StartFrom, rank: int, *, lazy: bool = False, below: int | None = None) -> StartReport:
+    """Load a source into the live objects of a new run.
 
     Args:
         stack: The live objects.
         spec: The source, and the parts to take.
         rank: This rank, which gets its own random state.
+        lazy: Read only this rank's shards. The caller must then check the report's `damage` on all ranks.
         below: The step of an earlier report with `damage`.
 
     Returns:
@@ -107,7 +109,7 @@ def start_from(stack: TrainingState, spec: StartFrom, rank: int, below: int | No
         LayoutMismatch: It names every mismatch, and the live objects are unchanged. See `open_source` for other errors.
     """
     sharded.reshard(stack.parts.models)
-    foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=stack.is_sharded, below=below)
+    foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=lazy, below=below)
     try:
         return _load(stack, foreign, spec, rank)
     except Damaged as error:
@@ -151,7 +153,8 @@ def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
         plan.report["notes"].append(
             f"the source stood at {told}; this run counts its own steps from 0, and its data begin at the beginning"
         )
-    return StartReport(source=spec.source, format=foreign.format, step=foreign.step, root=foreign.root, lost=foreign.lost, **plan.report)
+    report = StartReport(source=spec.source, format=foreign.format, step=foreign.step, root=foreign.root, lost=foreign.lost)
+    return replace(report, **plan.report)
 
 
 def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
@@ -307,10 +310,12 @@ def _own_pieces(stack: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple
     boxes = stack.shares(item.piece for item in items)
     pieces: dict[str, tuple[Piece, Buffer]] = {}
     for item in items:
-        piece, data, box = item.piece, item.data, boxes.get(item.piece.pointer)
-        if isinstance(data, torch.Tensor):
-            data = host_bytes(deferred.get(data.data_ptr(), data)[(box or whole(piece.shape)).slices(whole(piece.shape))])
-        pieces[piece.pointer] = piece if box is None else shard_piece(piece, box), data if isinstance(data, memoryview) else view(item)
+        piece, box = item.piece, boxes.get(item.piece.pointer)
+        if isinstance(item.data, bytes):
+            pieces[piece.pointer] = piece, item.data
+        else:
+            part = deferred.get(item.data.data_ptr(), item.data)[(box or whole(piece.shape)).slices(whole(piece.shape))]
+            pieces[piece.pointer] = piece if box is None else shard_piece(piece, box), host_bytes(part)
     return pieces
 
 

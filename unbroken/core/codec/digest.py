@@ -6,7 +6,6 @@ therefore be hashed separately, and a chunk that holds a whole piece has that pi
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Sequence
 
 from blake3 import blake3
@@ -43,12 +42,8 @@ def digest(data: Buffer) -> str:
 
 def text_digest(*parts: str | bytes) -> str:
     """Digest of a sequence of short strings, each length-prefixed so that no two sequences collide."""
-    hasher = blake3()
-    for part in parts:
-        raw = part.encode() if isinstance(part, str) else part
-        hasher.update(struct.pack("<Q", len(raw)))
-        hasher.update(raw)
-    return hasher.hexdigest()
+    encoded = [part.encode() if isinstance(part, str) else part for part in parts]
+    return blake3(b"".join([len(raw).to_bytes(8, "little") + raw for raw in encoded])).hexdigest()
 
 
 def _root(tag: bytes, pieces: Iterable[tuple[Piece, str]]) -> str:

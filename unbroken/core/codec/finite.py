@@ -13,8 +13,8 @@ import numpy as np
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 
-_BLOCK_BYTES = 256 << 10
-"""Each block is read twice, so it must fit in a core's cache."""
+_BLOCK_BYTES = 1 << 20
+"""Each block is read twice, so it must fit in the CPU's cache. With smaller ones, the calls cost more than the scan."""
 
 NUMBERS_ONLY = frozenset({"parameter", "optimizer_state"})
 """Kinds of pieces in which infinity is an error. Buffers and frozen parameters may hold it, for example as an attention mask."""
@@ -77,7 +77,7 @@ def _largest(data: Buffer, width: int) -> int:
     sign, count = 1 << (8 * width - 1), _BLOCK_BYTES // width
     worst = 0
     for start in range(0, len(signed), count):
-        positive = int(signed[start : start + count].max())
-        negative = int(unsigned[start : start + count].max()) - sign
+        positive = int(np.maximum.reduce(signed[start : start + count]))
+        negative = int(np.maximum.reduce(unsigned[start : start + count])) - sign
         worst = max(worst, positive, negative)
     return worst

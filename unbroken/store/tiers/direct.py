@@ -1,13 +1,13 @@
 """Write and read large files with O_DIRECT, bypassing the page cache, which allocates and copies every page.
 
 Writing 706 MB takes 0.53 s of CPU time through the cache and 0.37 s in aligned blocks, or less if large parts are already aligned and need
-no copy. A verified load takes 0.83 s and 0.64 s. On two cores its wall time is the same either way, and a second load is slower (0.66 s
-instead of 0.48 s) because nothing is cached.
+no copy. A verified load takes 0.83 s and 0.64 s. Pages that are already in the cache are read from there.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -24,6 +24,8 @@ BLOCK_BYTES = 8 << 20
 
 REFER_BYTES = 256 << 10
 """Parts of at least this size are written without a copy, if they are page-aligned in memory and in the file."""
+
+_libc = ctypes.CDLL(None)
 
 
 class BlockWriter:
@@ -116,7 +118,7 @@ class BlockWriter:
 def past_cache(fd: int) -> Iterator[ReadInto]:
     """Yield a function that reads whole pages with O_DIRECT. It returns 0 if the caller should use an ordinary read instead.
 
-    That is the case if O_DIRECT is unavailable, or other workers on this host read the same file and would benefit from the cache.
+    That is the case if O_DIRECT is unavailable, the pages are cached, or other workers on this host would benefit from caching them.
     """
     try:
         direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
@@ -127,6 +129,8 @@ def past_cache(fd: int) -> Iterator[ReadInto]:
     def read_into(offset: int, view: memoryview) -> int:
         whole = len(view) // mmap.PAGESIZE * mmap.PAGESIZE
         if whole < REFER_BYTES or offset % mmap.PAGESIZE or _address(view) % mmap.PAGESIZE or _is_shared():
+            return 0
+        if _is_cached(fd, offset, whole):
             return 0
         with contextlib.suppress(OSError):  # safe: what is not read here is read as usual, which says what is wrong
             return os.preadv(direct, [view[:whole]], offset)
@@ -141,6 +145,14 @@ def past_cache(fd: int) -> Iterator[ReadInto]:
 def _is_shared() -> bool:
     """Return True if the launcher runs several workers on this host."""
     return os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
+
+
+def _is_cached(fd: int, offset: int, size: int) -> bool:
+    """Return True if these whole pages of a file are all in the page cache. Nothing is read."""
+    resident = np.zeros(size // mmap.PAGESIZE, np.uint8)
+    with contextlib.suppress(OSError, ValueError), mmap.mmap(fd, size, offset=offset, access=mmap.ACCESS_READ) as pages:
+        _libc.mincore(ctypes.c_void_p(_address(memoryview(pages))), ctypes.c_size_t(size), ctypes.c_void_p(_address(resident.data)))
+    return bool((resident & 1).all())
 
 
 def _address(view: memoryview) -> int:

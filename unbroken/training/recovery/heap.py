@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from unbroken.core.ports import environment
 from unbroken.state.flatten import Item
-from unbroken.state.tensors import empty_host
+from unbroken.state.tensors import DTYPES, empty_host
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _MMAP_BYTES = 32 << 20
@@ -31,6 +31,6 @@ def keep_heap(items: Sequence[Item]) -> None:
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
     libc.mallopt(_M_TRIM_THRESHOLD, min(size, _MAX_INT))
-    if environment("HUGE"):
-        import torch
-        [empty_host((i.nbytes,), torch.uint8) for i in trained if i.piece.kind == "parameter"]
+    # Reserve the room for the gradients in huge pages and free it at once, which halves the page faults of the first step.
+    reserved = [empty_host(item.piece.shape, DTYPES[item.piece.dtype]) for item in trained if item.piece.kind == "parameter"]
+    reserved.clear()

@@ -42,11 +42,15 @@ class Snapshots:
     Attributes:
         replicas: The ranks that share the staging with this one. By default it stages everything.
         memory: Where the slots go. By default they are in memory if the agent finds room.
+        persists_all: No snapshot that was meant for storage may be superseded, as `keep_best` requires.
+        fingerprints: The step and the fingerprints of the newest snapshot.
     """
 
     def __init__(self, link: AgentClient, clock: Clock, rank: int, world_size: int, generation: int, *, directory: str = "") -> None:
         self.replicas = Replicas((rank,), (rank,))
         self.memory = MemoryPlan(ranks=(), available_bytes=0)
+        self.persists_all = False
+        self.fingerprints: tuple[int, dict[Piece, bytes]] = (-1, {})
         self._directory = directory
         self._link = link
         self._clock = clock
@@ -54,7 +58,7 @@ class Snapshots:
         self._world_size = world_size
         self._generation = generation
         self._slots: list[Slot] = []
-        self._milestone = (-1, 0.0)  # the last one's step, and until when it is waited for
+        self._awaited_until: dict[Slot, float] = {}
         self._unpin: dict[Slot, Callable[[], object] | None] = {}
         self._frozen = FrozenSlot(rank, self._request_frozen)
         self._background: BackgroundCopy | None = None
@@ -136,7 +140,7 @@ class Snapshots:
             overlap = self._prepare(slot, items) and overlap and self._may_overlap
             self._fill(slot, index, items, staged, overlap=overlap, memory_only=memory_only)
             copied = self._clock.monotonic()
-            self._milestone = (step, copied + MILESTONE_WAIT_S) if milestone else self._milestone
+            self._awaited_until[slot] = copied + MILESTONE_WAIT_S if milestone or (self.persists_all and not memory_only) else 0.0
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
             warnings.warn(f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=3)
             return None
@@ -165,6 +169,8 @@ class Snapshots:
     def _persist_newest(self, newest: Ready) -> Taken:
         self._newest = structs.replace(newest, memory_only=False)
         self._link.send(self._newest)
+        if self.persists_all:
+            self._awaited_until[self._slots[newest.slot]] = self._clock.monotonic() + MILESTONE_WAIT_S
         return Taken(newest.step, 0.0, 0.0, 0)
 
     def _fill(
@@ -182,7 +188,9 @@ class Snapshots:
         )
 
         def finish() -> None:
-            finish_slot(slot, index, {**staged, **capture.finish()})
+            hashes = {**staged, **capture.finish()}
+            finish_slot(slot, index, hashes)
+            self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
             self._link.send(ready)
             self._newest = ready
 
@@ -205,7 +213,7 @@ class Snapshots:
             if unpin := self._unpin.pop(slot, None):
                 unpin()
             slot.close()
-        self._slots, self._newest = [], None
+        self._slots, self._newest, self._awaited_until = [], None, {}
 
     def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
         return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
@@ -227,13 +235,16 @@ class Snapshots:
         return slots
 
     def _is_awaited(self, slot: Slot) -> bool:
-        """Return True for a milestone whose outcome is unknown. It must not be overwritten, as the agent may not have held it yet.
+        """Return True for a snapshot that must reach storage and has no outcome yet. The agent may not have held it, so it must stay.
 
-        This times out: if another rank lacks the milestone, no outcome arrives until a newer snapshot, which needs this slot.
+        This times out: if another rank lacks the snapshot, no outcome arrives until a newer one, which needs this slot.
         """
-        step, until_s = self._milestone
-        is_recent = slot.milestone and slot.step == step and self._clock.monotonic() < until_s
-        return is_recent and not self._link.knows_milestone(step)
+        if self._clock.monotonic() >= self._awaited_until.get(slot, 0.0):
+            return False
+        link, snapshot = self._link, (slot.step, slot.milestone)
+        return not link.has_committed(*snapshot) and all(
+            (one.step, one.milestone) != snapshot for one in (*link.failures, *link.superseded)
+        )
 
     def _wait_for_slot(self, wait_s: float) -> Slot | None:
         end = self._clock.monotonic() + wait_s

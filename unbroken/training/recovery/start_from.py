@@ -39,8 +39,9 @@ def load_source(exchange: Exchange, stack: TrainingState, spec: StartFrom, clock
     below: int | None = None
     passed: list[str] = []
     while True:
+        load = partial(start_from, stack, spec, exchange.rank, lazy=stack.is_sharded, below=below)
         try:
-            report = within_memory(exchange, partial(start_from, stack, spec, exchange.rank, below), need_bytes, clock, name=str(below))
+            report = within_memory(exchange, load, need_bytes, clock, name=str(below))
         except NoCheckpoint as error:
             if not passed:
                 raise

@@ -12,9 +12,10 @@ import unbroken
 from tests.rigs.fake_world import fake_world
 from tests.rigs.thread_exchange import all_ranks
 from tests.unit.checkpoint.importing.test_deepspeed import REAL
-from tests.unit.checkpoint.importing.test_live import stack_of, start
+from tests.unit.checkpoint.importing.test_live import stack_of
 from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.importing.foreign import open_source
+from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import check_start_from
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.ports import SystemClock
@@ -57,7 +58,7 @@ def test_a_rank_reads_only_its_shards(tmp_path, monkeypatch, kind, rank):
     with fake_world(rank, 3):
         model = fully_shard(net(2)[0])
         optimizer, extras = torch.optim.AdamW(model.parameters()), {"ema": torch.zeros_like(model[0].weight)}
-        start(tmp_path / "source", stack_of(model, optimizer, extras=extras))
+        start_from(stack_of(model, optimizer, extras=extras), check_start_from(tmp_path / "source"), rank, lazy=True)
         pairs = [] if kind == "dcp" else [(extras["ema"], ema)]
         for live, full in zip(model.parameters(), source.parameters(), strict=True):
             pairs += [(live, full), *((optimizer.state[live][key], steps.state[full][key]) for key in ("exp_avg", "exp_avg_sq"))]

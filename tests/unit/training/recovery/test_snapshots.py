@@ -112,6 +112,21 @@ def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
     assert sorted(value_in(slot_of(agent, n)) for n in range(2)) == [4.0, 5.0]
 
 
+def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(agent: AgentEnd, snapshots: Snapshots) -> None:
+    """The agent still holds step 1 and has not seen step 2, whose slot is therefore the only one that step 3 could take."""
+    snapshots.persists_all = True
+    for step in (1, 2):
+        snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
+    first, second = (slot_of(agent, ready.slot) for ready in agent.wait_for(Ready, 2))
+    assert first.hold(2, 1)
+    with pytest.warns(SaveWarning, match="no snapshot at step 3"):
+        assert snapshots.take(state(3.0), 3, milestone=False, wait_s=1.0) is None
+    first.release()
+    agent.tell(Committed(step=1, generation=2, milestone=False, state_root="", seconds=0.0))
+    assert snapshots.take(state(3.0), 3, milestone=False, wait_s=20.0)
+    assert (value_in(first), value_in(second)) == (3.0, 2.0)
+
+
 def test_I11_a_milestone_of_which_nothing_is_told_is_given_up_at_last(agent: AgentEnd, snapshots: Snapshots) -> None:
     """Another rank has none of it, so there is nothing to be told: this rank must not stand in the way of the next snapshot."""
     clock = HandClock()
