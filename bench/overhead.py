@@ -38,7 +38,6 @@ from unbroken.cli.demo.model import ByteGPT
 
 EVERY, OFFSET = 10, 7
 BATCH, CONTEXT = 2, 128
-THREADS = 2
 
 
 class Tokens(Dataset[tuple[torch.Tensor, torch.Tensor]]):
@@ -86,7 +85,7 @@ def ours(folder: Path, depth: int, **intervals: Any) -> Iterator[dict[str, float
     model, optimizer = parts(depth)
     run = unbroken.Run(
         folder, model=model, optimizer=optimizer, data=unbroken.Batches(Tokens(), global_batch=BATCH), units=1,
-        threads=THREADS, keep=1, hang_timeout="600s", **intervals,
+        threads=torch.get_num_threads(), keep=1, hang_timeout="600s", **intervals,
     )  # fmt: skip
     began = time.perf_counter()
     for batch in run:
@@ -181,9 +180,10 @@ def main() -> None:
     parser.add_argument("--others", action="store_true")
     parser.add_argument("--in-memory", action="store_true", help="add an arm whose snapshots are not written to storage")
     parser.add_argument("--depth", type=int, default=12, help="transformer blocks, 59 MB of state each")
+    parser.add_argument("--threads", type=int, default=2, help="use fewer than the cores to leave one to the agent")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
-    torch.set_num_threads(THREADS)
+    torch.set_num_threads(options.threads)
     base = tempfile.mkdtemp(prefix="overhead-")
     try:
         json.dump(measure(Path(base), options.rounds, options.depth, options.others, options.in_memory), sys.stdout, indent=1)
@@ -198,8 +198,9 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
         arms["ours_in_memory"] = ours(base / "memory", depth, lose_at_most="1h", snapshot_every=f"{EVERY} steps")
     if with_others:
         arms |= others(base, depth)
-    for arm in arms.values():
-        next(arm), next(arm)  # the first steps, and one turn to warm up
+    for name, arm in arms.items():
+        for _ in range(1 if name == "plain" else 2):  # the first steps, and the first save
+            next(arm)
     cpu_before, began = agent_cpu_s(base / "run"), time.perf_counter()
     turns: dict[str, list[dict[str, float]]] = {name: [] for name in arms}
     for number in range(rounds):
@@ -225,7 +226,7 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
         "daemon_cpu_s_per_snapshot": cpu_s / rounds,
     }
     return {
-        "command": f"python -m bench.overhead --rounds {rounds} --depth {depth}{' --others' * with_others}{' --in-memory' * in_memory}",
+        "command": " ".join(["python -m bench.overhead", *sys.argv[1:]]),
         "machine": {
             "cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__,
             "load_before": os.getloadavg()[0], "commit": _commit(),

@@ -48,6 +48,7 @@ class SlotTable:
         self._newest_frozen: dict[int, int] = {}
         self._ids = itertools.count(1)
         self._next = 0
+        self.keeps_copies = True
 
     @property
     def total_bytes(self) -> int:
@@ -64,7 +65,7 @@ class SlotTable:
         Raises:
             UnbrokenError: There is not enough memory or disk space.
         """
-        size_bytes, num = request.size_bytes, request.num
+        size_bytes, num, self.keeps_copies = request.size_bytes, request.num, request.keeps_copies
         if request.frozen and not num:
             return [self._frozen[self._newest_frozen[rank]]] if rank in self._newest_frozen else []
         if not (0 < num <= MAX_SLOTS_PER_RANK and size_bytes >= HEADER_BYTES):

@@ -161,6 +161,7 @@ class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
         most_bytes: If set, larger slots are not reused.
         on_disk: How many of them are files in `directory`. The agent uses more files if memory is short.
         frozen: Request the write-once slot for frozen tensors. With `num` 0, the reply has the rank's current one, if any.
+        keeps_copies: The node's memory plan has room for copies of another node's snapshots.
     """
 
     size_bytes: int
@@ -168,6 +169,7 @@ class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
     spare_bytes: int = 0
     most_bytes: int | None = None
     on_disk: int = 0
+    keeps_copies: bool = True
     directory: str = ""
     frozen: bool = False
 

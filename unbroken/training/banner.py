@@ -35,6 +35,11 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
             f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
             f"{local}. This is slower. To avoid it, raise the job's memory limit"
         )
+    if not memory.keeps_copies and startup.exchange.rank == startup.start.nodes.first_rank:
+        logger.warning(
+            f"{hostname()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
+            "If that node is lost, the run resumes from storage. To avoid it, raise the job's memory limit"
+        )
     if startup.exchange.rank != 0:
         return
     config = startup.config
@@ -47,8 +52,6 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
         ranks = f"{idle} of {startup.exchange.world_size} ranks"
         logger.info(f"{ranks} have nothing to compute: units={startup.num_units} was fixed when the run was created")
     logger.info(f"{config.interval}; {describe_memory(memory)}")
-    if startup.stack.is_sharded and config.peer_mb_per_s and len(startup.start.nodes.groups) > 1:
-        logger.info(f"copies of another node's shards add up to {size(memory.snapshot_bytes + memory.disk_bytes)}, if that much is free")
     if plan.source == "fresh":
         warn_of_unsaved_plateau(startup.stack.parts)
     if config.origins:
@@ -73,7 +76,8 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
 
 def describe_memory(memory: MemoryPlan) -> str:
     """Describe the memory that the run adds on this node."""
-    parts = f"{size(memory.snapshot_bytes)} for snapshots, {size(memory.host_bytes - memory.snapshot_bytes)} for gradients"
+    parts = f"{size(memory.snapshot_bytes)} for snapshots, {size(memory.buffer_bytes)} for gradients"
+    parts += f", {size(memory.peer_bytes)} for peer copies" if memory.peer_bytes and memory.keeps_copies else ""
     text = f"adds {size(memory.host_bytes)} of host memory on this node ({parts}; {size(memory.available_bytes)} available)"
     return f"{text} and {size(memory.device_bytes)} per device" if memory.device_bytes else text
 

@@ -24,7 +24,7 @@ from unbroken.planner.tuning import AutoInterval
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.store.tiers.choose import absolute, local_folder, tier_at
-from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory
+from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
@@ -121,6 +121,7 @@ class Checkpointer:
         self._snapshots = Snapshots(
             startup.link, clock, self._rank, world_size, plan.generation, directory=local_folder(absolute(startup.directory), plan.run_id)
         )
+        self._snapshots.persists_all = startup.config.keep_best is not None
         self.reporter = Reporter(startup, plan, self._rank)
         self.evaluations = LongEvaluations()
         self._timer = EvaluationTimer(startup.watchdog.heartbeat, clock.monotonic())
@@ -153,10 +154,13 @@ class Checkpointer:
         layouts = startup.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
         future = future_moments(startup.stack.parts.optimizers.values()) if self._counters.step == 0 else []
-        own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes)
+        other_nodes = [ranks for ranks in startup.start.nodes.groups if self._rank not in ranks and startup.config.peer_mb_per_s]
+        remote = remote_replicas(self._rank, layouts, node_ranks) if other_nodes else None
+        own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes, remote=remote)
         held = startup.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
         needs = startup.exchange.share((own, available_memory_bytes() + held), tuple[RankMemory, int])
-        snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks))
+        peer_bytes = max((sum(needs[rank][0].copy_bytes for rank in ranks) for ranks in other_nodes), default=0)  # any may be the one
+        snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks), peer_bytes)
         snapshots.reserve(own.slot_bytes)
         return snapshots.memory
 

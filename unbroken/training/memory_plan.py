@@ -139,6 +139,12 @@ def rank_memory(
     )
 
 
+def remote_replicas(rank: int, layouts: Sequence[tuple[str, str]], node_ranks: Sequence[int]) -> Replicas:
+    """Return a rank's replicas on other nodes, given `layout_of` for every rank."""
+    found = Replicas.among(rank, dict(enumerate(layouts)))
+    return Replicas(*(tuple(other for other in ranks if other not in node_ranks) for ranks in found))
+
+
 def future_moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[Item]:
     """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
     found: list[Item] = []

@@ -8,13 +8,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import msgspec
 import torch
 from torch import nn
 
-from unbroken.checkpoint.importing.footprint import reader_bytes
-from unbroken.checkpoint.importing.live import start_from
-from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.cluster.control import LauncherLink, launcher_link
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused, SaveFailed, StepLost, UnbrokenError, describe
@@ -36,10 +32,11 @@ from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, tell_launcher
-from unbroken.training.recovery.collective import together, within_memory
+from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
+from unbroken.training.recovery.start_from import take_over
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.exchange import Exchange, is_world_untouched, join_world, leave_world
@@ -424,23 +421,6 @@ def _require_sharding(stack: TrainingState, exchange: Exchange, config: RunConfi
         raise Refused('reduce="ring" with a sharded model is not supported: leave it out, the default has FSDP2 reduce in a fixed order')
     require_known_sharding(stack)
     roles_of(stack, exchange)
-
-
-def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
-    """Load `start_from` into a new run, and return the plan with its origin. An existing run only gets a note that it is ignored.
-
-    All ranks read at once, as far as their host has the memory for it.
-    """
-    if plan.source != "fresh":
-        ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
-        start.notes += (ignored,) if is_first else ()
-        return plan
-    exchange = start.exchange
-    read = lambda: start_from(start.stack, spec, exchange.rank)  # noqa: E731
-    report = within_memory(exchange, read, reader_bytes(spec.source), start.clock)
-    start.origin = report.facts()
-    start.notes += tuple(report.lines())
-    return msgspec.structs.replace(plan, options=plan.options | {"started_from": start.origin})
 
 
 def rules_of(config: RunConfig) -> Rules:

@@ -24,7 +24,7 @@ from unbroken.core.records import Generation, ManifestRef, Piece, StoredPiece
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.store import paths
-from unbroken.training.memory_plan import plan_memory, rank_memory, tensor_item
+from unbroken.training.memory_plan import plan_memory, rank_memory, remote_replicas, tensor_item
 from unbroken.training.step.bucket import gradient_buffer_bytes
 from unbroken.training.step.sharded import added_device_bytes
 
@@ -139,6 +139,10 @@ def test_memory_per_device_and_per_host(job):
     print(f"device {plan.device_bytes / GB:.2f} GB, host {plan.host_bytes / GB:.1f} GB, peer copy {copied / GB:.1f} GB")
     assert sum(item.nbytes for item in job.state) / GB == pytest.approx(job.state_gb, rel=0.01)
     assert (plan.host_bytes / GB, copied / GB) == pytest.approx((job.host_gb, job.peer_gb), rel=0.01)
+    first = {rank: layout_of(job.items(rank)) for rank in ({job.shards % world_size} if job.nodes > 1 else ())}  # its next replica, if any
+    remote = remote_replicas(0, [(layouts | first).get(rank, (layouts[0][0], "")) for rank in range(world_size)], range(PER_NODE))
+    planned = rank_memory(items[0], [], rank=0, replicas=Replicas.among(0, layouts), gradient_bytes=0, remote=remote).copy_bytes
+    assert job.nodes == 1 or PER_NODE * planned == pytest.approx(2 * copied, rel=0.01)
     assert plan.device_bytes <= job.device_gb * GB and plan.disk_bytes == 0
 
 

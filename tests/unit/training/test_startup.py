@@ -208,6 +208,17 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(cap
     assert "unbroken: disk of the run: this does not fit: free space" in err
 
 
+def test_peer_copies_are_part_of_the_memory_that_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    plan = Plan(generation=0, step=0, source="fresh", options={"threads": 1})
+    announce(startup(), plan, plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=2 << 20))
+    assert (
+        "adds 7.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients, 2.0 MiB for peer"
+        in capsys.readouterr().err
+    )
+    announce(startup(), plan, plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=1 << 30))
+    assert "snapshots need 1.0 GiB of host memory, which do not fit" in capsys.readouterr().err
+
+
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
     made.config = replace(made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3"))

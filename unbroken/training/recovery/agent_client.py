@@ -271,10 +271,10 @@ class AgentClient:
         """Return True if this step or a later one was reported durable."""
         return self._newest.get(milestone, -1) >= step
 
-    def knows_milestone(self, step: int) -> bool:
-        """Return True if the outcome of this step's milestone is known. Costs 1 us."""
-        told = (failed.step for failed in (*self.failures, *self.superseded) if failed.milestone)
-        return self._newest.get(True, -1) >= step or step in told
+    def knows_outcome(self, step: int, milestone: bool) -> bool:
+        """Return True if this snapshot was committed, has failed or was superseded."""
+        failed = ((one.step, one.milestone) for one in (*self.failures, *self.superseded))
+        return self.has_committed(step, milestone) or (step, milestone) in failed
 
     def settle(self, last: tuple[int, bool] | None, timeout_s: float, *, aloud: bool) -> None:
         """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not saved.

@@ -219,7 +219,7 @@ class Snapshots:
         return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
 
     def _request(self, request: NeedSlots) -> list[Slot]:
-        answer, fds = self._link.ask(structs.replace(request, directory=self._directory), Slots)
+        answer, fds = self._link.ask(structs.replace(request, directory=self._directory, keeps_copies=self.memory.keeps_copies), Slots)
         slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
         if sum(slot.is_on_disk for slot in slots) > request.on_disk:
             logger.warning(
@@ -239,12 +239,8 @@ class Snapshots:
 
         This times out: if another rank lacks the snapshot, no outcome arrives until a newer one, which needs this slot.
         """
-        if self._clock.monotonic() >= self._awaited_until.get(slot, 0.0):
-            return False
-        link, snapshot = self._link, (slot.step, slot.milestone)
-        return not link.has_committed(*snapshot) and all(
-            (one.step, one.milestone) != snapshot for one in (*link.failures, *link.superseded)
-        )
+        is_recent = self._clock.monotonic() < self._awaited_until.get(slot, 0.0)
+        return is_recent and not self._link.knows_outcome(slot.step, slot.milestone)
 
     def _wait_for_slot(self, wait_s: float) -> Slot | None:
         end = self._clock.monotonic() + wait_s
