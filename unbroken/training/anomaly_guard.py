@@ -20,6 +20,7 @@ from unbroken.core.messages import Plan
 from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
 from unbroken.training.checkpointer import Checkpointer
+from unbroken.training.integrity.verifier import Coverage
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
@@ -42,13 +43,19 @@ class AnomalyGuard:
     """Applies the anomaly rules across generations. All ranks make the same calls and reach the same decisions.
 
     Costs 10 us per step, plus 30 us with a spike rule. A non-finite loss and each step of a careful replay cost a scan of the state and a
-    small gather.
+    small gather. It also schedules the rollbacks that `IntegrityMonitor` and steering ask for.
+
+    Attributes:
+        coverage: The state of gradient verification.
     """
 
     def __init__(self, rules: Anomalies) -> None:
         self.rules = rules
         self.gave_up = False
+        self.coverage = Coverage(0.0)
         self._back: Rollback | None = None
+        self._keeps_coverage = False
+        self._distrusted = 0
         self._doubt = False
         self._careful_until = 0
         self._planned: list[Window] = []
@@ -59,11 +66,16 @@ class AnomalyGuard:
     def enter(self, startup: Startup, counters: Counters, checkpointer: Checkpointer) -> None:
         """Attach to a new generation, at startup or after a rollback."""
         self._startup, self._counters, self._checkpointer = startup, counters, checkpointer
+        if not self._keeps_coverage:  # a new rank may have joined, and all ranks must schedule the same checks
+            self.coverage = Coverage(startup.config.verify or 0.0)
+        elif self.coverage.verified_step is not None:
+            self.coverage.verified_step = min(self.coverage.verified_step, counters.step)
+        self._keeps_coverage = False
 
     @property
     def must_go_back(self) -> bool:
         """True while a rollback is pending."""
-        return self._back is not None
+        return self._back is not None or self._distrusted > 0 or self._checkpointer.integrity.corruption is not None
 
     @property
     def checks_norm(self) -> bool:
@@ -90,6 +102,8 @@ class AnomalyGuard:
         loss = reduced.loss
         action, reason = judge(loss, watch.losses, rules)
         if loss is not None and action == "skip" and not math.isfinite(loss):  # the batch's fault, or that of the state?
+            if self._checkpointer.integrity.inspect():
+                return "rollback", ""
             found = self._poison_anywhere(self._counters)
             if found:
                 self._plan_back(Rollback(step, step - 2, f"the loss is {loss}, because {found}"))
@@ -112,16 +126,24 @@ class AnomalyGuard:
         A non-finite loss schedules a scan of the state after the update. A report of earlier non-finite state schedules a rollback.
         """
         loss = reduced.loss
-        if self._is_told(reduced) or self.rules.nan == "ignore" or loss is None or math.isfinite(loss):
+        try:
+            is_told = self._is_told(reduced)
+        except ExchangeFailed as error:
+            raise StepLost(f"the replicas could not be compared in step {self._counters.step + 1}: {error}") from error
+        if is_told or self.rules.nan == "ignore" or loss is None or math.isfinite(loss):
             return
         if self.rules.nan == "stop":
             self._give_up(f"step {self._counters.step + 1}: the loss is {loss}{_whose(reduced)}")
         self._doubt = True
 
     def _is_told(self, reduced: Reduced) -> bool:
-        """Schedule a rollback and return True if any rank reports that an earlier state was non-finite."""
+        """Schedule a rollback and return True if any rank reports that an earlier state was corrupt or non-finite."""
         step = self._counters.step + 1
         flags = reduced.facts.flags
+        self.coverage.budget = flags.verify_ppm / 1e6 or self.coverage.budget
+        self._distrusted = flags.distrusted
+        if self._checkpointer.integrity.check(flags) or self._distrusted:
+            return True
         first = flags.poisoned or (step - 1 if flags.bad_norm else 0)
         if self.rules.nan == "ignore" or not first:
             return False
@@ -159,8 +181,11 @@ class AnomalyGuard:
         A scan is due during a careful replay, before a skipped window, and after a manual update with a bad loss. `asked` forces one: after
         the final step, which no later loss would check, and when the loop waits for a checkpoint.
         """
-        if self._back is not None:  # reported during a manual update
-            return True
+        try:
+            if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):  # a manual update only schedules its rollback
+                return True
+        except ExchangeFailed as error:
+            raise StepLost(f"the replicas could not be compared after step {self._counters.step}: {error}") from error
         step, asked, self._doubt = self._counters.step, asked or self._doubt, False
         is_careful = 0 < step <= self._careful_until
         is_before_window = bool(self.passes_over(step + 1)) and not self.passes_over(step)
@@ -179,8 +204,15 @@ class AnomalyGuard:
     def go_back(self) -> tuple[Plan, Counters]:
         """Restore the newest state before the anomaly, in a new generation on all ranks. Raises GaveUp if rollbacks do not help."""
         back, startup = self._back, self._startup
-        assert back is not None
         failpoint("rollback.begin")
+        self._keeps_coverage = True
+        if (corruption := self._checkpointer.integrity.corruption) is not None:
+            self._back, self._distrusted, self.gave_up = None, 0, True  # if it raises, nothing more may be saved
+            restored = self._checkpointer.leave_corruption()
+            self.gave_up, self.coverage.full_until = False, corruption.step
+            return restored
+        if back is None:
+            return self._go_back_as_precaution()
         try:
             known = startup.link.committed
             committed = startup.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
@@ -203,10 +235,22 @@ class AnomalyGuard:
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned
         self._planned = [window for window in windows if window.last > plan.step]
-        self._back = None
+        self._back, self._distrusted = None, 0
         if startup.exchange.rank == 0:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {plan.step}")
         return plan, counters
+
+    def _go_back_as_precaution(self) -> tuple[Plan, Counters]:
+        """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
+        step, at_most, self._distrusted = self._counters.step, self._distrusted - 1, 0
+        self._checkpointer.note("rollback", step=step, reason="steering: a device has reported memory errors", at_most=str(at_most))
+        try:
+            try:
+                return self._startup.go_back(at_most)
+            except NoCheckpoint:
+                return self._startup.go_back(step)
+        except ExchangeFailed as error:
+            raise StepLost(f"the run could not roll back from step {step}: {error}") from error
 
     def _plan_back(self, back: Rollback) -> None:
         known = {(window.first, window.last) for window in self._planned}

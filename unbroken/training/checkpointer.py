@@ -20,10 +20,11 @@ from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock, position
 from unbroken.core.records import EventRecord
 from unbroken.planner.quantities import duration
-from unbroken.planner.tuning import AutoInterval
+from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval, retune
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.store.tiers.choose import absolute, local_folder, tier_at
+from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.journal_client import JournalClient
@@ -33,10 +34,11 @@ from unbroken.training.recovery.snapshots import Snapshots
 from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
 from unbroken.training.startup import Startup
+from unbroken.training.steering import Steering
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
-from unbroken.training.timing import EvaluationTimer, IntervalTuner, start_facts
+from unbroken.training.timing import EvaluationTimer, Timings, start_facts
 
 
 class SnapshotSchedule:
@@ -123,12 +125,14 @@ class Checkpointer:
         )
         self._snapshots.persists_all = startup.config.keep_best is not None
         self.reporter = Reporter(startup, plan, self._rank)
+        self.integrity = IntegrityMonitor(startup, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
         self.evaluations = LongEvaluations()
         self._timer = EvaluationTimer(startup.watchdog.heartbeat, clock.monotonic())
         interval = startup.config.interval
-        self._tuner = (
-            IntervalTuner(interval.seconds) if isinstance(interval, AutoInterval) and interval.seconds and not self._rank else None
-        )
+        self._timings = Timings()
+        steers = startup.config.steer and self._rank == 0 and startup.config.replay is None and startup.config.trial is None
+        self._steering = Steering(startup, plan, counters, self._timings) if steers else None
+        self._is_tuning = isinstance(interval, AutoInterval) and self._rank == 0 and not steers
         self._again = None if startup.config.replay is None else ReplayChecker(startup, startup.config.replay, plan.step)
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not startup.config.allow_lossy
         recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
@@ -162,6 +166,7 @@ class Checkpointer:
         peer_bytes = max((sum(needs[rank][0].copy_bytes for rank in ranks) for ranks in other_nodes), default=0)  # any may be the one
         snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks), peer_bytes)
         snapshots.reserve(own.slot_bytes)
+        self.integrity.load()
         return snapshots.memory
 
     def start(self) -> None:
@@ -176,9 +181,21 @@ class Checkpointer:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._startup.link
         due = link.take_snapshot_request() or self._pace.due_after(boundary) or self.evaluations.expected_after(boundary)
+        steering = self._steering
+        due |= steering is not None and self._steer(steering)
         if self._pace.is_behind:
             due = self._pace.catch_up(due, self._snapshots.has_room())
-        return Flags(stop, self._rank == 0 and due, link.lost is not None, link.poisoned_step)
+        snapshot_sum, replica_sum = self.integrity.terms(self._snapshots.fingerprints)
+        return Flags(
+            stop=stop,
+            snapshot_next=self._rank == 0 and due,
+            agent_lost=link.lost is not None,
+            poisoned=link.poisoned_step,
+            snapshot_sum=snapshot_sum,
+            replica_sum=replica_sum,
+            verify_ppm=steering.verify_ppm if steering else 0,
+            distrusted=steering.distrusted if steering else 0,
+        )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
         """Journal a step that all ranks applied. Raises Refused if a step of `unbroken materialize` differs from its record."""
@@ -186,8 +203,7 @@ class Checkpointer:
             self._again.stepped(self._counters.step, applied, self._startup.exchange.world_size)
         if seconds := self._timer.lap(now_s):
             self._journal.write(EventRecord(name="evaluation", step=self._counters.step, facts={"seconds": seconds}))
-        if self._tuner is not None:
-            self._tuner.stepped(now_s)
+        self._timings.ends_s.append(now_s)
         self._journal.step(self._counters.step, attempt, applied, now_s)
         self._pace.step_done()
         if self._recomputed is not None and (difference := self._recomputed.compare(self._counters.step, applied)):
@@ -306,8 +322,15 @@ class Checkpointer:
         if is_last and self._look_again(self._startup.config.is_milestone(step), wait=True):
             self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
 
+    def leave_corruption(self) -> tuple[Plan, Counters]:
+        """Give up this generation's snapshots and roll back. See `IntegrityMonitor.roll_back`."""
+        self._settle(wait=True)
+        self._unconfirmed = None
+        return self.integrity.roll_back()
+
     def leave(self) -> None:
         """Release this generation's slots and metric sinks before the process opens the next one."""
+        self._stop_steering()
         self._snapshots.close()
         self.reporter.end(complete=False)
 
@@ -317,6 +340,7 @@ class Checkpointer:
         A dead agent is replaced only at world size 1, because other ranks may not be closing. Also waits briefly for `copy_to`, except
         after a stop request, when time is short.
         """
+        self._stop_steering()
         try:
             self._settle(wait=True)
             is_alone = whole and self._startup.exchange.world_size == 1
@@ -334,6 +358,10 @@ class Checkpointer:
         finally:
             self._snapshots.close()
             self.reporter.end()
+
+    def _stop_steering(self) -> None:
+        if self._steering is not None:
+            self._steering.close()
 
     def _journal_end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
@@ -407,13 +435,27 @@ class Checkpointer:
             self._journal.captured(replace(taken, stall_s=self._clock.monotonic() - began_s))
 
     def _retune(self, stall_s: float) -> None:
-        if self._tuner is None:
-            return
         step, committed = self._counters.step, self._startup.link.committed
-        if change := self._tuner.saved(stall_s=stall_s, write_s=committed.seconds if committed else 0, step=step, restarts=self.generation):
+        self._timings.stalls_s.append(stall_s)
+        self._timings.writes_s.append(committed.seconds if committed else 0)
+        seen = self._timings.observed(step, self.generation) if self._is_tuning else None
+        if seen is not None and (change := retune(self._pace.interval.seconds or 1.0, seen)):
             self._pace.interval = Interval(seconds=change.interval_s)
             self._journal.write(EventRecord(name="retuned", step=step, facts=asdict(change)))
             logger.info(f"a snapshot every {duration(change.interval_s)} from step {step}: {change.reason}")
+
+    def _steer(self, steering: Steering) -> bool:
+        """Apply and journal a finished decision, if there is one. Returns True if it asks for a snapshot."""
+        if (taken := steering.take()) is None:
+            return False
+        (decision, is_new), given, before = taken, self._startup.config.interval, self._pace.interval
+        longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
+        self._pace.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
+        if is_new:
+            self._journal.write(EventRecord(name="steered", step=self._counters.step, facts=asdict(decision)))
+            if self._pace.interval != before or decision.snapshot or decision.distrusted:
+                logger.info(f"steering at step {self._counters.step}: {decision.reason}")
+        return is_new and decision.snapshot
 
     def _look_again(self, milestone: bool, *, wait: bool) -> bool:
         """Check for an agent failure at the final boundary, which no later step would reveal. Returns True if a new agent took over.

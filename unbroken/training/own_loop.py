@@ -347,7 +347,7 @@ class OwnLoop:
         """Record an optimizer step. Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.
 
         Raises:
-            StepLost: Another rank has failed.
+            StepLost: Another rank has failed, or the replicas differ.
             GaveUp: An earlier state was non-finite.
         """
         self._require_open()
@@ -374,6 +374,7 @@ class OwnLoop:
         self._session.heartbeat.done()
         self._session.heartbeat.mark(Phase.OUTSIDE)  # the framework's evaluations and saves may take any time
         failpoint("step.applied")
+        self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
             self._give_up(self._session.startup.link.poison or "an earlier state was not finite")
 
@@ -410,6 +411,8 @@ class OwnLoop:
             return
         self._require_open()
         self._boundary_open = False
+        if last and self.completed:  # no later step would carry the comparison
+            self._require_intact(self._session.checkpointer.integrity.inspect)
         if (last or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
             found = first_poison(self._session.startup.pieces(self._session.counters))
             if found:
@@ -460,6 +463,18 @@ class OwnLoop:
             step = self.completed + (not self._boundary_open)
             warnings.warn(f"step {step} was left half-way: what it did is not saved", SaveWarning, stacklevel=4)
         return not self._is_inside
+
+    def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:
+        """After a corruption, discard the suspect snapshots and raise StepLost, because only a restart can rewind the loop."""
+        try:
+            if not finds_corruption():
+                return
+        except ExchangeFailed as error:
+            raise StepLost(f"the replicas could not be compared after step {self.completed}: {error}") from error
+        self._is_inside = self._gave_up = True
+        self._boundary_open = False
+        plan, _ = self._session.checkpointer.leave_corruption()
+        raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {plan.step}")
 
     def _give_up(self, why: str) -> NoReturn:
         self._is_inside = self._gave_up = True  # nothing of it may be saved

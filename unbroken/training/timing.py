@@ -1,4 +1,4 @@
-"""The measurements that a training process takes for the time ledger and for `lose_at_most="auto"`."""
+"""The measurements that a training process takes for the time ledger, `lose_at_most="auto"` and steering."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections import deque
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment
-from unbroken.planner.tuning import Observed, Retuned, retune
+from unbroken.planner.tuning import Observed
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.startup import Startup
 
@@ -50,31 +50,22 @@ class EvaluationTimer:
         return pause_s if 0 < step_s < pause_s and pause_s > MIN_PAUSE_S else marked_s
 
 
-class IntervalTuner:
-    """Collects recent stalls and step times, and asks the planner for the interval."""
+class Timings:
+    """The recent step times, snapshot stalls and checkpoint writes. Another thread may call `observed`."""
 
-    def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
-        self._stalls_s: deque[float] = deque(maxlen=9)
-        self._writes_s: deque[float] = deque(maxlen=9)
-        self._ends_s: deque[float] = deque(maxlen=64)
+    def __init__(self) -> None:
+        self.stalls_s: deque[float] = deque(maxlen=9)
+        self.writes_s: deque[float] = deque(maxlen=9)
+        self.ends_s: deque[float] = deque(maxlen=64)
 
-    def stepped(self, now_s: float) -> None:
-        """Record the end of a step."""
-        self._ends_s.append(now_s)
-
-    def saved(self, *, stall_s: float, write_s: float, step: int, restarts: int) -> Retuned | None:
-        """Record a snapshot. Returns the new interval if it should change."""
-        self._stalls_s.append(stall_s)
-        self._writes_s.append(write_s)
-        if len(self._stalls_s) < _MIN_STALLS or len(self._ends_s) < 2:
+    def observed(self, step: int, restarts: int, *, min_stalls: int = _MIN_STALLS) -> Observed | None:
+        """Return the medians, or None while too little has been measured."""
+        stalls_s, writes_s, ends_s = list(self.stalls_s), list(self.writes_s), list(self.ends_s)
+        if len(stalls_s) < min_stalls or len(ends_s) < 2:
             return None
-        step_s = statistics.median(after - before for before, after in itertools.pairwise(self._ends_s))
-        stall_s, write_s = statistics.median(self._stalls_s), statistics.median(self._writes_s)
-        seen = Observed(stall_s=stall_s, write_s=write_s, step_s=step_s, restarts=restarts, trained_s=step * step_s, nodes=_nodes())
-        if change := retune(self._interval_s, seen):
-            self._interval_s = change.interval_s
-        return change
+        step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s))
+        stall_s, write_s = statistics.median_low(stalls_s), statistics.median(writes_s or [0.0])
+        return Observed(stall_s=stall_s, write_s=write_s, step_s=step_s, restarts=restarts, trained_s=step * step_s, nodes=_nodes())
 
 
 def _nodes() -> int:
