@@ -237,7 +237,7 @@ class Coordinator(NodeAgent):
             self._copier.finish()
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
         facts["members"] = sorted([*self._server.ranks, *self._followers.ranks])
-        facts["rank_times"] = self._watchdog.rank_times()
+        facts["rank_times"], facts["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
         client.send(
             m.StatusReply(
                 phase=self._registry.phase,

@@ -119,6 +119,10 @@ class JobState(Struct, frozen=True, kw_only=True):
         """Return a launcher's node index, or None if it has no ranks."""
         return next((index for index, member in enumerate(self.members) if member.id == launcher), None)
 
+    def needs(self, node: NodeState) -> bool:
+        """Return True if the workers must reach a step boundary before this launcher leaves. A change of leader restarts them."""
+        return self.index_of(node.id) is not None or (node.id == self.leader.id and not node.stays)
+
     def ranks_of(self, index: int) -> range:
         """Return the global ranks of a node."""
         first = sum(member.workers for member in self.members[:index])

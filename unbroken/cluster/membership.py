@@ -227,7 +227,8 @@ class Membership:
 
     def _reason_to_resize(self, waiting: list[_Node], *, is_training: bool) -> str:
         states = [node.state for node in self._members.values()]
-        if leaving := next((state for state in states if state.is_leaving), None):
+        leader = [] if self._own.state.stays else [self._own.state]  # it may have no ranks, as after a drain
+        if leaving := next((state for state in (*states, *leader) if state.is_leaving), None):
             return f"{leaving} leaves the job"
         if not is_training or self._asked_to_end():
             return ""

@@ -43,13 +43,10 @@ class MultiNodeAgent(ElasticAgent):
         self._detected_s: float | None = None
         self._meeting.publish(stays=around.links is not None)
 
-    def drain(self, reason: str) -> None:
-        """Give this node's ranks away at a step boundary, as soon as the job can do without it. "" cancels. Safe in any thread."""
-        self._meeting.publish(drain=reason)
-
-    def publish(self, **changes: Any) -> None:
-        """Change fields of this launcher's `NodeState`. Safe in any thread."""
-        self._meeting.publish(**changes)
+    @property
+    def meeting(self) -> Rendezvous:
+        """The connection to the job. Other threads may `peek` and `publish`."""
+        return self._meeting
 
     def exit_code(self) -> int:
         return self._job.exit_code
@@ -94,6 +91,8 @@ class MultiNodeAgent(ElasticAgent):
         if not is_finished or self._pause_until_s is not None:
             self._end_strays()
         self._close_attempt()
+        if self._meeting.node.drain and self._meeting.node.index == 0 and self._pause_until_s is not None:
+            self._around.monitor.dismiss()  # this launcher stays, and its coordinator would keep the run's lease from the next one
         self._pause_until_s = None
         self._publish_progress()
         if self._meeting.node.index == 0:
@@ -161,7 +160,7 @@ class MultiNodeAgent(ElasticAgent):
                 elif now_s - reached_s >= LOOK_INTERVAL_S:
                     self._say_once(f"waiting up to {timeout_s:g} s for node 0 at {endpoint}")
                 is_late = job is None or now_s > (self._kill_at_s or began_s + self._around.grace_s)
-                if node.is_leaving and (is_late or job is None or job.phase == "gathering" or job.index_of(node.id) is None):
+                if node.is_leaving and (is_late or job is None or job.phase == "gathering" or not job.needs(node)):
                     return _ended(128 + node.signal, f"{signal.Signals(node.signal).name}: {node} has left the job, which is not finished")
                 if node.signal and is_late:
                     return _ended(0 if node.status == "finished" else 128 + node.signal, "asked to end, and other nodes have not ended")

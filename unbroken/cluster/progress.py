@@ -15,7 +15,9 @@ from msgspec import Struct
 
 from unbroken.agent.channel import Channel, connect
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import Bye, Error, Hello, Message, Note, Status, StatusReply, Welcome
+from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.messages import Bye, Dismiss, Error, Hello, Message, Note, Status, StatusReply, Welcome
+from unbroken.core.os import pidfd, wait_any
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -61,6 +63,7 @@ class ProgressMonitor:
     def __init__(self, launch_file: str) -> None:
         self._launch_file = launch_file
         self._channel: Channel | None = None
+        self._agent_pid = 0
         self._told: tuple[str, str, int] | None = None
 
     @property
@@ -117,6 +120,16 @@ class ProgressMonitor:
         except WORLDS_FAULT:
             self.close()
 
+    def dismiss(self) -> None:
+        """End the agent, and wait until it has released the run. It first makes its snapshots durable."""
+        with contextlib.suppress(*WORLDS_FAULT):
+            if (channel := self._reach()) is not None:
+                channel.send(Dismiss(keeper_pid=os.getpid()))
+                _answer(channel, Dismiss)
+                with open(pidfd(self._agent_pid), "rb", 0) as process:
+                    wait_any([process.fileno()], REPLY_TIMEOUT_S)
+        self.close()
+
     def close(self) -> None:
         """Disconnect. A later call reconnects."""
         channel, self._channel = self._channel, None
@@ -136,7 +149,7 @@ class ProgressMonitor:
         self._told = told
         self._channel = connect(told[0], False, told[1], told[2])
         self._channel.send(Hello(role="launcher", pid=os.getpid()))
-        _answer(self._channel, Welcome)
+        self._agent_pid = _answer(self._channel, Welcome).pid
         return self._channel
 
 

@@ -80,6 +80,10 @@ class Rendezvous:
         is_lost = isinstance(role, FollowerRole) and (role.is_closed or self.clock.monotonic() - role.heard_s > self._timeouts.node_s)
         return None if is_lost and not _has_ended(role.job) else role.job
 
+    def peek(self) -> JobState | None:
+        """Return the last state that was received. Unlike `job`, this leaves `fd` readable, so any thread may call it."""
+        return self._role.job
+
     def publish(self, **changes: Any) -> None:
         """Change fields of this launcher's state."""
         with self._publishing:

@@ -165,3 +165,15 @@ def test_a_drained_node_is_replaced_but_never_takes_the_job_below_its_minimum():
     assert job.run(3).failure is None and job.order == ["a", "d", "c"]
     job.set("c", drain="too hot")
     assert job.run(60).round == 1
+
+
+def test_a_healthy_spare_goes_first_and_a_drained_leader_leaves_at_a_step_boundary():
+    job = Job("abcde", has_spares=True)
+    job.set("d", risk=1)
+    job.set("a", drain="ECC errors")
+    assert job.run(3).leader.id == "a" and job.order == ["e", "b", "c"]
+    job.set("a", signal=15, is_leaving=True)
+    job.run(1)
+    job.exited.add("a")
+    state = job.run(4)
+    assert (state.phase, state.round, state.failure, job.order) == ("running", 2, None, ["e", "b", "c"])
