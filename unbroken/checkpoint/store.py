@@ -16,7 +16,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any
 
-from unbroken.checkpoint import reader
+from unbroken.checkpoint import reader, scratch
 from unbroken.checkpoint.background import Background
 from unbroken.checkpoint.replication import copies_of
 from unbroken.checkpoint.staging import Buffers, CopyFailed, Staging
@@ -35,7 +35,7 @@ from unbroken.store.copies.copying import Cadence
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Part, Repository, naming
-from unbroken.store.tiers.choose import name_of, tier_at
+from unbroken.store.tiers.choose import absolute, name_of, tier_at
 
 _MAX_STEP = 10**12 - 1
 
@@ -116,9 +116,12 @@ class Store:
         self._keep = rules({"keep": keep, "keep_every": keep_every, "keep_hours": keep_hours, "keep_best": keep_best})
         full = Interval() if full_every is None else parse_interval(full_every, "full_every", or_both=True)
         self._full_every = FullEvery(full.steps, full.seconds)
-        self._tier = tier_at(url)
+        self._given = absolute(url), check_lineage(lineage)
+        place, self._lineage = scratch.redirected(url, lineage)
+        self._tier = tier_at(place)
         self._place = name_of(self._tier)
-        self._lineage = check_lineage(lineage)
+        self._is_scratch = scratch.is_redirected()
+        copy_to = None if self._is_scratch else copy_to
         often = Interval() if copy_every is None else parse_interval(copy_every, "copy_every")
         self._copies = copies_of(self._tier, self._lineage, copy_to, Cadence(often.steps, often.seconds), keep=as_int(copy_keep))
         self._saving: CheckpointWriter | None = None
@@ -167,7 +170,7 @@ class Store:
         base = self._base(saving, step)
         staging = self._buffer()
         loaded_root = self._loaded.state_root if self._loaded is not None else ""
-        save = _Save(step, bool(milestone), base, loaded_root, logged, staging, staging.place(items))
+        save = _Save(step, bool(milestone) or self._is_scratch, base, loaded_root, logged, staging, staging.place(items))
         self._in_flight.append(save)
         try:
             self._background.submit(lambda: self._write(saving, save))  # begins with what has been copied
@@ -210,7 +213,8 @@ class Store:
         self._background.join(DRAIN_TIMEOUT_S)
         self._arrive()
         with naming(self._place):
-            repository = Repository.open(self._tier, self._lineage)
+            source, lineage = scratch.load_source(*self._given)
+            repository = Repository.open(tier_at(source) if self._is_scratch else self._tier, lineage)
 
             def use(commit: CommitEntry) -> Any:
                 if into is None:

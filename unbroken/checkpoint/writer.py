@@ -50,10 +50,10 @@ def require_kind(repository: Repository, kind: str) -> None:
         raise Refused(_foreign(name_of(repository.tier), there, kind))
 
 
-def refuse_trial() -> None:
-    """Raise Refused under `unbroken check`, whose trial runs must not write to the script's own folders."""
-    if trial_in_force() is not None:
-        raise Refused("unbroken check covers Run, follow and the callbacks. It does not let a script write a Store or a DCP checkpoint")
+def _require_scratch(tier: Tier) -> None:
+    """Raise Refused if a script under `unbroken check` would write outside its scratch folders."""
+    if (trial := trial_in_force()) is not None and not name_of(tier).startswith(trial.stores):
+        raise Refused(f"unbroken check does not let the script write to {name_of(tier)}: run this part of it separately")
 
 
 class DiskSaveFailed(SaveFailed, OSError):
@@ -124,7 +124,7 @@ class CheckpointWriter:
 
         Raises Fenced, ForeignFolder, NewerFormat or OSError, and NoCheckpoint if the log has lost its commits.
         """
-        refuse_trial()
+        _require_scratch(tier)
         Repository.exists(tier)  # a foreign folder must not get so much as a lock file from us
         if lineage != paths.MAIN:
             Repository.open(tier, lineage)  # nor a lineage that was never begun

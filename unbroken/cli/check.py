@@ -10,7 +10,7 @@ from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print
 
 ADVICE = {
     "lost-state": "Two resumes agree with each other, so some state is not saved. Look for counters, iterators and generators that change "
-    "during training, and pass them in extras=.",
+    "during training, and pass them in extras=, or add them to the state that the script saves.",
     "nondeterministic": "Two resumes from one checkpoint differ too. Call torch.use_deterministic_algorithms(True), and seed every "
     "generator, including the one that builds or splits the dataset.",
 }
@@ -24,7 +24,8 @@ def command(
 ) -> None:
     """Train a few steps with and without a restart, and name what differs. Exits with 1 if anything does.
 
-    The script's run folder, copies and metric sinks are not touched. Files that the script itself writes in these steps are written.
+    The script's run and checkpoint folders, copies and metric sinks are not changed. Other files that it writes are written.
+    A script that uses Store or DCP runs until it has saved twice.
 
     Give these options before any torchrun flags.
     """

@@ -22,6 +22,11 @@ class Trial(Struct, frozen=True, kw_only=True):
     copies: tuple[str, ...] = ()
 
     @property
+    def stores(self) -> str:
+        """The parent of the scratch folders that stand in for those of `Store` and DCP."""
+        return f"{self.directory}.stores"
+
+    @property
     def saved_steps(self) -> tuple[int, ...]:
         return self.kill_step, self.kill_step + 1, self.last_step
 

@@ -23,6 +23,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from unbroken.checkpoint import reader as reading
+from unbroken.checkpoint import scratch
 from unbroken.checkpoint.dcp_folder import Loaded, Shared, shared
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.protocol import Receipt, Ticket
@@ -61,11 +62,12 @@ def latest(url: Url, lineage: str = MAIN_LINEAGE) -> int | None:
     Raises:
         NoCheckpoint: Checkpoints existed, but none is usable or their log is lost.
     """
+    url, lineage = scratch.redirected(url, check_lineage(lineage))
     tier = tier_at(url)
     with naming(name_of(tier)):
         if not Repository.exists(tier):
             return None
-        commit = reading.newest_plausible(Repository.open(tier, check_lineage(lineage)))
+        commit = reading.newest_plausible(Repository.open(tier, lineage))
     return commit.step if commit is not None else None
 
 
@@ -106,7 +108,7 @@ class StorageWriter(TorchStorageWriter):
         self._url = None if url is None else named(url)
         self._step = checked_step(step)
         self._keep = keep
-        self._milestone = bool(milestone)
+        self._milestone = bool(milestone) or scratch.is_redirected()
         full = Interval() if full_every is None else parse_interval(full_every, "full_every", or_both=True)
         self._full_every = FullEvery(full.steps, full.seconds)
         self._lineage = check_lineage(lineage)
@@ -196,7 +198,7 @@ class StorageWriter(TorchStorageWriter):
         return self._place or place_of(self._url, None, self._step)
 
     def _folder(self) -> Shared:
-        folder = shared(self._target().folder, self._lineage)
+        folder = shared(*scratch.redirected(self._target().folder, self._lineage))
         if self._travelled is not None and folder.loaded == Loaded():
             folder.loaded = self._travelled
         return folder
@@ -251,8 +253,9 @@ class StorageReader(TorchStorageReader):
         Raises NoCheckpoint, Damaged, Refused or ForeignFolder.
         """
         place = self._target()
+        self._origin = folder, lineage = scratch.load_source(place.folder, self._lineage)
         with naming(place.folder):
-            self._chooser = Chooser(Repository.open(tier_at(place.folder), self._lineage), place.step, self._before, lossy=self._lossy)
+            self._chooser = Chooser(Repository.open(tier_at(folder), lineage), place.step, self._before, lossy=self._lossy)
         return metadata_of(self._chooser.first.entries)
 
     def older(self) -> StorageReader | None:
@@ -288,7 +291,7 @@ class StorageReader(TorchStorageReader):
         plan, notes = match_by_name(state, plan, planner)
         warn_all([*told(state.commit, self._target().folder), *notes])
         fill(state, plan, planner, cast=self._cast)
-        shared(self._target().folder, self._lineage).loaded = Loaded(state.commit, choice.passed_over)
+        shared(*self._origin).loaded = Loaded(state.commit, choice.passed_over)
         self.loaded_step = state.commit.step
         self._chooser = None
         done: Future[None] = Future()

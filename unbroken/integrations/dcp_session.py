@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from unbroken.checkpoint.dcp_folder import out_of_order, shared
 from unbroken.checkpoint.dcp_state import DcpState
-from unbroken.checkpoint.writer import refuse_trial, require_kind
+from unbroken.checkpoint.scratch import redirected
+from unbroken.checkpoint.writer import require_kind
 from unbroken.core.errors import CheckpointWarning, Damaged, Fenced, NoCheckpoint, SaveFailed, Unreadable
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, DRAIN_TIMEOUT_S, MAX_DESCRIPTION_CHARS
 from unbroken.core.log import logger
@@ -33,7 +34,7 @@ from unbroken.state.tree import Item
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import is_object, named
+from unbroken.store.tiers.choose import is_object
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 from unbroken.training.recovery.agent_client import AgentClient, AgentLost
@@ -55,9 +56,10 @@ def session_of(folder: Url, lineage: str) -> DcpSession:
     """Return this process's session for a folder, connecting on first use. Call on all ranks."""
     if is_object(folder):
         raise ValueError("memory snapshots need a folder, not a URL. Use a folder that all nodes see, or save with dcp.StorageWriter")
-    key = os.getpid(), os.path.realpath(named(folder)), check_lineage(lineage)
+    folder, lineage = redirected(folder, check_lineage(lineage))
+    key = os.getpid(), os.path.realpath(folder), lineage
     if key not in _sessions:
-        _sessions[key] = DcpSession(os.path.abspath(named(folder)), lineage)
+        _sessions[key] = DcpSession(os.path.abspath(folder), lineage)
     return _sessions[key]
 
 
@@ -148,7 +150,6 @@ class DcpSession:
         self._unconfirmed = None
 
     def _check_folder(self) -> None:
-        refuse_trial()
         if Repository.exists(self._tier):
             require_kind(Repository.open(self._tier, self._lineage), "dcp")
 

@@ -2,11 +2,14 @@
 
 The script trains in a scratch folder, which is copied half-way. New processes resume from the copy. If they end elsewhere, a second resume
 from the same copy tells lost state, which gives the same wrong result twice, from nondeterminism, which does not.
+
+A script that saves through `Store` or DCP chooses its own steps, so the check resumes from one of those and compares the next.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,11 +21,17 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.checkpoint.archive import open as open_run
+from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed
+from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.trial import TRIAL, Trial
+from unbroken.store.paths import RUN
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000
+POLL_S = 0.1
 
 _NO_TRACKERS = {"WANDB_MODE": "disabled", "SWANLAB_MODE": "disabled", "COMET_MODE": "DISABLED", "DISABLE_MLFLOW_INTEGRATION": "TRUE"}
 _CAUSES_FIRST = ("/rng", "/extras", "/scheduler", "/model/buffers", "/model")
@@ -54,43 +63,104 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         scratch: Where to create the temporary folders. They need room for about eleven checkpoints.
 
     Raises:
-        CheckFailed: The script failed, opened no run, or ended too early.
+        CheckFailed: The script failed, saved nothing, or ended too early.
     """
     with tempfile.TemporaryDirectory(prefix="unbroken-check-", dir=scratch, ignore_cleanup_errors=True) as root:
-        whole, first, second = (os.path.abspath(os.path.join(root, name)) for name in ("whole", "resumed", "resumed-again"))
-        middle = steps // 2
+        paths = [os.path.abspath(os.path.join(root, name)) for name in ("whole", "resumed", "resumed-again")]
+        whole = Trial(directory=paths[0], kill_step=steps // 2, last_step=steps, copies=tuple(paths[1:]))
         say(f"training {steps} steps without interruption")
-        last = _train(command, Trial(directory=whole, kill_step=middle, last_step=steps, copies=(first, second)))
-        if last <= middle:
-            raise CheckFailed(f"the script ended after {last} steps, before it could be interrupted: pass a smaller --steps")
+        _train(command, whole, lambda saved: saved[-1] >= steps and any(whole.kill_step <= step for step in saved[:-1]))
+        folder = max(_folders(whole), key=lambda name: len(_saved(whole, name)), default=None)
+        if folder is None:
+            raise CheckFailed("the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback")
+        middle, last = _span(whole, folder)
+        first, second = (Trial(directory=path, kill_step=middle, last_step=last if folder else steps) for path in whole.copies)
+
+        def resume(trial: Trial) -> None:
+            if folder:
+                _copy_stores(whole, trial)
+            _train(command, trial, lambda _: max(_saved(trial, folder), default=0) >= last)
+
+        def compare(one: Trial, other: Trial) -> tuple[int | None, list[str]]:
+            return _first_difference(_path(one, folder), _path(other, folder), range(middle + 1, one.last_step + 1))
+
         say(f"resuming from step {middle} in new processes")
-        _train(command, Trial(directory=first, kill_step=middle, last_step=steps))
-        step, variables = _first_difference(whole, first, middle)
+        resume(first)
+        step, variables = compare(first, whole)
         if step is None:
             return CheckResult(verdict="exact", resumed_from=middle, last_step=last)
         say("the results differ: resuming once more, to tell lost state from nondeterminism")
-        _train(command, Trial(directory=second, kill_step=middle, last_step=steps))
-        is_repeatable = _first_difference(first, second, middle)[0] is None
+        resume(second)
+        is_repeatable = compare(first, second)[0] is None
     return CheckResult(
         verdict="lost-state" if is_repeatable else "nondeterministic", resumed_from=middle, last_step=last, step=step, variables=variables
     )
 
 
-def _train(command: Sequence[str], trial: Trial) -> int:
-    """Run the script and return its last committed step."""
+def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]], bool]) -> None:
+    """Run the script. A run stops by itself. A script that only saves is stopped once the steps of one of its folders are enough."""
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
-    launch = [sys.executable, "-m", "unbroken", "run", "--standalone", "--max-restarts", "0", *command]
-    done = subprocess.run(launch, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise CheckFailed(f"the script failed {'without' if trial.copies else 'after'} a restart:\n{done.stderr[-OUTPUT_TAIL_CHARS:]}")
-    if not Path(trial.directory).exists():
-        raise CheckFailed("the script opened no run: add unbroken.follow(), unbroken.Run or an UnbrokenCallback")
-    return max((checkpoint.step for checkpoint in open_run(trial.directory).steps()), default=0)
+    with tempfile.TemporaryFile("w+", errors="replace") as errors:
+        launch = [sys.executable, "-m", "unbroken", "run", "--standalone", "--max-restarts", "0", *command]
+        process = subprocess.Popen(launch, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors)
+        try:
+            while process.poll() is None:
+                if any(is_enough(saved) for name in _folders(trial) if name and (saved := _saved(trial, name))):
+                    return
+                SystemClock().sleep(POLL_S)
+        finally:
+            process.terminate()
+            code = process.wait()
+        if code:
+            errors.seek(0)
+            tail = errors.read()[-OUTPUT_TAIL_CHARS:]
+            raise CheckFailed(f"the script failed {'without' if trial.copies else 'after'} a restart:\n{tail}")
 
 
-def _first_difference(one: str, other: str, after: int) -> tuple[int | None, list[str]]:
+def _folders(trial: Trial) -> list[str]:
+    """Return [""] if the script has opened a run. Otherwise return the names of the folders that `Store` or DCP has written."""
+    return [""] if Path(trial.directory).exists() else sorted(path.name for path in Path(trial.stores).glob("*"))
+
+
+def _path(trial: Trial, folder: str) -> str:
+    return os.path.join(trial.stores, folder) if folder else trial.directory
+
+
+def _saved(trial: Trial, folder: str) -> list[int]:
+    """Return the committed steps of a folder in ascending order."""
+    path = _path(trial, folder)
+    return [commit.step for commit in Repository.open(DiskTier(path)).visible()] if Path(path, RUN).exists() else []
+
+
+def _span(whole: Trial, folder: str) -> tuple[int, int]:
+    """Return the step to resume from and the last one to compare. With `Store` and DCP, these are steps that the script has saved."""
+    saved = _saved(whole, folder)
+    if not folder:
+        if (last := max(saved, default=0)) <= whole.kill_step:
+            raise CheckFailed(f"the script ended after {last} steps, before it could be interrupted: pass a smaller --steps")
+        return whole.kill_step, last
+    if len(saved) < 2:
+        raise CheckFailed(f"the script saved only the steps {saved}, and the check needs two: let it save more often")
+    middle = next((step for step in saved[:-1] if step >= whole.kill_step), saved[-2])
+    return middle, next((step for step in saved if step > middle and step >= whole.last_step), saved[-1])
+
+
+def _copy_stores(whole: Trial, trial: Trial) -> None:
+    """Copy the folders of `Store` and DCP, and roll the copies back to the step at which the trial resumes."""
+    for folder in _folders(whole):
+        if kept := [step for step in _saved(whole, folder) if step <= trial.kill_step]:
+            tier = DiskTier(shutil.copytree(_path(whole, folder), _path(trial, folder), ignore=shutil.ignore_patterns(".*")))
+            kind = str(Repository.open(tier).facts.options["writer"])
+            writer = CheckpointWriter.open(tier, SystemClock(), SystemNonces(), kind=kind)
+            try:
+                writer.prepare(kept[-1], next(commit for commit in writer.repository.visible() if commit.step == kept[-1]), "")
+            finally:
+                writer.release()
+
+
+def _first_difference(one: str, other: str, steps: range) -> tuple[int | None, list[str]]:
     a, b = open_run(one), open_run(other)
-    steps_a, steps_b = ({checkpoint.step for checkpoint in run.steps() if checkpoint.step > after} for run in (a, b))
+    steps_a, steps_b = ({checkpoint.step for checkpoint in run.steps() if checkpoint.step in steps} for run in (a, b))
     for step in sorted(steps_a & steps_b):
         diff = a.diff(b, step, step)
         journal = {name: at for name, at in (("batch", diff.journal.samples), ("loss", diff.journal.losses)) if at is not None}
