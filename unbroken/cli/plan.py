@@ -76,6 +76,12 @@ def _print_plan(plan: Plan) -> None:
     out.print("* Model only: unbroken cannot run this yet. Cost is that of lost time, spares and storage.\n")
     spares = f", with {plan.spares:,} spare node{'s' * (plan.spares != 1)} kept free in the cluster" if plan.spares else ""
     out.print(styled(f"Recommended: {plan.recommended}", "bold green", f"{spares}\n  {plan.command}"))
+    if memory := plan.memory_snapshots:
+        survived = "A failed worker or node" if plan.nodes > 1 else "A failed worker"
+        out.print(
+            f"\nTo write less, keep most snapshots in memory. {survived} resumes from those, and the loss of the whole job costs up to "
+            f"{duration(memory.lose_at_most_s)}. The table does not forecast this variant.\n  {memory.command}"
+        )
 
 
 def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool) -> None:

@@ -12,7 +12,7 @@ from rich.table import Table
 from unbroken.cli.output import console
 from unbroken.core.intervals import to_seconds
 from unbroken.core.records import MAIN_LINEAGE
-from unbroken.planner.quantities import to_number
+from unbroken.planner.quantities import Money, to_money, to_number
 
 if TYPE_CHECKING:
     from unbroken.planner.scenario import Scenario
@@ -27,6 +27,8 @@ PresetOption = Annotated[str, typer.Option(metavar="NAME", help="Published failu
 FromOption = Annotated[str | None, typer.Option("--from", metavar="DIR", help="Use the values measured in this run.")]
 SetOption = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Set an input that --explain lists. Repeatable.")]
 ExplainOption = Annotated[bool, typer.Option("--explain", help="Show every input and whether it is measured, published or assumed.")]
+PriceOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")]
+BudgetOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k.")]
 TotalStepsOption = Annotated[int | None, typer.Option(min=1, max=1 << 62, metavar="N", help="Length of the run, if it is not recorded.")]
 
 
@@ -49,6 +51,13 @@ def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
         return parse(text)
     except ValueError as error:
         raise ValueError(f"{option} {text[:80]!r}: {error}") from None
+
+
+def price_and_budget(price: str | None, budget: str | None) -> tuple[Money | None, Money | None]:
+    """Parse `--price` and `--budget`."""
+    if budget is not None and price is None:
+        raise ValueError("--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50")
+    return None if price is None else parsed("--price", price, to_money), None if budget is None else parsed("--budget", budget, to_money)
 
 
 def input_value(name: str, text: str) -> float:

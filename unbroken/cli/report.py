@@ -11,15 +11,14 @@ from msgspec.structs import asdict
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.core.records import MAIN_LINEAGE
-from unbroken.planner.quantities import to_money
 
 
 def command(
     directory: DirArgument,
     *,
     html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a page with a timeline.")] = None,
-    price: Annotated[str | None, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")] = None,
-    budget: Annotated[str | None, typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k.")] = None,
+    price: planning.PriceOption = None,
+    budget: planning.BudgetOption = None,
     total_steps: planning.TotalStepsOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
@@ -35,10 +34,7 @@ def command(
         from unbroken.planner.ledger import read_ledger
         from unbroken.store.paths import RUN
 
-        if budget is not None and price is None:
-            raise ValueError("--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50")
-        per_hour = None if price is None else planning.parsed("--price", price, to_money)
-        limit = None if budget is None else planning.parsed("--budget", budget, to_money)
+        per_hour, limit = planning.price_and_budget(price, budget)
         if not Path(directory, RUN).expanduser().exists() and (launches := read_launches(directory)):
             ledger = ledger_of(launches)
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import Counter
 from statistics import median
 from typing import TYPE_CHECKING, Annotated
@@ -12,25 +13,34 @@ from msgspec.structs import asdict
 
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import MAIN_LINEAGE
-from unbroken.planner.quantities import duration
+from unbroken.planner.quantities import Money, duration
 
 if TYPE_CHECKING:
     from unbroken.health.job.reports import JobHealth
+    from unbroken.planner.budget import Cost
     from unbroken.planner.status import Status
+    from unbroken.store.repository import Repository
+
+COST_INTERVAL_S = 60.0
+"""The cost needs the whole journal, so `--watch` updates it only this often."""
 
 _STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "dead": "bold red"}
 
 
 def command(
     directory: DirArgument,
+    *,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C. With --json, print one line each time.")] = False,
     total_steps: planning.TotalStepsOption = None,
+    price: planning.PriceOption = None,
+    budget: planning.BudgetOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Show whether a run is alive, its progress, its nodes' health, and what a failure would lose now."""
+    """Show whether a run is alive, its progress, its nodes' health, what a failure would lose now, and its cost."""
     with errors_as_exit_codes(as_json), contextlib.suppress(KeyboardInterrupt), planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
         from unbroken.planner.status import read_status
@@ -42,20 +52,42 @@ def command(
         clock, folder = SystemClock(), name_of(repository.tier)
         if is_object(folder) and not repository.tier.list(writer_register(repository.lineage)):
             say("a copy in a bucket does not show whether the run is alive; give the run folder for that")
+        per_hour, limit = planning.price_and_budget(price, budget)
+        cost, priced_s = None, -math.inf
         while True:
             now_s = to_unix(clock.utc())
+            if per_hour is not None and (cost is None or now_s - priced_s >= COST_INTERVAL_S):
+                cost, priced_s = _cost(repository, per_hour, limit, total_steps), now_s
             health = read_health(folder, repository.lineage, now_s)
             status = read_status(repository, read_lease(folder, repository.lineage), now_s, total_steps)
             if as_json:
-                print_json(asdict(status) | {"health": health})
+                print_json(asdict(status) | {"health": health, "cost": cost})
             else:
                 _print(status, clear=watch)
+                if cost is not None:
+                    _print_cost(cost)
                 if health is not None:
                     _print_health(health, now_s)
             if not watch:
                 return
             clock.sleep(RENEW_S)
             repository.refresh()
+
+
+def _cost(repository: Repository, price: Money, budget: Money | None, total_steps: int | None) -> Cost | None:
+    from unbroken.planner.budget import cost_of
+    from unbroken.planner.ledger import read_ledger
+
+    try:
+        return cost_of(read_ledger(repository), price, budget, total_steps)
+    except NoCheckpoint:  # the run is still starting
+        return None
+
+
+def _print_cost(cost: Cost) -> None:
+    from unbroken.planner.pages import cost_lines
+
+    console().print("", *(styled(line, "bold red") if line.startswith("Warning") else line for line in cost_lines(cost)), sep="\n")
 
 
 def _print(status: Status, *, clear: bool) -> None:

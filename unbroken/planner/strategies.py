@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from unbroken.core.limits import KEEP_NEWEST, NUM_SLOTS
 from unbroken.planner.faults import spares_for
-from unbroken.planner.formulas import ETTR_FORMULA, expected_ettr
+from unbroken.planner.formulas import ETTR_FORMULA, HOUR_S, best_interval_s, expected_ettr
 from unbroken.planner.policies import MODEL_ONLY, NEED_REPLICAS, POLICIES, Policy, policy_for
 from unbroken.planner.quantities import Money
 from unbroken.planner.scenario import Scenario
@@ -24,6 +24,9 @@ FORMULAS = (
 )
 _CHAIN = 10
 """Checkpoints from one full checkpoint to the next."""
+
+_SNAPSHOTS_PER_WRITE, _MAX_LOSS_S = 10, HOUR_S
+"""With memory snapshots, `lose_at_most` is this many of the recommended intervals, up to this limit."""
 
 
 class Strategy(Struct, frozen=True, kw_only=True):
@@ -41,6 +44,14 @@ class Strategy(Struct, frozen=True, kw_only=True):
     cost: float
 
 
+class MemorySnapshots(Struct, frozen=True, kw_only=True):
+    """A variant of the recommended strategy in which most snapshots stay in memory."""
+
+    snapshot_every: int
+    lose_at_most_s: float
+    command: str
+
+
 class Plan(Struct, frozen=True, kw_only=True):
     """The strategies that fit the job, the cheapest that can be run today, and the command line that selects it."""
 
@@ -53,6 +64,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     strategies: list[Strategy]
     recommended: str
     command: str
+    memory_snapshots: MemorySnapshots | None = None
 
 
 def make_plan(scenario: Scenario, price: Money) -> Plan:
@@ -71,8 +83,21 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
         spares=spares,
         strategies=strategies,
         recommended=best.name,
-        command=_command(scenario, best),
+        command=_command(scenario, best, best.interval_s),
+        memory_snapshots=_memory_snapshots(scenario, best),
     )
+
+
+def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots | None:
+    """Snapshot at the best interval for the stall alone, and write rarely, because snapshots are skipped during a write."""
+    if strategy.name == "full" or scenario.interval_s:
+        return None
+    steps = max(1, round(best_interval_s(scenario.failures_per_s, scenario.stall_s) / scenario.step_s))
+    lose_at_most_s = min(_MAX_LOSS_S, _SNAPSHOTS_PER_WRITE * strategy.interval_s)
+    if lose_at_most_s < 2 * max(steps * scenario.step_s, scenario.write_s):
+        return None
+    command = f"UNBROKEN_SNAPSHOT_EVERY='{steps} steps' {_command(scenario, strategy, lose_at_most_s)}"
+    return MemorySnapshots(snapshot_every=steps, lose_at_most_s=lose_at_most_s, command=command)
 
 
 def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> Strategy:
@@ -112,13 +137,13 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
     )
 
 
-def _command(scenario: Scenario, strategy: Strategy) -> str:
+def _command(scenario: Scenario, strategy: Strategy, interval_s: float) -> str:
     def seconds(value: float) -> str:
         return f"{math.ceil(value)}s" if value >= 5 else f"{math.ceil(value * 1000)}ms"
 
-    words = [f"UNBROKEN_LOSE_AT_MOST={seconds(strategy.interval_s)}"]
+    words = [f"UNBROKEN_LOSE_AT_MOST={seconds(interval_s)}"]
     if strategy.name != "full":
-        words.append(f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * strategy.interval_s)}")
+        words.append(f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}")
     words.append(f"unbroken run --nproc-per-node {min(scenario.gpus, scenario.gpus_per_node)}")
     if scenario.nodes > 1:
         size = f"{scenario.nodes}:{scenario.nodes}" if strategy.name == "barrier" else scenario.nodes  # further launchers are spares

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
+import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from typer.testing import CliRunner
 
+from tests.rigs.timed_run import TimedRun
 from unbroken import cluster
 from unbroken.cli.app import app
 from unbroken.training.config import configure
@@ -34,6 +38,33 @@ def test_the_recommended_command_line_is_accepted(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setenv(*variable.split("="))
     assert configure(None, None, {}).interval.seconds == chosen["interval_s"]
     cluster.check([*flags.split()[:-1], __file__])
+
+
+def test_the_variant_with_memory_snapshots_is_accepted_and_writes_less(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = ask("plan --gpus 16384 --set step_s=2 --set stall_s=0.1 --set write_s=100")
+    for variable in shlex.split(plan["memory_snapshots"]["command"].split(" unbroken run ")[0]):
+        monkeypatch.setenv(*variable.split("="))
+    config = configure(None, None, {})
+    assert config.interval.seconds == 1000
+    assert config.snapshot_every == pytest.approx(math.sqrt(2 * 0.1 * plan["mtbf_s"]) / 2, abs=1)
+
+
+def test_status_warns_of_the_budget_from_the_first_steps(tmp_path: Path) -> None:
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(20)
+    run.snapshot(0.5)
+    line = f"status {tmp_path} --price 450 --budget"
+    cost = ask(f"{line} 1000")["cost"]
+    assert cost["spent"] < 100 and "over budget" in cost["warning"]
+    assert cost["warning"] in CliRunner().invoke(app, f"{line} 1000".split()).output
+    assert ask(f"{line} 1M")["cost"]["warning"] is None
+
+
+def test_the_demo_without_torch_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    assert "unbroken[torch]" in ask(f"demo --dir {tmp_path}/demo", 2)["error"]["text"]
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_sweep_writes_a_plot(tmp_path: Path) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.markup import escape
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say
+from unbroken.core.errors import MissingExtra
 from unbroken.core.ports import SystemClock
 
 if TYPE_CHECKING:
@@ -29,6 +31,8 @@ def command(
 ) -> None:
     """Train a small GPT, kill it again and again, and prove that the result has the same bits as without faults."""
     with errors_as_exit_codes(as_json):
+        if find_spec("torch") is None:  # only the demo's child processes import it
+            raise MissingExtra("torch", "torch")
         from unbroken.cli.demo.main import run_demo
 
         if as_json:
