@@ -15,11 +15,13 @@ from typing import Any, Literal, NamedTuple
 import torch
 from msgspec import structs
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
 from unbroken.core.log import logger
-from unbroken.state import module_hooks, names, pointers, sharded, tensors
+from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors
 from unbroken.state.compatibility import Fit
 from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
@@ -31,6 +33,10 @@ KINDS: tuple[Kind, ...] = ("parameters", "buffers")
 Form = tuple[tuple[int, ...], torch.dtype] | None
 
 _CUSTOM, _SUMMED, _CACHES, _RANK_BUFFERS = "/model/custom_state", "/model/summed_buffers", "/caches", "/rank_buffers"
+
+Option = bool | int | float | None
+_OPTIONS = {_DropoutNd: ("p",), _NormBase: ("momentum", "track_running_stats")}
+"""Plain attributes of torch's layers that scripts schedule or freeze during training."""
 
 
 class Slot(NamedTuple):
@@ -80,6 +86,13 @@ class ModelState:
         self._transient = {name: slot for name, slot in buffers.items() if slot.attribute in slot.module._non_persistent_buffers_set}
         self._initial_attributes = {module: _scalar_attributes(module) for module in self.modules().values()}
         self._initial = {kind: {name: form_of(slot.tensor) for name, slot in self._registered(kind).items()} for kind in KINDS}
+        self._options = [
+            (name, module, option, vars(module).get(option))
+            for name, module in self.modules().items()
+            for kind, options in _OPTIONS.items()
+            if isinstance(module, kind)
+            for option in options
+        ]
         self._has_nan: set[int] = set()
         for name, buffer in self.unique("buffers").items():
             if reason := tensors.unwritable(buffer):
@@ -118,6 +131,20 @@ class ModelState:
         if len(self._with_state_dict) < len(self.models):  # under FSDP1, extra_repr() may show the size of this rank's shard
             return {name: sharded.class_name(module) for name, module in self.modules().items()}
         return {name: self._lazy[module][1] if module in self._lazy else _describe(module) for name, module in self.modules().items()}
+
+    def changed_options(self) -> dict[str, Option]:
+        """Return the dropout rates and normalization options that have changed since the script built the model."""
+        return {
+            _join(name, option): float(value) if isinstance(value, float) else value  # it may be a NumPy float
+            for name, module, option, initial in self._options
+            if isinstance(value := vars(module).get(option), Option) and value != initial
+        }
+
+    def restore_options(self, changed: Mapping[str, Option]) -> None:
+        """Restore what `changed_options` returned."""
+        for name, module, option, _ in self._options:
+            if _join(name, option) in changed:
+                setattr(module, option, changed[_join(name, option)])
 
     def items(self) -> list[Item]:
         """Return the pieces under /model, /caches and /rank_buffers."""
@@ -177,8 +204,11 @@ class ModelState:
             run_hooks: Whether to run the models' own load code.
         """
         self._drop_caches()
+        stored = {kind: [name for name, pointer in self._in_stored_order(pieces, kind) if pointer in pieces] for kind in KINDS}
+        pruning.match_pruning(self.modules(), stored["parameters"], stored["buffers"])
         for kind in KINDS:
             self._recreate(pieces, kind, transient)
+        self._restore_order(pieces)
         self._fill(pieces)
         for name, module in self._with_extra_state().items():
             module.set_extra_state(rebuild(pieces, f"/model/extra_state/{pointers.token(name)}"))
@@ -190,6 +220,7 @@ class ModelState:
         self._restore_rank_buffers(pieces)
         self.summed = set(_optional(pieces, _SUMMED))
         modules = self.modules()
+        pruning.apply_masks(modules.values())
         for name, cache in dict(_optional(pieces, _CACHES)).items():
             path, _, attribute = name.rpartition(".")
             vars(modules[path]).pop(attribute, None)
@@ -259,15 +290,23 @@ class ModelState:
                 found[name] = "/".join([f"/model/{kind}", *map(pointers.token, parts)])
         return found
 
-    def _recreate(self, pieces: Pieces, kind: Kind, transient: set[str] | None) -> None:
+    def _in_stored_order(self, pieces: Pieces, kind: Kind) -> list[tuple[str, str]]:
+        """Return the items of `_to_recreate` in the checkpoint's order, after those that it lacks."""
         wanted = self._to_recreate(pieces, kind)
+        if not wanted:
+            return []
+        builder = Builder(pieces)
+        tops = [f"/model/{kind}"] if "" in self.models else builder.children(f"/model/{kind}")
+        order = {pointer: i for i, pointer in enumerate(child for top in tops for child in builder.children(top))}
+        return sorted(wanted.items(), key=lambda item: order.get(item[1], -1))
+
+    def _recreate(self, pieces: Pieces, kind: Kind, transient: set[str] | None) -> None:
+        wanted = self._in_stored_order(pieces, kind)
         if not wanted:
             return
         builder, modules, listed = Builder(pieces), self.modules(), set(_optional(pieces, f"/model/lazy_{kind}"))
-        tops = [f"/model/{kind}"] if "" in self.models else builder.children(f"/model/{kind}")
-        order = {pointer: i for i, pointer in enumerate(child for top in tops for child in builder.children(top))}
         created: dict[str, torch.Tensor] = {}
-        for name, pointer in sorted(wanted.items(), key=lambda item: order.get(item[1], -1)):
+        for name, pointer in wanted:
             path, _, attribute = name.rpartition(".")
             module, registry = modules[path], getattr(modules[path], f"_{kind}")
             if pointer not in pieces:
@@ -283,6 +322,18 @@ class ModelState:
             if name in listed and self._initial[kind].get(name) == form_of(created[first]):
                 self._initial[kind][name] = None  # this script builds the final form at once; keep listing it
 
+    def _restore_order(self, pieces: Pieces) -> None:
+        """Give each module's parameters their stored order, which decides how a gradient norm rounds. Pruning registers them anew."""
+        builder = Builder(pieces)
+        for key, model in self.models.items():
+            top = f"/model/parameters/{pointers.token(key)}".rstrip("/")
+            position = {name: i for i, name in enumerate(builder.keys(top))} if top in pieces else {}
+            for prefix, module in names.modules(model):
+                registry = module._parameters
+                stored = {name: position[_join(prefix, name)] for name in registry if _join(prefix, name) in position}
+                if (ordered := sorted(stored, key=stored.__getitem__)) != list(stored):
+                    registry.update({name: registry.pop(name) for name in ordered})
+
     def _resized(self, live: Any, kind: Kind, shape: tuple[int, ...], dtype: torch.dtype) -> Any:
         """Resize in place where possible, because optimizers hold references to parameters."""
         if live is None:
@@ -296,7 +347,9 @@ class ModelState:
 
     def _remove(self, module: Any, registry: dict[str, Any], attribute: str) -> None:
         """Remove a tensor that the checkpoint does not have. A lazy module becomes uninitialized again."""
-        tensor = registry.get(attribute)
+        if attribute not in registry:  # it was pruned
+            return
+        tensor = registry[attribute]
         if module not in self._lazy or tensor is None:
             registry[attribute] = None
             return

@@ -32,7 +32,7 @@ from unbroken.state import local_shards, names, pointers, settings, sharded, str
 from unbroken.state.compatibility import Fit
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import has_state
-from unbroken.state.model_state import ModelState, folded
+from unbroken.state.model_state import ModelState, Option, folded
 from unbroken.state.optimizer_state import OptimizerState, members
 from unbroken.state.restore import build_for
 from unbroken.state.rng import Streams
@@ -107,6 +107,7 @@ class _Naming(msgspec.Struct):
     optimizer_order: dict[str, list[list[str]]] = {}
     origin: _Origin = msgspec.field(default_factory=_Origin)
     strides: dict[str, tuple[int, ...]] = {}
+    module_options: dict[str, Option] | msgspec.UnsetType = msgspec.UNSET
 
 
 class TrainingState:
@@ -241,7 +242,9 @@ class TrainingState:
         strides = {pointer: stride for optimizer in optimizers.values() for pointer, stride in optimizer.strides().items()}
         shared = self.models.slots("buffers")
         transient = [name for name in names.transient_buffers(self.parts.models) if name in shared]
-        return msgspec.json.encode(_Naming(transient, order, self._origin, strides)).decode()
+        return msgspec.json.encode(
+            _Naming(transient, order, self._origin, strides, self.models.changed_options() or msgspec.UNSET)
+        ).decode()
 
     def mark_imported(self) -> None:
         """Run the models' own load code after `start_from` has copied weights into them."""
@@ -268,6 +271,7 @@ class TrainingState:
         # A layer that initializes itself from its first batch unless it was loaded must still do so when step 0 is restored.
         is_trained = origin.is_imported or bool(rebuild(pieces, "/counters/step"))
         self.models.restore(pieces, None if naming.transient_buffers is None else set(naming.transient_buffers), run_hooks=is_trained)
+        self.models.restore_options(naming.module_options or {})
         optimizers = self._optimizers()
         for key, optimizer in optimizers.items():
             optimizer.restore(pieces, naming.optimizer_order.get(key, []))
