@@ -18,7 +18,6 @@ from lightning.pytorch.callbacks import (
     GradientAccumulationScheduler,
     LearningRateFinder,
     ModelCheckpoint,
-    StochasticWeightAveraging,
 )
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -349,7 +348,6 @@ def test_what_cannot_be_kept_is_refused_by_name(tmp_path: Path) -> None:
     for match, callbacks, arguments in (
         ("2 training loaders at once", [], {"data": two}),
         ("hides the data position", [], {"net": Unseen}),
-        ("StochasticWeightAveraging changes what the optimizers hold", [StochasticWeightAveraging(1e-2)], {}),
         ("LearningRateFinder would search again", [Later()], {}),
     ):
         with pytest.raises(unbroken.Refused, match=match):

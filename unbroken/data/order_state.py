@@ -2,24 +2,25 @@
 
 Random number generators are saved for all of them. For samplers, so is every attribute that has changed since the run was opened, such
 as an epoch counter or a list shuffled in place. Unchanged attributes come from the script. A dataset's other attributes are left alone,
-because they usually describe caches and open files.
+because they usually describe caches and open files. What an object returns from its own `state_dict` is saved in addition.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+import warnings
+from collections import Counter, deque
 from collections.abc import Container, Iterator, Mapping
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
-from blake3 import blake3
 from torch.utils.data import Dataset, IterableDataset
 
-from unbroken.state import tensors
+from unbroken.core.errors import SaveWarning
+from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
+from unbroken.data.packing import SCALARS, decode, encode
 from unbroken.state.generators import BY_NAME, KINDS
 
 MAX_OBJECTS = 256
@@ -27,9 +28,6 @@ MAX_OBJECTS = 256
 
 _OPAQUE_TYPES = (type, ModuleType, FunctionType, torch.nn.Module, torch.Tensor, *KINDS)
 _OPAQUE_PACKAGES = {"datasets", "litdata", "lightning", "logging", "multiprocessing", "pandas", "streaming", "threading", "unbroken"}
-_SCALARS = {type(None), bool, int, float, str, bytes}
-_COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, deque)}
-_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 
 
 class OrderState:
@@ -42,6 +40,15 @@ class OrderState:
         self.samplers = _search([getattr(base, "batch_sampler", None), getattr(base, "sampler", None)], stop_at=self._dataset)
         sources = _search([self._dataset, getattr(base, "collate_fn", None)])
         self._objects = self.samplers | {f"data {key}": value for key, value in sources.items()}
+        given = {id(getattr(base, name, None)) for name in ("dataset", "collate_fn")}
+        self._stateful = {
+            key: owner
+            for key, owner in self._objects.items()
+            if id(owner) in given or isinstance(owner, Dataset) or (key in self.samplers and hasattr(type(owner), "__iter__"))
+            if has_own_state(owner)  # never a loader: its `state_dict` may start an iterator, which draws random numbers
+        }
+        self.unsaved = ""
+        """Names an object whose `state_dict` could not be read."""
         known = previous._initial if previous else {}
         self._initial: dict[int, dict[str, tuple[Any, bytes | None]]] = {}
         for key, owner in self._objects.items():
@@ -51,10 +58,24 @@ class OrderState:
     def read(self) -> dict[str, Any]:
         """Return a copy of the state."""
         attributes = {key: changed for key in self._objects if self._has_attributes(key) and (changed := self._changed(key)) is not None}
-        return self.read_generators() | {"attributes": attributes}
+        return self._generators() | self._own_states(self._objects) | {"attributes": attributes}
 
     def read_generators(self) -> dict[str, Any]:
-        """Return the part of the state that is cheap enough to copy for every batch."""
+        """Return the part of the state that loading a batch may change. It is copied for every batch."""
+        return self._generators() | self._own_states(self._stateful.keys() - self.samplers.keys())
+
+    def _own_states(self, keys: Container[str]) -> dict[str, Any]:
+        found = {}
+        for key, owner in [(key, owner) for key, owner in self._stateful.items() if key in keys]:
+            try:
+                found[key] = read_own_state(owner)
+            except (TypeError, ValueError, NotImplementedError) as error:
+                del self._stateful[key]
+                self.unsaved = f"{type(owner).__name__}.state_dict() cannot be saved"
+                warnings.warn(f"{self.unsaved}, so a restart may change the data: {error}", SaveWarning, stacklevel=2)
+        return {"state_dicts": found} if found else {}
+
+    def _generators(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, owner in self._objects.items():
             for name, value in vars(owner).items():
@@ -78,6 +99,8 @@ class OrderState:
                     BY_NAME[kind].put(live[name], state)
                 else:
                     live[name] = BY_NAME[kind].make(state)
+        states = {key: state for key, state in saved.get("state_dicts", {}).items() if not (is_resplit and key in self.samplers)}
+        write_own_states([(owner, states[key]) for key, owner in self._stateful.items() if key in states])
 
     def _write_attributes(self, key: str, changed: Mapping[str, tuple[bool, bytes]], generators: Container[str], is_resplit: bool) -> None:
         """Write the changed attributes and reset the others: the sampler may have been iterated since the run was opened."""
@@ -89,7 +112,7 @@ class OrderState:
             if name in live and encode(live[name]) == data:
                 continue
             value = decode(data)
-            if not is_resplit or type(value) in _SCALARS:
+            if not is_resplit or type(value) in SCALARS:
                 live[name] = _fill(initial[name][0], value) if in_place and name in initial else value
 
     def _has_attributes(self, key: str) -> bool:
@@ -158,61 +181,3 @@ def _fill(live: Any, value: Any) -> Any:
     else:
         return value
     return live
-
-
-def fingerprint_of(value: Any) -> bytes | None:
-    """Hash plain data, such as a batch of indices. Returns None for anything else."""
-    data = encode(value)
-    return None if data is None else blake3(data).digest(length=16)
-
-
-def encode(value: Any) -> bytes | None:
-    """Encode plain data as one byte string, or return None. A checkpoint would otherwise store one piece per index."""
-    try:
-        return msgspec.msgpack.encode(_pack(value))
-    except (TypeError, ValueError, OverflowError, RecursionError):
-        return None
-
-
-def decode(data: bytes) -> Any:
-    """Invert `encode`."""
-    return _unpack(msgspec.msgpack.decode(data))
-
-
-def _pack(value: Any) -> Any:
-    kind = type(value)
-    if kind is int and value.bit_length() > 63:  # the state of a NumPy generator
-        return ["int", hex(value)]
-    if kind in _SCALARS:
-        return value
-    if kind in _COLLECTIONS.values():
-        items = list(value) if set(map(type, value)) <= _SCALARS else [_pack(item) for item in value]
-        return [kind.__name__, items, getattr(value, "maxlen", None)]
-    if kind in (dict, Counter) or (kind is defaultdict and value.default_factory in _FACTORIES.values()):
-        flavour = value.default_factory.__name__ if kind is defaultdict else "Counter" if kind is Counter else ""
-        return ["dict", flavour, _pack(list(value)), ["list", [_pack(item) for item in value.values()], None]]
-    if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
-        return ["array", value.dtype.str, value.shape, value.tobytes()]
-    if kind is torch.Tensor and value.layout is torch.strided:
-        raw = np.frombuffer(tensors.host_bytes(value), np.uint8)
-        return ["tensor", tensors.name_of(value.dtype), list(value.shape), value.device.type, _pack(raw)]
-    raise TypeError(kind)
-
-
-def _unpack(packed: Any) -> Any:
-    match packed:
-        case ["int", digits]:
-            return int(digits, 16)
-        case ["dict", flavour, keys, values]:
-            table = dict(zip(_unpack(keys), _unpack(values), strict=True))
-            return Counter(table) if flavour == "Counter" else defaultdict(_FACTORIES[flavour], table) if flavour else table
-        case ["array", dtype, shape, raw]:
-            return np.frombuffer(raw, dtype).reshape(shape).copy()[()]
-        case ["tensor", dtype, shape, device, raw]:
-            flat, kind = torch.from_numpy(_unpack(raw)), tensors.DTYPES[dtype]
-            return (flat.view(kind) if len(flat) else flat.to(kind)).view(shape).to(device)
-        case ["deque", items, maxlen]:
-            return deque(map(_unpack, items), maxlen)
-        case [name, items, _]:
-            return _COLLECTIONS[name](map(_unpack, items))
-    return packed

@@ -20,7 +20,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.epoch_order import Dealer, Record
-from unbroken.data.order_state import OrderState, fingerprint_of
+from unbroken.data.order_state import OrderState
+from unbroken.data.packing import fingerprint_of
 from unbroken.data.source import seed_streams
 from unbroken.state.rng import Streams
 
@@ -60,6 +61,7 @@ class PositionedBatches(BatchSampler):
         self.dealer = Dealer.of(inner)
         self.epoch_order: Record = {}
         self.trace: dict[str, Any] = {}
+        self.mismatch = ""
         self.has_new_draws = False
         """Whether the sampler has used the global generators beyond the replayed position."""
 
@@ -153,8 +155,9 @@ class PositionedBatches(BatchSampler):
             yield batch
         if trace.get("batch") not in (None, fingerprint_of(latest)):
             names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
+            self.mismatch = f"the sampler ({names}) did not repeat its order"
             warnings.warn(
-                f"inexact resume: the sampler ({names}) did not repeat its order, so this epoch may repeat or omit samples. "
+                f"inexact resume: {self.mismatch}, so this epoch may repeat or omit samples. "
                 "Keep its state in attributes, or derive the order from set_epoch().",
                 EnvironmentChanged,
                 stacklevel=2,
@@ -203,6 +206,10 @@ class PositionedLoader:
     def can_skip(self) -> bool:
         """Whether batches can be skipped without loading them."""
         return self._batches is not None
+
+    def mismatch(self) -> str:
+        """Return why the data after this restart is known or likely to differ from an uninterrupted run's, or ""."""
+        return (self._batches.mismatch if self._batches is not None else "") or self._order.unsaved
 
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""
@@ -279,6 +286,10 @@ class PositionedLoader:
         if saved is not None and not self._is_resplit:
             replayed = {id(value) for one in self._order.samplers.values() for value in vars(one).values()} if is_replayed else set()
             self._write(saved["generators"], leave=replayed)
+
+    def restore_objects(self, saved: Mapping[str, Any]) -> None:
+        """Restore an iterable dataset that has been read up to the saved position. The script may have changed it on the way."""
+        self._write_order(saved.get("order"))
 
     def put_back(self) -> None:
         """Restore the process's own global generators. Call it whenever a batch has arrived."""

@@ -16,10 +16,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from unbroken.core.log import logger
-from unbroken.data.order_state import OrderState, decode, encode
+from unbroken.data.order_state import OrderState
+from unbroken.data.packing import decode, encode
 from unbroken.data.source import WorkerStart, end_workers
 from unbroken.state.rng import Streams
 
@@ -31,6 +32,7 @@ class _InWorker:
     user_init: Callable[[int], None]
     user_collate: Callable[[Any], Any]
     saved: dict[int, bytes]
+    is_persistent: bool
 
     @cached_property
     def _sources(self) -> tuple[int, Streams, OrderState]:
@@ -39,14 +41,20 @@ class _InWorker:
 
     def init(self, worker: int) -> None:
         self.user_init(worker)
+        if isinstance(getattr(get_worker_info(), "dataset", None), IterableDataset):
+            _ = self._sources  # record its attributes before `__iter__` changes them
         if self.saved.get(worker):
             state, (_, streams, objects) = decode(self.saved[worker]), self._sources
             streams.write(state["streams"])
             objects.write(state)
+            if "seed" in state:
+                object.__setattr__(get_worker_info(), "seed", state["seed"])  # WorkerInfo forbids assignment
 
     def collate(self, samples: Any) -> Any:
         batch, (worker, streams, objects) = self.user_collate(samples), self._sources
-        return batch, worker, encode(objects.read_generators() | {"streams": streams.read()})
+        info: Any = get_worker_info()
+        state = objects.read() if isinstance(info.dataset, IterableDataset) else objects.read_generators()
+        return batch, worker, encode(state | {"streams": streams.read()} | ({"seed": info.seed} if self.is_persistent else {}))
 
 
 class _Batches:
@@ -94,7 +102,7 @@ def _end_own_workers(iterator: Any, owner: int) -> None:
 
 
 class ResumableWorkers:
-    """Iterates over a map-style loader with workers. Persistent workers are shared with the script's other uses of the loader.
+    """Iterates over a loader with workers. Persistent workers are shared with the script's other uses of the loader.
 
     Attributes:
         state: Each worker's generators after the last full round, to be saved and restored in place.
@@ -123,6 +131,12 @@ class ResumableWorkers:
             sampler = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
             self._start(generator=torch.Generator().manual_seed(torch.initial_seed()), **{sampler: []})
 
+    def continue_stream(self) -> Iterator[Any]:
+        """Start a later epoch of an iterable dataset. Unlike `start_persistent` and `iterate`, this calls its `__iter__` only once."""
+        if self._loader._iterator is None:
+            return self._start(generator=torch.Generator().manual_seed(torch.initial_seed()))
+        return self.iterate()
+
     def begin_epoch(self) -> None:
         """Forget the state, unless the workers persist."""
         if not self._loader.persistent_workers:
@@ -135,7 +149,7 @@ class ResumableWorkers:
 
     def _start(self, **overrides: Any) -> _Batches:
         loader = copy.copy(self._loader)
-        hooks = _InWorker(WorkerStart(loader.worker_init_fn), loader.collate_fn, dict(self.state))
+        hooks = _InWorker(WorkerStart(loader.worker_init_fn), loader.collate_fn, dict(self.state), loader.persistent_workers)
         vars(loader).update(worker_init_fn=hooks.init, collate_fn=hooks.collate, _iterator=None, **overrides)
         batches = _Batches(iter(loader), loader.num_workers, self.state)
         if loader.persistent_workers:

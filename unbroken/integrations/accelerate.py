@@ -120,6 +120,7 @@ class AcceleratedRun:
             lambda: {"place": self._placed.state()},
             self._placed.inexact,
             lambda saved, _: self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches),
+            self._placed.mismatch,
         )
         try:
             self._own_loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), **options)

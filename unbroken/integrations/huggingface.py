@@ -132,7 +132,7 @@ class TrainerLoop:
             extras={"trainer": self._progress} | extras,
         )
         per_step = args.gradient_accumulation_steps * args.world_size
-        data = OwnLoopData(_facts(trainer, self._loader), per_step, own.state, self._placed.inexact, self._resplit)
+        data = OwnLoopData(_facts(trainer, self._loader), per_step, own.state, self._placed.inexact, self._resplit, self._placed.mismatch)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}

@@ -12,6 +12,7 @@ import inspect
 import math
 import os
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import Any, Unpack
 
 from unbroken.core.errors import Refused
@@ -21,7 +22,6 @@ from unbroken.data.foreign import num_samples
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import has_user_hooks
-from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
@@ -37,14 +37,14 @@ require("lightning", *VERSIONS, extra="lightning")
 from lightning.fabric.utilities.data import _set_sampler_epoch  # noqa: E402  (not before its version is known to fit)
 from lightning.pytorch import Callback  # noqa: E402
 
+from unbroken.integrations import lightning_callbacks as builtin  # noqa: E402
+from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart  # noqa: E402
+
 __all__ = ["UnbrokenCallback"]
 
 _START_HOOKS = ("on_train_start", "on_train_epoch_start")
 
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
-
-_CHANGES_LAYOUT = {"StochasticWeightAveraging", "BaseFinetuning", "ModelPruning"}
-"""Callbacks that give the optimizers other parameters, or other schedules, in mid-run."""
 
 _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
 """Callbacks that train on the side."""
@@ -138,6 +138,7 @@ class FittedLoop:
             "on_run_start": (self._fit.epoch_loop, self._pass_begins),
             "on_advance_start": (self._fit, self._before_epoch_hooks),
             "on_advance_end": (self._fit, self._pass_ends),
+            "on_run_end": (self._fit, self._training_ends),
             "_on_before_fetch": (self._fit.epoch_loop, self._before_fetch),
             "_on_after_fetch": (self._fit.epoch_loop, self._after_fetch),
             "log_metrics": (trainer._logger_connector, self._log),
@@ -210,7 +211,7 @@ class FittedLoop:
             extras={"trainer": self._progress, "callbacks": self._models} | self._extras,
         )
         per_step = trainer.accumulate_grad_batches * trainer.world_size
-        data = OwnLoopData(_facts(trainer, loader), per_step, self._rank_state, self._placed.inexact, self._resplit)
+        data = OwnLoopData(_facts(trainer, loader), per_step, self._rank_state, self._placed.inexact, self._resplit, self._mismatch)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": os.path.basename(str(trainer.ckpt_path)), "format": "lightning", "step": trainer.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.ckpt_path else {}
@@ -224,7 +225,8 @@ class FittedLoop:
                 self._placed.restore(self._saved["place"], is_resplit=change is not None)
             if change is not None:
                 self._progress.resplit(change)
-            if self._progress.is_mid and has_user_hooks([trainer.lightning_module, *trainer.callbacks], _START_HOOKS):
+            has_hooks = has_user_hooks([trainer.lightning_module, *trainer.callbacks], _START_HOOKS)
+            if self._progress.is_mid and (has_hooks or builtin.changes_state_at_start(trainer)):
                 self._rewind = self.own_loop.hold()
             self._progress.step_back()
         elif by_itself:
@@ -237,6 +239,9 @@ class FittedLoop:
 
     def _rank_state(self) -> dict[str, Any]:
         return {"own": self._own.state(), "place": self._placed.state()}
+
+    def _mismatch(self) -> str:
+        return self._placed.mismatch()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
         trainer, limit = self._trainer, self._trainer.limit_train_batches
@@ -270,7 +275,13 @@ class FittedLoop:
     # -- in place of Lightning's own --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Open the run and position the loader, then train."""
+        with builtin.keeping_momenta(self._trainer):
+            self._open_and_position()
+            self._theirs["run"]()
+        if self._saved is not None and not self._is_entered:
+            builtin.finalize_finished(self._trainer)
+
+    def _open_and_position(self) -> None:
         fit = self._fit
         self._is_running = True
         if hasattr(self, "_placed"):  # `estimated_stepping_batches` has created the loader before there were optimizers
@@ -285,7 +296,6 @@ class FittedLoop:
         if self._saved is not None and self._trainer.reload_dataloaders_every_n_epochs and self._progress.epoch:
             self._progress.reload_loader()
             self._placed.restore(self._saved["place"], is_resplit=self.own_loop.split_change is not None)
-        self._theirs["run"]()
 
     def _loader_created(self) -> None:
         """Track a loader that has just been created or reloaded."""
@@ -318,7 +328,8 @@ class FittedLoop:
         if self._saved is not None and not self._progress.is_mid:  # a finished run is extended: undo what setting up the loader has drawn
             self.own_loop.streams.write(self._streams_then)
             self._placed.restore(self._saved["place"], is_resplit=self.own_loop.split_change is not None)
-        self._theirs["on_advance_start"]()
+        with builtin.repeating_epoch_start(self._trainer) if self._rewind is not None else nullcontext():
+            self._theirs["on_advance_start"]()
 
     def _pass_begins(self, fetcher: Any) -> None:
         """Start an epoch after its hooks. If they ran for the second time, undo their effects."""
@@ -349,6 +360,11 @@ class FittedLoop:
         if self._progress.is_cut:
             self._own.cut_pass()
         self._theirs["on_advance_end"]()
+
+    def _training_ends(self) -> None:
+        if builtin.finalizers(self._trainer):
+            self.finish()
+        self._theirs["on_run_end"]()
 
     def _before_fetch(self) -> None:
         """End the previous step, including its logging and validation."""
@@ -406,8 +422,6 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
             'give the Trainer strategy="ddp" and as many devices= as there are processes'
         )
     for callback in trainer.callbacks:
-        if found := _classes(callback) & _CHANGES_LAYOUT:
-            raise Refused(f"{found.pop()} changes what the optimizers hold in mid-run, which is not supported: remove the callback")
         if found := _classes(callback) & _TRIES:
             raise Refused(f"{found.pop()} would search again at each restart: run Tuner(trainer) once and use its result")
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:

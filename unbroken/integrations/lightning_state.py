@@ -13,6 +13,7 @@ from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
 from unbroken.data.split import SplitChange
+from unbroken.integrations import lightning_callbacks as builtin
 from unbroken.integrations.huggingface_state import plain
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
@@ -140,11 +141,12 @@ class RankPart:
     def state(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
-            "callbacks": {one.state_key: state for one in trainer.callbacks if (state := one.state_dict())},
+            "callbacks": {one.state_key: state for one in trainer.callbacks if (state := builtin.state_of(one))},
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
             "hooks": self._saved_by_hooks() if self._is_training else {},
             "cut": self._cut,
             **self._of_pass(),
+            **builtin.hidden_state(trainer),
         }
 
     def _of_pass(self) -> dict[str, Any]:
@@ -167,7 +169,8 @@ class RankPart:
             if state := saved["callbacks"].get(callback.state_key):
                 if any(one is callback for one in without_dirpath):
                     callback.dirpath = state["dirpath"]
-                callback.load_state_dict(deepcopy(dict(state)))
+                builtin.load_state(callback, state)
+        builtin.restore_hidden_state(self._trainer, saved)
         if saved["datamodule"]:
             self._trainer.datamodule.load_state_dict(deepcopy(saved["datamodule"]))
         self._show(saved["shown"])
@@ -284,7 +287,8 @@ class OwnModels:
         alike: Counter[str] = Counter()
         trained = set(self._trainer.model.modules())
         for callback in self._trainer.callbacks:
-            if models := {name: v for name, v in vars(callback).items() if isinstance(v, nn.Module) and v not in trained}:
+            held = vars(callback) | builtin.initial_layers(callback)
+            if models := {name: v for name, v in held.items() if isinstance(v, nn.Module) and v not in trained}:
                 key = callback.state_key
                 found |= {f"{key} {alike[key]} {name}" if alike[key] else f"{key} {name}": model for name, model in models.items()}
                 alike[key] += 1

@@ -34,8 +34,6 @@ from unbroken.training.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 from unbroken.training.recovery.attempts import attempt
 
-_END = object()
-
 
 def follow(
     directory: str | os.PathLike[str],
@@ -110,12 +108,12 @@ class FollowedRun:
 
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
         self._position = parts.extras["loop"] = _Position()
-        self._loader = None if loader is None else PlainLoader(loader)
+        self._loader = None if loader is None else PlainLoader(loader, content_digest)
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._epoch_streams: dict[str, Any] = {}
         metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
         inexact = self._loader.inexact if self._loader else ""
-        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit)
+        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit, self._loader.mismatch if self._loader else str)
         try:
             self._loop = loop = OwnLoop(directory, parts=parts, data=data, **options)
         except BaseException:
@@ -202,10 +200,11 @@ class FollowedRun:
                     self._loop.save()  # too few batches are left for another update, so this is the run's last step
                 stepped_at = position.done
                 self._begin_iteration()
-            if (batch := next(batches, _END)) is _END:
+            if (fetched := next(batches, None)) is None:
                 break
+            batch, digest = fetched
             self._begin_iteration()
-            self._digest, self._samples = text_digest(self._digest, content_digest(batch))[:32], self._samples + num_samples(batch)
+            self._digest, self._samples = text_digest(self._digest, digest)[:32], self._samples + num_samples(batch)
             position.done += 1
             self._loop.computing()
             yield batch

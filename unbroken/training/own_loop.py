@@ -49,6 +49,7 @@ from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers
+from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
 from unbroken.training.session import DriverHooks, Session
 from unbroken.training.startup import Startup, device_of
@@ -72,6 +73,7 @@ class OwnLoopData:
         rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
         inexact: Why the data cannot be reproduced exactly, or "".
         resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
+        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its first step.
     """
 
     given: Mapping[str, Any]
@@ -79,6 +81,7 @@ class OwnLoopData:
     rank_state: Callable[[], dict[str, Any]] = dict
     inexact: str = ""
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    mismatch: Callable[[], str] = str
     is_resplit: bool = False
     """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
     buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
@@ -225,7 +228,7 @@ class OwnLoop:
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False
         self._units: list[tuple[str, int, Any]] = []
-        self._flags = Flags()
+        self._flags, self._data = Flags(), data
         self.loss = float("nan")
         self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
         self._ranks_per_batch = _ranks_per_batch(parts)
@@ -251,6 +254,7 @@ class OwnLoop:
         world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
         self._combine = gather_reports if world_size <= plan.options.get("gathered_ranks", world_size) else add_reports
         self.is_resumed = plan.source != "fresh"
+        self._unchecked: Plan | None = plan if self.is_resumed else None
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
         """The imported checkpoint, if this start created the run from one."""
         return 0
@@ -359,6 +363,7 @@ class OwnLoop:
             total = self._combine(self._session.exchange, report)
             if total.wrote_buffers and self._buffers is not None:
                 self._buffers.settle()
+            self._check_data(step)
         except ExchangeFailed as error:
             raise StepLost(f"step {step} was applied, but the connection between the ranks is lost: {error}") from error
         self._flags = total.flags
@@ -377,6 +382,13 @@ class OwnLoop:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
             self._give_up(self._session.startup.link.poison or "an earlier state was not finite")
+
+    def _check_data(self, step: int) -> None:
+        """After a restart, lower the certificate's grade if any rank could not reproduce its data."""
+        plan, self._unchecked, exchange = self._unchecked, None, self._session.exchange
+        if plan is not None and (reason := max(exchange.share(self._data.mismatch(), str))):
+            journal = JournalClient(self._session.startup.link, plan, exchange.rank, exchange.world_size)
+            journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
 
     def _report(self, skipped: bool) -> StepReport:
         losses = [loss for _, _, loss in self._units]

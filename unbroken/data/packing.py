@@ -1,0 +1,75 @@
+"""Encode plain data, such as a sampler's indices, as one byte string without pickle."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from blake3 import blake3
+
+from unbroken.state import tensors
+
+SCALARS = {type(None), bool, int, float, str, bytes}
+_COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, deque)}
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
+
+
+def fingerprint_of(value: Any) -> bytes | None:
+    """Hash plain data, such as a batch of indices. Returns None for anything else."""
+    data = encode(value)
+    return None if data is None else blake3(data).digest(length=16)
+
+
+def encode(value: Any) -> bytes | None:
+    """Encode plain data as one byte string, or return None. A checkpoint would otherwise store one piece per index."""
+    try:
+        return msgspec.msgpack.encode(_pack(value))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return None
+
+
+def decode(data: bytes) -> Any:
+    """Invert `encode`."""
+    return _unpack(msgspec.msgpack.decode(data))
+
+
+def _pack(value: Any) -> Any:
+    kind = type(value)
+    if kind is int and value.bit_length() > 63:  # the state of a NumPy generator
+        return ["int", hex(value)]
+    if kind in SCALARS:
+        return value
+    if kind in _COLLECTIONS.values():
+        items = list(value) if set(map(type, value)) <= SCALARS else [_pack(item) for item in value]
+        return [kind.__name__, items, getattr(value, "maxlen", None)]
+    if kind in (dict, Counter) or (kind is defaultdict and value.default_factory in _FACTORIES.values()):
+        flavour = value.default_factory.__name__ if kind is defaultdict else "Counter" if kind is Counter else ""
+        return ["dict", flavour, _pack(list(value)), ["list", [_pack(item) for item in value.values()], None]]
+    if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
+        return ["array", value.dtype.str, value.shape, value.tobytes()]
+    if kind is torch.Tensor and value.layout is torch.strided:
+        raw = np.frombuffer(tensors.host_bytes(value), np.uint8)
+        return ["tensor", tensors.name_of(value.dtype), list(value.shape), value.device.type, _pack(raw)]
+    raise TypeError(kind)
+
+
+def _unpack(packed: Any) -> Any:
+    match packed:
+        case ["int", digits]:
+            return int(digits, 16)
+        case ["dict", flavour, keys, values]:
+            table = dict(zip(_unpack(keys), _unpack(values), strict=True))
+            return Counter(table) if flavour == "Counter" else defaultdict(_FACTORIES[flavour], table) if flavour else table
+        case ["array", dtype, shape, raw]:
+            return np.frombuffer(raw, dtype).reshape(shape).copy()[()]
+        case ["tensor", dtype, shape, device, raw]:
+            flat, kind = torch.from_numpy(_unpack(raw)), tensors.DTYPES[dtype]
+            return (flat.view(kind) if len(flat) else flat.to(kind)).view(shape).to(device)
+        case ["deque", items, maxlen]:
+            return deque(map(_unpack, items), maxlen)
+        case [name, items, _]:
+            return _COLLECTIONS[name](map(_unpack, items))
+    return packed

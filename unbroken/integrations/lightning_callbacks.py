@@ -1,0 +1,113 @@
+"""State that Lightning's BaseFinetuning, StochasticWeightAveraging and ModelPruning leave out of their `state_dict`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import Any
+
+from lightning.pytorch.callbacks import BaseFinetuning, ModelPruning, StochasticWeightAveraging
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+_AVERAGE = "average_model_state"
+
+
+def changes_state_at_start(trainer: Any) -> bool:
+    """Return True if a callback of Lightning's changes the training state in `on_train_epoch_start`."""
+    return bool(_of_kind(trainer, BaseFinetuning | StochasticWeightAveraging))
+
+
+def finalizers(trainer: Any) -> list[Any]:
+    """Return the callbacks whose `on_train_end` turns the training state into the final model. Checkpoints hold the state before that."""
+    return _of_kind(trainer, StochasticWeightAveraging | ModelPruning)
+
+
+def finalize_finished(trainer: Any) -> None:
+    """Produce the final model of a run that was restored after its last step. Lightning calls no training hooks then."""
+    for callback in finalizers(trainer):
+        if isinstance(callback, ModelPruning) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
+            callback.on_train_end(trainer, trainer.lightning_module)
+
+
+@contextmanager
+def keeping_momenta(trainer: Any) -> Iterator[None]:
+    """Reset BatchNorm's momentum after training. The last epoch of StochasticWeightAveraging, and so its checkpoints, have None."""
+    modules = trainer.lightning_module.modules() if _of_kind(trainer, StochasticWeightAveraging) else ()
+    momenta = {module: module.momentum for module in modules if isinstance(module, _BatchNorm)}
+    yield
+    for module, momentum in momenta.items():
+        if module.momentum is None:
+            module.momentum = momentum
+
+
+@contextmanager
+def repeating_epoch_start(trainer: Any) -> Iterator[None]:
+    """Prepare for `on_train_epoch_start` to run a second time. The caller undoes all changes to the training state afterwards."""
+    counter, epoch = trainer.fit_loop.epoch_progress.current, trainer.current_epoch
+    for swa in _of_kind(trainer, StochasticWeightAveraging):
+        if epoch > swa.swa_end:  # in its extra epoch for BatchNorm statistics, the callback does not install its scheduler
+            counter.processed = swa.swa_end
+            swa.on_train_epoch_start(trainer, trainer.lightning_module)
+            counter.processed = epoch
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The provided params to be frozen already exist")
+        yield
+
+
+def state_of(callback: Any) -> dict[str, Any]:
+    """Return a callback's `state_dict`, without a weight average that is saved once for all ranks."""
+    state = callback.state_dict()
+    return {key: value for key, value in state.items() if key != _AVERAGE} if isinstance(callback, StochasticWeightAveraging) else state
+
+
+def load_state(callback: Any, state: Mapping[str, Any]) -> None:
+    """Invert `state_of`."""
+    average = {_AVERAGE: callback._average_model.state_dict()} if isinstance(callback, StochasticWeightAveraging) else {}
+    callback.load_state_dict(deepcopy(dict(state)) | average)
+    if isinstance(callback, BaseFinetuning):
+        callback._restarting = False  # the parameter groups are restored already
+
+
+def initial_layers(callback: Any) -> dict[str, nn.Module]:
+    """Return the copies to which ModelPruning resets the weights, for the lottery ticket hypothesis."""
+    layers = callback._original_layers if isinstance(callback, ModelPruning) else None
+    return {f"initial layer {i}": layer["data"] for i, layer in enumerate((layers or {}).values())}
+
+
+def hidden_state(trainer: Any) -> dict[str, Any]:
+    """Return side effects of the callbacks that change the result.
+
+    After a reset by ModelPruning, weights share memory with their initial copy. The BatchNorm epoch of StochasticWeightAveraging ends with
+    an optimizer step on the gradients that the previous epoch left.
+    """
+    found: dict[str, Any] = {}
+    if shared := [weight.data_ptr() == initial.data_ptr() for weight, initial in _reset_pairs(trainer)]:
+        found["shares_initial"] = shared
+    if _of_kind(trainer, StochasticWeightAveraging) and trainer.fit_loop._skip_backward:
+        found["gradients"] = {name: p.grad for name, p in trainer.lightning_module.named_parameters() if p.grad is not None}
+    return found
+
+
+def restore_hidden_state(trainer: Any, saved: Mapping[str, Any]) -> None:
+    """Restore what `hidden_state` returned."""
+    for name, gradient in saved.get("gradients", {}).items():
+        parameter = trainer.lightning_module.get_parameter(name)
+        parameter.grad = gradient.to(parameter.device, copy=True)
+    for (weight, initial), is_shared in zip(_reset_pairs(trainer), saved.get("shares_initial", ()), strict=False):
+        if is_shared:
+            initial.data = weight.data
+
+
+def _reset_pairs(trainer: Any) -> Iterator[tuple[Any, Any]]:
+    for pruning in _of_kind(trainer, ModelPruning):
+        for layer in (pruning._original_layers or {}).values():
+            for index, name in layer["names"]:
+                module = pruning._parameters_to_prune[index][0]
+                yield getattr(module, f"{name}_orig", getattr(module, name)), getattr(layer["data"], name)
+
+
+def _of_kind(trainer: Any, kind: Any) -> list[Any]:
+    return [callback for callback in trainer.callbacks if isinstance(callback, kind)]
