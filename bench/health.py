@@ -1,10 +1,12 @@
-"""CPU time and memory of the health monitor, and how soon it reacts to a bad link. Both run in real time at the default interval.
+"""The cost of the health monitor, how soon transfers leave a bad link, and the pause of a migration. All run in real time.
 
     python -m bench.health [--simulated] [--seconds 90] [--nodes 3]
     python -m bench.health --fault lossy|slow
+    python -m bench.health --migrate restart|stay
 
 Up to four monitors run on loopback; node 0 sees the others as copies of a real report. `--simulated` gives each 8 GPUs and 8 InfiniBand
 ports, without the cost of the real NVML library and drivers. `--fault` uses network namespaces and needs root, iproute2 and nftables.
+`--migrate` gives one of three nodes a synthetic trace of growing memory errors, until a spare has replaced it.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,8 +22,11 @@ from pathlib import Path
 import psutil
 from msgspec.structs import replace
 
+from tests.rigs.migration import spared_job
 from tests.rigs.monitors import Fabric, monitor_process, placement
+from unbroken.cluster.health.drainer import POLL_S, Drainer
 from unbroken.cluster.health.options import HealthOptions
+from unbroken.core.ports import SystemClock
 from unbroken.health.files import job_directory
 from unbroken.health.job.reports import RankTimes, read_health, read_reports, write_report
 from unbroken.health.network.routes import Routes
@@ -54,23 +60,50 @@ def cost(run: Path, nodes: int, seconds: float, simulated: bool) -> dict:
                 "rss_mb": round(psutil.Process(pid).memory_info().rss / 1e6, 1),
             }
             for index, pid in enumerate(pids[:2])
-        } | {"nodes_reviewed": len(read_health(str(run), "main", 0).nodes), "simulated": simulated}
+        } | {
+            "nodes_reviewed": len(read_health(str(run), "main", 0).nodes),
+            "simulated": simulated,
+            "drainer_cores": drainer_cores(run, nodes),
+        }
 
 
-def reaction(run: Path, fault: str) -> dict:
-    with Fabric() as fabric:
-        fabric.start_monitors(run, HealthOptions().interval_s)
+def drainer_cores(run: Path, nodes: int) -> float:
+    """The launcher's thread that polls for drain requests, on node 0."""
+    drainer, began_s = Drainer(HealthOptions(), print, SystemClock()), time.thread_time()
+    for _ in range(20):
+        drainer.tick(placement(run, 0, nodes))
+        time.sleep(0.1)
+    return round((time.thread_time() - began_s) / 20 / POLL_S, 5)
+
+
+def reaction(folder: Path, fault: str) -> dict:
+    run = folder / "run"
+    with Fabric() as fabric, contextlib.redirect_stdout(sys.stderr):
+        cluster = fabric.start_job(folder, {})
+        cluster.until(lambda: Routes.load(str(run), "main", 1).addresses.get(2), "a route")
         time.sleep(2 * WARM_UP_S)
-        old = Routes.load(str(run), "main", 0).addresses[2]
-        fabric.degrade(2, int(old.split(".")[2]), fault)
+        rail = int(Routes.load(str(run), "main", 1).addresses[2].split(".")[2])
+        fabric.count_transfers(2, 1)
+        fabric.degrade(2, rail, fault)
         began, result = time.monotonic(), {"fault": fault}
-        while "named" not in result and (elapsed := round(time.monotonic() - began, 1)) < 240:
-            if Routes.load(str(run), "main", 0).address(2, old) != old:
-                result.setdefault("rerouted_s", elapsed)
+        while "named" not in result and (elapsed := round(time.monotonic() - began, 1)) < 180:
+            if fabric.transferred(2)[1 - rail]:
+                result.setdefault("moved_s", elapsed)
             if named := [verdict.node for verdict in read_health(str(run), "main", 0).nodes if verdict.reasons]:
                 result |= {"named": named, "named_s": elapsed}
             time.sleep(0.2)
-        return result
+        fabric.close()
+    return result
+
+
+def migration(folder: Path, survivors: str) -> dict:
+    env = {"UNBROKEN_HEALTH_INTERVAL_S": "1", "UNBROKEN_HEALTH_MIGRATE": "true", "MONITORED_UNIT_S": "0.1"}
+    with contextlib.redirect_stdout(sys.stderr), spared_job(folder, f"--survivors={survivors}", env=env) as job:
+        job.exporter.degrading = "n1"
+        job.wait_for("health: n1 is drained", steps=5)
+        job.stop()
+        steps = [record["step"] for record in job.steps()]
+        return {"survivors": survivors, "steps_repeated": len(steps) - len(set(steps)), **job.timing()}
 
 
 if __name__ == "__main__":
@@ -79,7 +112,11 @@ if __name__ == "__main__":
     parser.add_argument("--seconds", type=float, default=90)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--fault", choices=("lossy", "slow"))
+    parser.add_argument("--migrate", metavar="SURVIVORS", choices=("restart", "stay"))
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
-        print(json.dumps(reaction(folder, args.fault) if args.fault else cost(folder, args.nodes, args.seconds, args.simulated)))
+        if args.migrate or args.fault:
+            print(json.dumps(migration(folder, args.migrate) if args.migrate else reaction(folder, args.fault)))
+        else:
+            print(json.dumps(cost(folder, args.nodes, args.seconds, args.simulated)))

@@ -19,6 +19,7 @@ from tests.rigs.tiny_run import train
 from tests.rigs.torture_runs import ROOT, journal
 from tests.rigs.warm import run_python
 from unbroken.cli.app import app
+from unbroken.health.drains import read_drains
 from unbroken.health.job.reports import JobHealth, read_health
 from unbroken.health.network.routes import Routes
 
@@ -90,18 +91,24 @@ def test_preflight_passes_on_this_machine_and_runs_no_script():
 
 @pytest.mark.long
 @needs_fabric
-@pytest.mark.parametrize("fault", ["lossy", "slow"])
-def test_routes_leave_a_degraded_interface_and_its_node_is_named(tmp_path, fault):
-    def route():
-        return Routes.load(str(tmp_path), "main", 0).address(2, "")
+@pytest.mark.parametrize("fault", [pytest.param("lossy", marks=pytest.mark.slow), "slow"])
+def test_snapshot_copies_leave_a_degraded_interface_and_its_node_is_named(tmp_path, fault):
+    def has_moved():
+        before = fabric.transferred(2)
+        cluster.until(lambda: sum(fabric.transferred(2)) > sum(before) + 20_000, "further copies")
+        return fabric.transferred(2)[rail] == before[rail]
 
+    run = tmp_path / "run"
     with Fabric() as fabric:
-        fabric.start_monitors(tmp_path, 1)
-        wait_until(lambda: sum(bool(link.bytes_per_s) for links in health(tmp_path).links.values() for link in links) == 12, "all links")
-        rail = int(route().split(".")[2])
+        cluster = fabric.start_job(tmp_path, {"UNBROKEN_HEALTH_INTERVAL_S": "2"})
+        cluster.until(lambda: sum(bool(link.bytes_per_s) for links in health(run).links.values() for link in links) == 12, "all links")
+        rail = int(Routes.load(str(run), "main", 1).addresses[2].split(".")[2])
+        fabric.count_transfers(2, 1)
+        assert not has_moved()
         fabric.degrade(2, rail, fault)
-        wait_until(lambda: route() == fabric.address(2, 1 - rail), "a new route")
-        assert wait_until(lambda: blamed(tmp_path, "network"), "a verdict") == ["host2"]
+        cluster.until(has_moved, "copies on the other rail")
+        cluster.until(lambda: blamed(run, "network"), "a verdict")
+        assert blamed(run, "network") == ["host2"]
 
 
 @pytest.mark.long
@@ -119,11 +126,12 @@ def test_preflight_names_the_node_with_a_slow_link():
 @pytest.mark.long
 def test_a_healthy_job_under_full_cpu_load_raises_no_alert(tmp_path):
     run, reviews = tmp_path / "run", set()
-    with Cluster(tmp_path, [SCRIPT, run], workers=1, env=FAST) as cluster:
+    with Cluster(tmp_path, [SCRIPT, run], workers=1, env=FAST | {"UNBROKEN_HEALTH_MIGRATE": "true"}) as cluster:
         nodes = [cluster.start(index, nodes=3) for index in range(3)]
         cluster.until(lambda: len(health(run).rank_times) == 3, "all ranks are timed")
         for _ in range(2 * os.cpu_count()):
             cluster.callback(cluster.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"])).kill)
         cluster.until(lambda: reviews.add(health(run).checked_s) or len(reviews) > 25, "25 reviews")
         assert [link.state for links in health(run).links.values() for link in links] == ["ok"] * 6
+        assert not Routes.load(str(run), "main", 0).avoided and not read_drains(run)
         assert "health" not in nodes[0].stderr.replace(str(tmp_path), "") and saved(run) == [0]

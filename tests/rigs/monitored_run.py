@@ -1,4 +1,7 @@
-"""Train until a signal comes, with no periodic snapshot: `monitored_run.py DIR [SLOW_RANK]`."""
+"""Train until a signal comes: `monitored_run.py DIR [SLOW_RANK]`.
+
+There is no periodic snapshot, unless MONITORED_INTERVAL is set. Rank 0 appends the time of each step to a file named `times`.
+"""
 
 import os
 import sys
@@ -8,10 +11,13 @@ from pathlib import Path
 from tests.rigs.tiny_run import loss_of, open_run
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).with_name(f"rank{os.environ['RANK']}.pid").write_text(str(os.getpid()))
-    run = open_run(sys.argv[1], units=4, lose_at_most="100000 steps", total_steps=100_000)
+    folder, rank = Path(sys.argv[1]).parent, os.environ["RANK"]
+    (folder / f"rank{rank}.pid").write_text(str(os.getpid()))
+    run = open_run(sys.argv[1], units=4, lose_at_most=os.environ.get("MONITORED_INTERVAL", "100000 steps"), total_steps=100_000)
     for batch in run:
         for micro in batch:
-            time.sleep(0.15 if os.environ["RANK"] in sys.argv[2:] else 0.005)
+            time.sleep(0.15 if rank in sys.argv[2:] else float(os.environ.get("MONITORED_UNIT_S", "0.005")))
             micro.backward(loss_of(run.model, micro))
-        run.step(clip_grad_norm=1.0)
+        if run.step(clip_grad_norm=1.0) and os.environ["RANK"] == "0":
+            with (folder / "times").open("a") as times:
+                print(time.time(), file=times)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,9 +12,14 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
+import psutil
 
+from tests.rigs.hardware import write_node
+from tests.rigs.nodes import Cluster
+from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.core.ports import SystemClock
+from unbroken.health.job.reports import read_health
 
 RATE_MBIT = 200
 
@@ -28,10 +34,44 @@ class SkippingClock(SystemClock):
         return (datetime.now(UTC) + timedelta(seconds=self.skipped_s)).isoformat()
 
 
-def placement(run: Path, index: int, num_nodes: int, master: str = "127.0.0.1") -> Placement:
+def placement(run: Path, index: int, num_nodes: int, master: str = "127.0.0.1", **fields) -> Placement:
     """A node with one rank."""
-    run_of_node = (str(run), "main", index)
-    return Placement(job="job", index=index, num_nodes=num_nodes, ranks=(index,), master=master, scratch=f"{run}.{index}", run=run_of_node)
+    own = {"node": f"host{index}", "ranks": (index,), "scratch": f"{run}.{index}", "folder": str(run), "run": (str(run), "main", index)}
+    return Placement(job="job", index=index, num_nodes=num_nodes, master=master, **own | fields)
+
+
+class MonitoredJob:
+    """The monitors of three nodes in this process, on simulated hardware."""
+
+    def __init__(self, folder, **options):
+        self.folder, self.run, self.clock, self.monitors = folder, folder / "run", SkippingClock(), {}
+        self.options, self.places = HealthOptions(**options), {}
+        self.run.mkdir()
+        (self.run / "run.json").touch()
+        for index in (2, 1, 0):
+            write_node(folder / f"n{index}", 1)
+            self.start(index)
+
+    def start(self, index, name=None):
+        if index in self.monitors:
+            self.monitors[index].close()
+        self.places[index] = placement(self.run, index, 3, node=name or f"n{index}", min_nodes=3)
+        self.monitors[index] = NodeMonitor(self.options, self.places[index], self.clock, self.folder / f"n{index}")
+
+    def sample(self, *failures, without=None):
+        self.clock.skipped_s += 300
+        for index, monitor in self.monitors.items():
+            if index != without:
+                monitor.tick(self.places[index], failures)
+        health = read_health(str(self.run), "main", 0)
+        return health and {verdict.node: verdict.state for verdict in health.nodes if verdict.state != "healthy"}
+
+    def close(self):
+        for monitor in self.monitors.values():
+            monitor.close()
+
+    def set_memory_errors(self, index, count):
+        (self.folder / f"n{index}/sys/devices/system/edac/mc/mc0/ue_count").write_text(str(count))
 
 
 @contextlib.contextmanager
@@ -40,6 +80,12 @@ def monitor_process(options: HealthOptions, place: Placement, prefix=(), module=
     with subprocess.Popen([*prefix, sys.executable, "-m", module], stdin=subprocess.PIPE, bufsize=0) as process:
         process.stdin.write(msgspec.json.encode(Update(options, place)) + b"\n")
         yield process
+
+
+def _is_agent(pid: int) -> bool:
+    with contextlib.suppress(psutil.Error):
+        return "unbroken.agent" in psutil.Process(pid).cmdline()
+    return False
 
 
 class Fabric(contextlib.ExitStack):
@@ -71,10 +117,27 @@ class Fabric(contextlib.ExitStack):
     def prefix(self, node: int | str) -> list[str]:
         return ["ip", "netns", "exec", self._space(node)]
 
-    def start_monitors(self, run: Path, interval_s: float) -> None:
+    def count_transfers(self, source: int, target: int) -> None:
+        """Count the bytes that the agent on `source` sends to `target`, on each rail. Its listening ports identify them."""
+        pid = next(pid for pid in self._output(source, f"ip netns pids {self._space(source)}").split() if _is_agent(int(pid)))
+        ports = re.findall(rf":(\d+) .*pid={pid},", self._output(source, "ss -Hltnp"))
+        self._run(source, "nft add table ip sent")
+        self._run(source, "nft add chain ip sent out { type filter hook output priority 0 ; }")
+        for rail in range(2):
+            self._run(source, f"nft add rule ip sent out ip daddr {self.address(target, rail)} tcp sport {{ {','.join(ports)} }} counter")
+
+    def transferred(self, source: int) -> list[int]:
+        """Return the counts of `count_transfers`, by rail."""
+        return [int(count) for count in re.findall(r"bytes (\d+)", self._output(source, "nft list table ip sent"))]
+
+    def start_job(self, folder: Path, env: dict[str, str]) -> Cluster:
+        """Train on the three nodes, with a snapshot every other step. Node N copies those of node N + 1."""
+        env = env | {"MONITORED_INTERVAL": "2 steps", "MONITORED_UNIT_S": "0.1"}
+        script, spaces = [Path(__file__).with_name("monitored_run.py"), folder / "run"], [self._space(node) for node in range(3)]
+        cluster = self.enter_context(Cluster(folder, script, backend="static", workers=1, spaces=spaces, env=env))
         for node in range(3):
-            options = HealthOptions(interval_s=interval_s, node=f"host{node}")
-            self.enter_context(monitor_process(options, placement(run, node, 3, self.MASTER), self.prefix(node)))
+            cluster.start(node, f"--master-addr={self.MASTER}", nodes=3)
+        return cluster
 
     def degrade(self, node: int, rail: int, fault: str) -> None:
         """Drop 5 % of the packets that a node sends ("lossy"), or leave it a tenth of its bandwidth ("slow")."""
@@ -90,6 +153,9 @@ class Fabric(contextlib.ExitStack):
 
     def _space(self, node: int | str) -> str:
         return f"unbroken-fabric-{os.getpid()}-{node}"
+
+    def _output(self, node: int, command: str) -> str:
+        return subprocess.check_output([*self.prefix(node), *command.split()], text=True)
 
     def _run(self, node: int | str, command: str) -> None:
         subprocess.run([*self.prefix(node), *command.split()], check=True)

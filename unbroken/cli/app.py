@@ -16,6 +16,7 @@ from unbroken.cli import (
     compact,
     diff,
     doctor,
+    drain,
     export,
     health,
     import_source,
@@ -41,6 +42,7 @@ from unbroken.cli.output import fail
 COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
     "Train": {
         "run": run.command,
+        "drain": drain.command,
         "demo": demo.command,
     },
     "Inspect a run": {

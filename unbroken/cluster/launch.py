@@ -10,7 +10,7 @@ import tempfile
 import uuid
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 import torch
@@ -27,16 +27,14 @@ from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
 from unbroken.cluster.forked import ForkServer
-from unbroken.cluster.health.options import HealthOptions, Placement, health_options
-from unbroken.cluster.health.supervisor import HealthSupervisor
+from unbroken.cluster.health.launcher import supervise_health
+from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.multinode import MultiNodeAgent
-from unbroken.cluster.progress import ProgressMonitor, last_told
+from unbroken.cluster.progress import ProgressMonitor
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.slurm import LocalTasks, Step, fill_flags
-from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE, Timeouts
-from unbroken.core.os import hostname
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
 from unbroken.core.settings import find_file, gather, read_file
@@ -298,7 +296,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     if server is not None:
         server.open()
     agent = _make_agent(command, around)
-    health = command.health and HealthSupervisor(command.health, lambda: _placement(config, agent, launch_file), lambda: agent.history)
+    health = command.health and supervise_health(command.health, config, agent, launch_file)
     result: RunResult | None = None
     interrupted: Interrupted | None = None
     try:
@@ -353,23 +351,6 @@ def _open_links(command: Command, launch_file: str, say: Callable[[str], None]) 
         return None
     os.environ[SOCKET_VARIABLE] = path = f"{launch_file}.socket"
     return WorkerLinks(path)
-
-
-def _placement(config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> Placement | None:
-    """Return this node's position in the job, or None before the rendezvous. Called in the health supervisor's thread."""
-    group: Any = agent.get_worker_group()
-    ranks = tuple(worker.global_rank for worker in group.workers)
-    if None in (group.master_addr, group.group_rank, group.group_world_size) or min(ranks) < 0:
-        return None
-    return Placement(
-        job=text_digest(config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else "")[:16],
-        index=group.group_rank,
-        num_nodes=group.group_world_size,
-        ranks=ranks,
-        master=group.master_addr,
-        scratch=os.path.dirname(launch_file),
-        run=last_told(launch_file),
-    )
 
 
 def _set_environment(launch_file: str, end_signals: set[signal.Signals]) -> None:

@@ -12,7 +12,7 @@ import torch
 from msgspec.structs import replace
 from torch.distributed.rendezvous import rendezvous
 
-from unbroken.cluster.health.monitor import node_name
+from unbroken.cluster.health.options import node_name
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.errors import describe
 from unbroken.core.ports import environment

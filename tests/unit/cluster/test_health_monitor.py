@@ -9,11 +9,9 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from tests.rigs.hardware import write_node
-from tests.rigs.monitors import SkippingClock, placement
+from tests.rigs.monitors import MonitoredJob
 from unbroken.cli.app import app
 from unbroken.cluster.health.clients import notify
-from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.membership import NODE_LOST
@@ -21,44 +19,16 @@ from unbroken.cluster.preflight import check_device
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import gather
-from unbroken.health.job.reports import read_health
 from unbroken.health.learning.dataset import load_dataset
-
-
-class Job:
-    def __init__(self, folder):
-        self.folder, self.run, self.clock, self.monitors = folder, folder / "run", SkippingClock(), {}
-        self.run.mkdir()
-        (self.run / "run.json").touch()
-        for index in (2, 1, 0):
-            write_node(folder / f"n{index}", 1)
-            self.start(index)
-
-    def start(self, index, name=None):
-        if index in self.monitors:
-            self.monitors[index].close()
-        options = HealthOptions(node=name or f"n{index}")
-        self.monitors[index] = NodeMonitor(options, placement(self.run, index, 3), self.clock, self.folder / f"n{index}")
-
-    def sample(self, *failures, without=None):
-        self.clock.skipped_s += 300
-        for index, monitor in self.monitors.items():
-            if index != without:
-                monitor.tick(placement(self.run, index, 3), failures)
-        health = read_health(str(self.run), "main", 0)
-        return health and {verdict.node: verdict.state for verdict in health.nodes if verdict.state != "healthy"}
-
-    def set_memory_errors(self, index, count):
-        (self.folder / f"n{index}/sys/devices/system/edac/mc/mc0/ue_count").write_text(str(count))
+from unbroken.health.network.routes import Routes
 
 
 @pytest.fixture
 def job(tmp_path):
-    made = Job(tmp_path)
+    made = MonitoredJob(tmp_path)
     assert made.sample() == {}
     yield made
-    for monitor in made.monitors.values():
-        monitor.close()
+    made.close()
 
 
 def test_a_verdict_survives_restarts_and_reaches_the_planner(job, capsys):
@@ -89,6 +59,18 @@ def test_failures_become_labels_but_errors_of_the_script_do_not(job, successor, 
     assert load_dataset([job.run]).failures["node"].tolist() == ["n2"]
 
 
+def test_copies_leave_a_failing_node_at_once_and_return_late(job):
+    def avoided_after(seconds):
+        job.clock.skipped_s += seconds - 300
+        job.sample()
+        return Routes.load(str(job.run), "main", 0).avoided
+
+    job.set_memory_errors(1, 1)
+    assert avoided_after(30) == {1}
+    job.set_memory_errors(1, 0)
+    assert [avoided_after(seconds) for seconds in (200, 200)] == [{1}, set()]
+
+
 def test_a_deleted_run_folder_stays_deleted(job):
     shutil.rmtree(job.run)
     job.sample()
@@ -101,14 +83,14 @@ def test_alerts_do_not_need_storage(job, capsys):
     job.set_memory_errors(0, 1)
     job.clock.skipped_s += 30
     with pytest.raises(NotADirectoryError):
-        job.monitors[0].tick(placement(job.run, 0, 3))
+        job.monitors[0].tick(job.places[0])
     assert "n0 is failing" in capsys.readouterr().err
 
 
 def test_a_short_launch_starts_no_monitor(monkeypatch):
     started = []
     monkeypatch.setattr("subprocess.Popen", lambda *args, **kwargs: started.append(args))
-    HealthSupervisor(HealthOptions(), lambda: None, list).close()
+    HealthSupervisor(HealthOptions(), lambda: None, list, print).close()
     assert not started
 
 
@@ -139,6 +121,8 @@ def test_a_webhook_gets_json_and_its_token_is_never_shown(capsys, monkeypatch):
         ("check", "absent"),
         ("notify", "ftp://x"),
         ("model", 1),
+        ("cordon", "pbs"),
+        ("preemption_url", "aws"),
     ],
 )
 def test_bad_settings_are_refused_before_the_launch(name, value):

@@ -146,3 +146,11 @@ def test_xid_triage(kind, message, severity):
 def test_a_crashing_job_does_not_blame_its_nodes():
     table = "Node;GPU;Xid\n" + "".join(f"n{node};0;43\n" for node in range(50)) + "n7;3;94\n"
     assert [event.device for event in parse(table).events if event.severity != "healthy"] == ["n7/gpu3"]
+
+
+@pytest.mark.parametrize("above", ["", "sep=,\n", "Fleet report,,\n,,\n"])
+def test_tables_from_spreadsheets(tmp_path, above):
+    (path := tmp_path / "table.csv").write_text(f"{above}node,gpu,xid\nn1,3.0,94\n")
+    assert [(event.device, event.xid) for event in read_saved(str(path)).events] == [("n1/gpu3", 94)]
+    path.write_text(f"{above}index,temperature.gpu,power.draw [W]\n0,61,\uff14\uff11\uff12\uff0e\uff15\n")
+    assert read_saved(str(path)).devices[0].values == {"temp_c": 61, "power_w": 412.5}

@@ -3,7 +3,7 @@
 import pytest
 
 from unbroken.health.job.alerts import AlertHistory, decide
-from unbroken.health.job.diagnosis import Problem, bad_links, stragglers
+from unbroken.health.job.diagnosis import Problem, bad_links, poorly_connected, stragglers
 from unbroken.health.job.preflight import DeviceResult, judge_preflight
 from unbroken.health.job.reports import NodeReport, RankTimes
 from unbroken.health.network.links import Link
@@ -40,6 +40,14 @@ def test_a_node_is_blamed_only_by_two_peers(paths, names, nodes):
         return [Link(peer, "", "eth0", "lossy" if f"{peer}{i}" in paths else "ok") for peer in neighbours(i, nodes)]
 
     assert [one.node for one in bad_links([NodeReport(f"n{i}", i, links=links(i)) for i in range(nodes)])] == names
+
+
+@pytest.mark.parametrize(("interfaces", "avoided"), [(["eth0"], {"n1"}), (["eth1", "eth0"], set())])
+def test_a_node_is_avoided_only_if_it_has_no_good_interface(interfaces, avoided):
+    def links(i):
+        return [Link(peer, "", name, "slow" if (peer, name) == (1, "eth0") else "ok") for name in interfaces for peer in neighbours(i, 4)]
+
+    assert poorly_connected([NodeReport(f"n{i}", i, links=links(i)) for i in range(4)]) == avoided
 
 
 def alerts(problems_at):

@@ -18,13 +18,13 @@ from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import Reviewer
 from unbroken.cluster.membership import NODE_LOST
 from unbroken.core.errors import MissingExtra
-from unbroken.core.hosts import is_loopback
 from unbroken.core.log import logger
-from unbroken.core.os import HANG_EXIT_CODE, hostname
-from unbroken.core.ports import Clock, environment
+from unbroken.core.os import HANG_EXIT_CODE
+from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import Failure
 from unbroken.health.collectors.sampler import collect, node_collectors
-from unbroken.health.files import NODES, job_directory, read_json, write_json
+from unbroken.health.faults import reported_faults
+from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.job.reports import BASELINE_FILE, Baseline, NodeReport, RankTimes, read_reports, report_path, write_report
 from unbroken.health.monitor import Monitor
@@ -33,7 +33,8 @@ from unbroken.health.network.prober import Prober, neighbours
 from unbroken.health.network.routes import Routes, routes_path
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
-from unbroken.health.records import MIB, Device, worst
+from unbroken.health.records import MIB, Device, Finding, worst
+from unbroken.health.verdicts import unix_time, update_verdict
 from unbroken.store.tiers.choose import is_object
 
 PROBES_PER_SAMPLE = 12
@@ -47,14 +48,11 @@ NEWS_FILE = "news.json"
 _DEVICE_ERROR = re.compile(r"\b(ECC|NVLink|Xid)\b|unspecified launch failure|(CUDA|HIP) error: unknown error|busy or unavailable")
 
 
-def node_name(given: str | None, master: str, index: int, num_nodes: int) -> str:
-    """Return this node's name. Nodes that meet on loopback share a host, so their index tells them apart."""
-    host = environment("SLURMD_NODENAME") or hostname()
-    return given or (f"{host}-{index}" if num_nodes > 1 and is_loopback(master) else host)
-
-
 class NodeMonitor:
-    """Call `tick` every `tick_s` seconds. `root` is the directory that contains `dev`, `proc` and `sys`."""
+    """Call `tick` every `tick_s` seconds. `root` is the directory that contains `dev`, `proc` and `sys`.
+
+    A node without ranks only checks its hardware and keeps its own verdict, by which the leader chooses among spares.
+    """
 
     def __init__(self, options: HealthOptions, placement: Placement, clock: Clock, root: Path = Path("/")) -> None:
         self.tick_s = max(MIN_TICK_S, options.interval_s / PROBES_PER_SAMPLE)
@@ -68,16 +66,18 @@ class NodeMonitor:
         except (ValueError, MissingExtra) as error:
             logger.warning("health_model is ignored: %s", error)
             self._hardware = Monitor(clock, Predictor())
+        self._faults: list[Finding] = []
         self._join(placement)
 
     def tick(self, placement: Placement, failures: Sequence[Failure] = ()) -> None:
         """Probe one link, and take a sample if one is due or the job has failed. Raises OSError if a result cannot be stored."""
-        if (run := _run_in_folder(placement)) and not Path(run[0], "run.json").exists():  # not yet created, refused or deleted
-            placement = replace(placement, run=None)
+        if placement.folder and not is_object(placement.folder) and not Path(placement.folder, "run.json").exists():
+            placement = replace(placement, folder="", run=None)  # not yet created, refused or deleted
         if placement != self._placement:
             self.close()
             self._join(placement)
-        is_due = bool(failures) or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
+        known, self._faults = self._faults, reported_faults(placement.scratch)
+        is_due = bool(failures) or known != self._faults or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
         try:
             if is_due:
                 self._sample()
@@ -88,41 +88,48 @@ class NodeMonitor:
         finally:  # a full disk must not silence the alerts
             if self._reviewer is not None:
                 self._review(self._reviewer, is_due)
+        if self._prober is not None and (routes := self._prober.routes(self._baseline.avoided)) != self._routes:
+            write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
+            self._routes = routes
 
     def close(self) -> None:
         """Stop listening, and withdraw this node's report and routes."""
         if self._prober is not None:
             self._prober.close()
+        if self._placement.is_spare:
+            return
         for path in (report_path(self._directory, self._placement.index), routes_path(self._directory, self._placement.ranks[0])):
             with contextlib.suppress(OSError):
                 path.unlink()
 
     def _join(self, placement: Placement) -> None:
         self._placement, options, run = placement, self._options, _run_in_folder(placement)
-        self._nodes = Path(options.dir or Path(run[0] if run else placement.scratch, NODES))
+        self._nodes = placement.verdicts_directory(options)
         self._directory = job_directory(*run[:2]) if run else self._nodes / ".jobs" / placement.job
         is_shared = placement.num_nodes > 1 and bool(run or options.dir)  # otherwise each node reviews itself
-        self._prober = Prober(placement.master, placement.ranks[0]) if is_shared else None
-        reviews = placement.index == 0 or not is_shared
+        self._prober = Prober(placement.master, placement.ranks[0]) if is_shared and not placement.is_spare else None
+        reviews = placement.index == 0 or not (is_shared or placement.is_spare)
         self._reviewer = Reviewer(options, placement, self._directory, self._nodes, self._clock) if reviews else None
-        name = node_name(options.node, placement.master, placement.index, placement.num_nodes)
-        self._report = NodeReport(name, placement.index, placement.ranks, contact=self._prober.contact if self._prober else None)
+        self._report = NodeReport(placement.node, placement.index, placement.ranks, contact=self._prober.contact if self._prober else None)
         self._recorder: Recorder | None = None
         self._routes: Routes | None = None
         self._news: str | None = None
         self._announced: set[tuple[str, str, str]] | None = None
         self._baseline = Baseline()
+        self._source: int | None = None
         self._sampled_s, self._fresh_since_s = -math.inf, math.inf
 
     def _sample(self) -> None:
         self._sampled_s = self._clock.monotonic()
         status = ask_agent(self._placement.run)
         rank_times = msgspec.convert(status.facts.get("rank_times", {}) if status else {}, dict[int, RankTimes], str_keys=True)
+        if status is not None and (rank := status.facts.get("copies_from")) is not None:
+            self._source = rank // len(self._placement.ranks)
         self._report = replace(self._report, rank_times=rank_times, links=self._prober.links if self._prober else [])
         sample = collect(self._collectors, self._clock, SOURCE_TIMEOUT_S)
         sample.devices += _job_devices(self._report)
         findings, risk = self._hardware.assess(sample)
-        findings = sorted(findings, key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
+        findings = sorted([*self._faults, *findings], key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
         self._report = replace(self._report, findings=findings, model_risk=risk, cpu_busy_pct=psutil.cpu_percent(), time=self._clock.utc())
         self._publish()
         if self._options.record_mib:
@@ -130,8 +137,11 @@ class NodeMonitor:
             self._recorder.record(self._report.time, sample, failed=worst(findings) == "failing")
 
     def _publish(self) -> None:
-        for directory in (self._directory, self._nodes):
-            directory.mkdir(parents=True, exist_ok=True)
+        self._nodes.mkdir(parents=True, exist_ok=True)
+        if self._placement.is_spare:
+            update_verdict(self._nodes, self._report.node, unix_time(self._clock), self._report.findings, self._report.model_risk)
+            return
+        self._directory.mkdir(parents=True, exist_ok=True)
         self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(self._options.interval_s, SOURCE_TIMEOUT_S)
         problems = {(finding.device, finding.rule, str(finding.severity)) for finding in self._report.findings}
         problems |= _link_faults(self._report.links)
@@ -156,23 +166,23 @@ class NodeMonitor:
 
     def _probe(self, prober: Prober, *, refresh: bool) -> None:
         wanted = neighbours(self._placement.index, self._placement.num_nodes)
+        if self._source is not None and self._source not in (self._placement.index, *wanted):
+            wanted.append(self._source)
         if refresh or len({link.peer for link in prober.links}) < len(wanted):
             reports = read_reports(self._directory, wanted, self._fresh_since_s)
             prober.set_peers({report.index: report.contact for report in reports if report.contact is not None})
             self._baseline = read_json(self._directory / BASELINE_FILE, Baseline) or Baseline()
-        prober.probe_next(self._baseline.bytes_per_s)
+        prober.probe_next(self._baseline.bytes_per_s, self._source)
         if _link_faults(prober.links) != _link_faults(self._report.links):
             self._report = replace(self._report, links=prober.links)
             self._publish()
-        if (routes := prober.routes(self._baseline.avoided)) != self._routes:
-            write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
-            self._routes = routes
 
     def _review(self, reviewer: Reviewer, is_due: bool) -> None:
         news = read_json(self._directory / NEWS_FILE, str)
         if is_due or news != self._news:
             self._news = news
             reviewer.review(self._all_reports())
+            self._baseline = reviewer.baseline
 
     def _all_reports(self) -> list[NodeReport]:
         others = range(1, self._placement.num_nodes) if self._prober is not None else ()

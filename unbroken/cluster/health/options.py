@@ -13,9 +13,14 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from unbroken.core.hosts import is_loopback
 from unbroken.core.intervals import to_seconds
+from unbroken.core.os import hostname
+from unbroken.core.ports import environment
 from unbroken.core.restart_policy import Failure
-from unbroken.core.settings import Found, Setting, boolean, number, whole
+from unbroken.core.settings import Found, Setting, boolean, number, one_of, whole
+from unbroken.health.files import NODES
+from unbroken.store.tiers.choose import is_object
 
 
 class HealthOptions(Struct, frozen=True):
@@ -29,6 +34,9 @@ class HealthOptions(Struct, frozen=True):
     dcgm: str | None = None
     model: str | None = None
     notify: str | None = None
+    migrate: bool = False
+    cordon: str | None = None
+    preemption_url: str | None = None
 
 
 class Placement(Struct, frozen=True, kw_only=True):
@@ -36,18 +44,44 @@ class Placement(Struct, frozen=True, kw_only=True):
 
     Attributes:
         job: A name that all nodes of the job share.
+        node: This node's name.
+        launcher: The launcher's id.
+        index: -1 while the node has no ranks.
+        min_nodes: None if the job has a fixed size and takes no spare.
         master: The address of node 0.
         scratch: The launcher's temporary directory.
+        folder: The run's location, which spares know too.
         run: The run folder, the lineage and the agent's first rank, once the workers have opened a run.
     """
 
     job: str
+    node: str
+    launcher: str = ""
     index: int
     num_nodes: int
+    min_nodes: int | None = None
     ranks: tuple[int, ...]
     master: str
     scratch: str
+    folder: str = ""
     run: tuple[str, str, int] | None = None
+
+    @property
+    def is_spare(self) -> bool:
+        """True if the node has no ranks: it waits, or is drained."""
+        return self.index < 0
+
+    def shared_directory(self, options: HealthOptions) -> Path | None:
+        """Return the directory with the drain requests and the roster, if the nodes share one."""
+        return self._run_folder() or (Path(options.dir) if options.dir else None)
+
+    def verdicts_directory(self, options: HealthOptions) -> Path:
+        """Return the directory with the nodes' verdicts and telemetry."""
+        return Path(options.dir or Path(self._run_folder() or self.scratch, NODES))
+
+    def _run_folder(self) -> Path | None:
+        exists = self.folder and not is_object(self.folder) and os.path.exists(f"{self.folder}/run.json")
+        return Path(self.folder) if exists else None
 
 
 class Update(Struct, frozen=True):
@@ -62,6 +96,12 @@ def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
     """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
     values = {name: settings[f"health_{name}"].value for name in HealthOptions.__struct_fields__}
     return HealthOptions(**values) if settings["health"].value else None
+
+
+def node_name(given: str | None, master: str, label: int, num_nodes: int) -> str:
+    """Return this node's name. Nodes that meet on loopback share a host, so `label` tells them apart."""
+    host = environment("SLURMD_NODENAME") or hostname()
+    return given or (f"{host}-{label}" if num_nodes > 1 and is_loopback(master) else host)
 
 
 def is_webhook(target: str) -> bool:
@@ -116,6 +156,13 @@ def _exporter(value: Any) -> str:
         raise ValueError("give an HTTP address without credentials, such as http://localhost:9400/metrics") from None
 
 
+def _metadata_url(value: Any) -> str:
+    url = urlsplit(str(value))
+    if not is_webhook(str(value)) or not url.hostname or url.port == 0 or url.username is not None or not url.path.strip("/"):
+        raise ValueError("give the full HTTP address of the notice in the cloud's metadata service")
+    return str(value)
+
+
 def _target(value: Any) -> str:
     if not re.match(r"\w+://", str(value)):
         return _command(value)
@@ -155,5 +202,20 @@ SETTINGS = (
         check=_target,
         shown=lambda value: "<hidden>",
         is_secret=True,
+    ),
+    Setting(name="health_migrate", default=False, accepts="true or false", help="Move off a node that is at risk.", check=boolean),
+    Setting(
+        name="health_cordon",
+        default=None,
+        accepts='"slurm" or "kubernetes"',
+        help="Keep new jobs off a node that is at risk.",
+        check=lambda value: one_of(value, {"slurm": "", "kubernetes": ""}),
+    ),
+    Setting(
+        name="health_preemption_url",
+        default=None,
+        accepts="an HTTP address",
+        help="Where the cloud announces this node's preemption. A notice drains the node.",
+        check=_metadata_url,
     ),
 )

@@ -1,28 +1,38 @@
-"""Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying and requesting a snapshot."""
+"""Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying and requesting a snapshot.
+
+If the user has opted in, it also requests the node's drain, and cordons it in the scheduler.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import asdict
 
 from unbroken.cluster.health.clients import ask_agent, notify
 from unbroken.cluster.health.options import HealthOptions, Placement
+from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
 from unbroken.core.ports import Clock
+from unbroken.health import drains
 from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide
-from unbroken.health.job.diagnosis import Problem, bad_links, good_rates, stragglers
+from unbroken.health.job.diagnosis import Problem, bad_links, good_rates, poorly_connected, stragglers
+from unbroken.health.job.migration import Decision, decide_drain
 from unbroken.health.job.reports import BASELINE_FILE, SUMMARY_FILE, Baseline, JobHealth, NodeReport
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import PROBATION_S, unix_time, update_verdict
 
 HISTORY_FILE = "alerts.json"
+DRAINED_FILE = "drained.json"
 CONFIRM_INTERVALS = 2
 """A straggler or a bad link must last for this many sampling intervals before it counts."""
+AVOID_INTERVALS = 10
+"""Transfers return to a node only after it has been fine for this long."""
 MAX_UNDELIVERED = 8
 LOST = Finding("host", "failing", "node_lost", "the node was lost while it ran a job", "Check it before it is used again.")
 
@@ -35,9 +45,12 @@ class Reviewer:
         self._history = read_json(directory / HISTORY_FILE, AlertHistory) or AlertHistory()
         earlier = read_json(directory / SUMMARY_FILE, JobHealth) or JobHealth(0)
         self._verdicts = {verdict.node: verdict for verdict in earlier.nodes}
+        self.baseline = Baseline()
+        self._avoided_until_s: dict[str, float] = {}
         self._members: dict[int, NodeReport] = {}
         self._lost: dict[int, NodeReport] = {}
         self._first_seen_s: dict[str, float] = {}
+        self._held_back: tuple[str, str] | None = None
         self._undelivered: deque[Note] = deque(maxlen=MAX_UNDELIVERED)
 
     def lose(self, rank: int, reports: Sequence[NodeReport]) -> str | None:
@@ -61,10 +74,13 @@ class Reviewer:
         self._update_verdicts(now_s, reports, findings)
         problems += [Problem(report.node, LOST) for report in self._lost.values()]
         alert, self._history = decide(now_s, self._history, problems, self._placement.num_nodes)
-        self._act(alert)
+        if alert is not None:
+            self._alert(alert)
+        self._deliver()
+        if self._options.migrate or self._options.cordon:
+            self._consider_draining(now_s, reports)
 
-        avoided = {node for node, finding in problems if finding.rule == "network" or finding.severity == "failing"}
-        baseline = Baseline(good_rates(reports), frozenset(report.ranks[0] for report in reports if report.node in avoided))
+        self.baseline = Baseline(good_rates(reports), self._avoided(reports))
         summary = JobHealth(
             checked_s=now_s,
             nodes=list(self._verdicts.values()),
@@ -73,8 +89,14 @@ class Reviewer:
             rank_times={rank: times for report in reports for rank, times in report.rank_times.items()},
             links={report.node: report.links for report in reports},
         )
-        for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, baseline), (SUMMARY_FILE, summary)):
+        for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
             write_json(self._directory / name, record)
+
+    def _avoided(self, reports: Sequence[NodeReport]) -> frozenset[int]:
+        now_s = self._clock.monotonic()
+        nodes = poorly_connected(reports) | {report.node for report in reports if self._verdicts[report.node].state == "failing"}
+        self._avoided_until_s |= dict.fromkeys(nodes, now_s + AVOID_INTERVALS * self._options.interval_s)
+        return frozenset(report.ranks[0] for report in reports if now_s < self._avoided_until_s.get(report.node, now_s))
 
     def _confirmed(self, problems: list[Problem]) -> list[Problem]:
         now_s = self._clock.monotonic()
@@ -96,13 +118,64 @@ class Reviewer:
             if verdict.state == "probation" and report.node not in known:
                 logger.warning("health: %s is on probation after: %s", report.node, verdict.reasons[0].reason)
 
-    def _act(self, alert: Alert | None) -> None:
-        run = self._placement.run
-        if alert is not None:
-            facts = asdict(alert) | {"snapshot": alert.snapshot and run is not None and self._placement.index == 0}
-            logger.warning("WARNING: health: %s%s", alert.text, " Requesting a snapshot." if facts["snapshot"] else "")
-            self._undelivered.append(Note(name="health", at={"alert": self._clock.monotonic()}, facts=facts))
-        if self._undelivered and ask_agent(run, self._undelivered) is not None:
+    def _alert(self, alert: Alert) -> None:
+        placement, options = self._placement, self._options
+        facts = asdict(alert) | {"snapshot": alert.snapshot and placement.run is not None and placement.index == 0}
+        advice = " Requesting a snapshot." if facts["snapshot"] else ""
+        if alert.snapshot and alert.nodes and placement.min_nodes and not options.migrate and (base := placement.shared_directory(options)):
+            advice += f" To move the job off the node: unbroken drain {base} {alert.nodes[0]}"
+        self._report(f"WARNING: health: {alert.text}{advice}", facts)
+
+    def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
+        options, base = self._options, self._placement.shared_directory(self._options)
+        verdicts = [self._verdicts[report.node] for report in reports]
+        if base is None or all(verdict.state in ("healthy", "probation") for verdict in verdicts):
+            return
+        requests, drained_s = drains.read_drains(base), read_json(self._directory / DRAINED_FILE, dict[str, float]) or {}
+        spares = drains.spares(drains.read_roster(base, now_s), requests) if options.migrate else []
+        decision = decide_drain(
+            now_s,
+            drained_s,
+            [verdict for verdict in verdicts if verdict.node not in requests and (options.migrate or verdict.state == "failing")],
+            num_nodes=self._placement.num_nodes,
+            has_spare=any(spare.state in ("healthy", "probation") for spare in spares),
+            confirm_s=CONFIRM_INTERVALS * options.interval_s,
+        )
+        if decision is None or (decision.node, decision.held_back) == self._held_back:
+            return
+        if decision.held_back:
+            self._held_back = decision.node, decision.held_back
+            text = f"{decision.node} is not drained automatically: {decision.held_back}. To drain it: unbroken drain {base} {decision.node}"
+            self._report_action("hold", decision, text)
+            return
+        write_json(self._directory / DRAINED_FILE, drained_s | {decision.node: now_s})  # first, so that no error can lift the rate limit
+        scheduler = self._cordon(decision)  # before the move, which ends this reviewer if it is node 0's
+        if options.migrate:
+            drains.write(base, drains.Drain(decision.node, decision.reason, "risk", now_s, scheduler=scheduler))
+
+    def _cordon(self, decision: Decision) -> str:
+        """Return the scheduler in which the node is now cordoned, or ""."""
+        if not (scheduler := self._options.cordon):
+            return ""
+        try:
+            cordon(scheduler, decision.node, decision.reason)
+        except OSError as error:
+            self._report_action("cordon_failed", decision, f"{decision.node} could not be {SCHEDULERS[scheduler]}: {error}.")
+            return ""
+        self._report_action("cordon", decision, f"{decision.node} is {SCHEDULERS[scheduler]}, because {decision.reason}.")
+        return scheduler
+
+    def _report_action(self, action: str, decision: Decision, text: str) -> None:
+        self._report(f"health: {text}", {"action": action, "text": text, "nodes": [decision.node], "reason": decision.reason})
+
+    def _report(self, line: str, facts: dict[str, Any]) -> None:
+        """Log, journal and notify."""
+        logger.warning("%s", line)
+        self._undelivered.append(Note(name="health", at={"alert": self._clock.monotonic()}, facts=facts))
+        self._deliver()
+        if self._options.notify:
+            notify(self._options.notify, facts | {"time": self._clock.utc(), "run": self._placement.folder or None})
+
+    def _deliver(self) -> None:
+        if self._undelivered and ask_agent(self._placement.run, self._undelivered) is not None:
             self._undelivered.clear()
-        if alert is not None and self._options.notify:
-            notify(self._options.notify, facts | {"time": self._clock.utc(), "run": run[0] if run else None})

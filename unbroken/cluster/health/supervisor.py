@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.core.log import logger
-from unbroken.core.ports import whole_environment
+from unbroken.core.ports import SystemClock, whole_environment
 from unbroken.core.restart_policy import Failure
 
 START_DELAY_S = 10.0
@@ -25,16 +26,21 @@ EXIT_TIMEOUT_S = 2.0
 
 
 class HealthSupervisor:
-    """Starts the monitor from a daemon thread, and restarts it if it dies.
+    """Starts the monitor from a daemon thread, and restarts it if it dies. A second thread runs the `Drainer`.
 
     Args:
         options: The monitor's settings.
         placement: Returns this node's position in the job, or None while it has none.
         failures: Returns the job's failures, oldest first.
+        publish: See `Drainer`.
     """
 
     def __init__(
-        self, options: HealthOptions, placement: Callable[[], Placement | None], failures: Callable[[], Sequence[Failure]]
+        self,
+        options: HealthOptions,
+        placement: Callable[[], Placement | None],
+        failures: Callable[[], Sequence[Failure]],
+        publish: Callable[[str, int], None],
     ) -> None:
         self._options, self._placement, self._failures = options, placement, failures
         self._sent_failures: set[float] = set()
@@ -42,11 +48,15 @@ class HealthSupervisor:
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._supervise, name="health supervisor", daemon=True)
         self._thread.start()
+        arguments = placement, self._closing, min(START_DELAY_S, options.interval_s)
+        self._drainer = threading.Thread(target=Drainer(options, publish, SystemClock()).run, args=arguments, name="drainer", daemon=True)
+        self._drainer.start()
 
     def close(self) -> None:
         """Give the monitor a moment to record the last failure, then kill it."""
         self._closing.set()
         self._thread.join(EXIT_TIMEOUT_S)
+        self._drainer.join(EXIT_TIMEOUT_S / 4)
         if self._process is not None:
             self._process.kill()
 

@@ -10,6 +10,8 @@ from unbroken.health.records import MIB, Sample
 
 MAX_FILE_BYTES = 64 * MIB
 HEAD_CHARS = 1 << 16
+TITLES = r"\A(?P<titles>(?:.*\n){0,5}?)"
+"""What a spreadsheet puts above a table's header."""
 
 FORMATS = (
     ("nvidia-smi -q -x", r"<nvidia_smi_log|<!DOCTYPE nvidia_smi_log", nvidia_smi.parse_xml),
@@ -21,8 +23,12 @@ FORMATS = (
     ("npu-smi info", r"\| *npu-smi |\| *NPU\s+Name", npu_smi.parse),
     ("ibstat", r"^CA '", ibstat.parse),
     ("kernel log", kernel_log.SIGNATURE, kernel_log.parse),
-    ("nvidia-smi --format=csv", r"(?i)\A.*\b(temperature|power|memory|utilization|clocks\w*|ecc|remapped_rows)\.\w", nvidia_smi.parse_csv),
-    ("Xid table", r"(?i)\A(?=.*\bnode\b).*\bxid\b", kernel_log.parse_xid_table),
+    (
+        "nvidia-smi --format=csv",
+        rf"(?i){TITLES}.*\b(temperature|power|memory|utilization|clocks\w*|ecc|remapped_rows)\.\w",
+        nvidia_smi.parse_csv,
+    ),
+    ("Xid table", rf"(?i){TITLES}(?=.*\bnode\b).*\bxid\b", kernel_log.parse_xid_table),
 )
 
 
@@ -47,14 +53,12 @@ def parse(text: str) -> Sample:
     if not text:
         raise ValueError("the file is empty. Check that the tool ran, and save its output again.")
     for name, signature, parser in FORMATS:
-        if re.search(signature, text[:HEAD_CHARS], re.M):
+        if match := re.search(signature, text[:HEAD_CHARS], re.M):
             try:
-                sample = parser(text)
+                sample = parser(text.removeprefix(match.groupdict().get("titles", "")))
             except (ValueError, RecursionError) as error:
                 raise ValueError(f"truncated or invalid {name} output: {error}. Save the complete output again.") from None
             if parser is not kernel_log.parse and not sample.events and not any(one.values or one.missing for one in sample.devices):
                 raise ValueError(f"this {name} output has no readings and may be truncated. Save the complete output again.")
             return sample
-    raise ValueError(
-        f"unknown format. Supported formats: {', '.join(name for name, _, _ in FORMATS)}. A CSV file must start with its header."
-    )
+    raise ValueError(f"unknown format. Supported formats: {', '.join(name for name, _, _ in FORMATS)}. A CSV file needs a header row.")

@@ -70,7 +70,8 @@ def parse_xid_table(text: str) -> Sample:
         code = to_number(row.get("xid"))
         if not row.get("node") or code is None or code % 1:
             raise ValueError(f"each row needs a node and a whole number as xid, but one is {row}")
-        event = xid_event(f"{row['node']}/gpu{row.get('gpu', '')}", int(code))
+        gpu = to_number(row.get("gpu"))  # pandas writes 3.0 in a column with gaps
+        event = xid_event(f"{row['node']}/gpu{row.get('gpu', '') if gpu is None else gpu}", int(code))
         event.time = row.get("time")
         events.append(event)
     return Sample(events=fold(event for event in events if event.xid))

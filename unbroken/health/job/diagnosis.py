@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from statistics import median, median_low
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from unbroken.health.job.reports import NodeReport
 from unbroken.health.network.links import Link
 from unbroken.health.predictor import CABLE
@@ -77,6 +79,12 @@ def bad_links(reports: Sequence[NodeReport]) -> Iterator[Problem]:
         if blamed.isdisjoint({(receiver, link.interface), (link.peer, link.interface)}):
             path = f"{link.interface}, from {names[link.peer]} to {names[receiver]}"
             yield Problem("", Finding(path, "suspect", "network", link.symptom, "Check the cables and switch ports at both ends."))
+
+
+def poorly_connected(reports: Sequence[NodeReport]) -> set[str]:
+    """Return the nodes that are to blame for degraded links, and have no better interface."""
+    best = [replace(report, links=list({link.peer: link for link in reversed(report.links)}.values())) for report in reports]
+    return {problem.node for problem in bad_links(best)} - {""}
 
 
 def good_rates(reports: Sequence[NodeReport]) -> dict[str, float]:

@@ -1,4 +1,7 @@
-"""Probe a node's two neighbours in the ring of nodes, on each network that they share. The cost does not grow with the job."""
+"""Probe a node's two neighbours in the ring of nodes, and the node whose snapshots it copies, on each network that they share.
+
+The cost does not grow with the job.
+"""
 
 from __future__ import annotations
 
@@ -81,12 +84,13 @@ class Prober:
         self._probes = {key: self._probes[key] if key in kept else [] for key in self._links}
         self._peers, self._ranking = peers, rank(self._ranking, self._links)
 
-    def probe_next(self, job_rates: Mapping[str, float]) -> None:
-        """Probe one link. Each peer's best link carries the transfers, so it gets every third turn however many others there are."""
+    def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
+        """Probe one link. The peers' best links get two turns in three, and that from the node `source`, which is copied, one of those."""
         self._turn += 1
-        in_use = {key[0]: key for key in reversed(self._ranking)}.values()
-        others = [key for key in self._links if key not in in_use]
+        best = {key[0]: key for key in reversed(self._ranking)}
+        others = [key for key in self._links if key not in best.values()]
         new = [key for key in self._links if not self._probes[key]]
+        in_use = [best[source]] if source in best and len(best) > 2 and self._turn % 3 == 1 else list(best.values())
         if candidates := new or (others if others and self._turn % 3 == 0 else in_use):
             key = min(candidates, key=lambda key: self._probed_at.get(key, 0))
             self._probed_at[key] = self._turn
@@ -114,7 +118,7 @@ class Prober:
         """Return the advice for transfers. `avoided` are the nodes that others found degraded; own measurements take precedence."""
         best = {self._peers[link.peer].first_rank: link for link in reversed(self.links) if link.bytes_per_s}
         degraded = avoided.difference(best) | {peer for peer, link in best.items() if link.is_degraded}
-        return Routes({peer: link.address for peer, link in best.items()}, degraded)
+        return Routes({peer: link.address for peer, link in best.items()}, degraded, avoided)
 
     def close(self) -> None:
         """Stop answering probes."""

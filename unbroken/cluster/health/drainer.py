@@ -1,0 +1,145 @@
+"""Every launcher's part in a migration: pass its node's drain request to the leader, and keep its entry in the roster.
+
+Node 0 also journals each request and its outcome, and asks for a snapshot. This runs in a daemon thread that nothing waits for (I17).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from unbroken.cluster.health.clients import ask_agent, notify
+from unbroken.cluster.health.options import HealthOptions, Placement
+from unbroken.cluster.health.preemption import NoticeReader
+from unbroken.cluster.health.schedulers import SCHEDULERS
+from unbroken.core.errors import describe
+from unbroken.core.log import logger
+from unbroken.core.messages import Note
+from unbroken.core.ports import Clock
+from unbroken.health import drains
+from unbroken.health.drains import Drain, Launcher
+from unbroken.health.files import node_directory, read_json, write_json
+from unbroken.health.records import MAX_MESSAGE_CHARS
+from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, unix_time
+
+POLL_S = 2.0
+JOURNALLED_FILE = "health/drains.json"
+"""The last action that was journalled for each request. It is a file because node 0 itself may be replaced."""
+
+
+class Drainer:
+    """Call `tick` every few seconds, or `run` in a thread.
+
+    Args:
+        options: The health settings.
+        publish: Takes why this node should give up its ranks, or "", and its risk as a rank from 0 for healthy.
+        clock: Dates the requests.
+    """
+
+    def __init__(self, options: HealthOptions, publish: Callable[[str, int], None], clock: Clock) -> None:
+        self._options, self._publish, self._clock = options, publish, clock
+        self._notices = NoticeReader(options.preemption_url) if options.preemption_url else None
+        self._notice = ""
+        self._published = ("", 0)
+        self._entry: tuple[Path, Launcher] | None = None
+        self._renewed_s = -math.inf
+        self._warned: set[str] = set()
+
+    def run(self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float) -> None:
+        """Tick until `closing` is set, then leave the roster."""
+        while not closing.wait(delay_s):
+            delay_s = min(POLL_S, self._options.interval_s)
+            try:
+                if (found := placement()) is not None:
+                    self.tick(found)
+            except Exception as error:  # noqa: BLE001 - the next round may succeed
+                self._warn_once("Drain requests cannot be handled", error)
+        self._withdraw()
+
+    def tick(self, placement: Placement) -> None:
+        """Act on the requests. Raises OSError if the shared directory cannot be written."""
+        base, node, now_s = placement.shared_directory(self._options), placement.node, unix_time(self._clock)
+        self._read_notice()
+        drain = stored = read_json(drains.drain_path(base, node), Drain) if base else None
+        if drain is not None and drain.launcher and (drain.launcher != placement.launcher or not self._notice):
+            drain = None
+        if drain is None and self._notice:
+            drain = Drain(node, f"preemption notice: {self._notice}", "preemption", now_s, placement.launcher)
+        verdict = read_json(node_directory(placement.verdicts_directory(self._options), node) / FILE_NAME, NodeVerdict)
+        state = verdict.at(now_s).state if verdict else "healthy"
+        try:
+            if base is None:
+                return
+            if drain is None and stored is not None:
+                drains.drain_path(base, node).unlink(missing_ok=True)
+            elif drain is not None and drain != stored:
+                drains.write(base, drain)
+            self._enrol(base, Launcher(node, None if placement.is_spare else placement.index, placement.min_nodes, state), now_s)
+            if placement.index == 0:  # first, because this node may be the one that leaves
+                self._journal(base, placement, now_s)
+        finally:  # a full disk must not keep the job on a node that is about to be preempted
+            if (current := (drain.reason if drain else "", list(DAILY_RISK).index(state))) != self._published:
+                self._publish(*current)
+                self._published = current
+
+    def _read_notice(self) -> None:
+        try:
+            self._notice = self._notices.read()[:MAX_MESSAGE_CHARS] if self._notices else ""
+        except OSError as error:
+            self._warn_once("health_preemption_url cannot be read", error)
+
+    def _enrol(self, base: Path, entry: Launcher, now_s: float) -> None:
+        if self._entry is not None and self._entry[0] != base:
+            self._withdraw()
+        if (base, entry) != self._entry or abs(now_s - self._renewed_s) >= drains.RENEW_S:
+            drains.write(base, replace(entry, time_s=now_s))
+            self._entry, self._renewed_s = (base, entry), now_s
+
+    def _withdraw(self) -> None:
+        if self._entry is not None:
+            with contextlib.suppress(OSError):
+                drains.launcher_path(self._entry[0], self._entry[1].node).unlink()
+
+    def _journal(self, base: Path, placement: Placement, now_s: float) -> None:
+        requests, done = drains.read_drains(base), read_json(base / JOURNALLED_FILE, dict[str, str]) or {}
+        for node in sorted(requests.keys() | done.keys()):
+            entry = read_json(drains.launcher_path(base, node), Launcher)
+            if (drain := requests.get(node)) is None:
+                action, text = "undrain", f"{node} is no longer drained."
+            elif entry is None:
+                continue
+            elif done.get(node) is None or (done[node] == "drained" and entry.index is not None):
+                action, text = "drain", _announcement(drain, entry, drains.read_roster(base, now_s), requests)
+            elif done[node] == "drain" and entry.index is None:
+                undo = "" if drain.launcher else f" After its repair, run: unbroken drain {base} {node} --undo"
+                action, text = "drained", f"{node} is drained, and training continues without it.{undo}"
+            else:
+                continue
+            facts = {"action": action, "text": text, "nodes": [node], "snapshot": action == "drain" and placement.run is not None}
+            facts |= {"cause": drain.cause, "reason": drain.reason, "scheduler": drain.scheduler} if drain else {}
+            if placement.folder and ask_agent(placement.run, [Note(name="health", at={}, facts=facts)]) is None:
+                return  # the workers are starting
+            done = {name: last for name, last in (done | {node: action}).items() if last != "undrain"}
+            logger.warning("health: %s", text)
+            write_json(base / JOURNALLED_FILE, done)
+            if self._options.notify:
+                notify(self._options.notify, facts | {"time": self._clock.utc(), "run": placement.folder or None})
+
+    def _warn_once(self, what: str, error: Exception) -> None:
+        if what not in self._warned:
+            self._warned.add(what)
+            logger.warning("%s, and training continues: %s", what, describe(error))
+
+
+def _announcement(drain: Drain, entry: Launcher, roster: list[Launcher], requests: dict[str, Drain]) -> str:
+    text = f"Draining {drain.node}: {drain.reason}."
+    if drain.scheduler and drain.cause == "user":
+        text += f" It is {SCHEDULERS.get(drain.scheduler, drain.scheduler)}."
+    if entry.index is not None and (obstacle := drains.obstacle(entry, roster, requests)):
+        text += f" It keeps its ranks for now. {obstacle}"
+    return text

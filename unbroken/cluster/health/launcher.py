@@ -1,0 +1,65 @@
+"""Connect a launcher to its health monitor and to drain requests."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from torch.distributed.launcher.api import LaunchConfig
+
+from unbroken.cluster.elastic import ElasticAgent
+from unbroken.cluster.health.options import HealthOptions, Placement, node_name
+from unbroken.cluster.health.supervisor import HealthSupervisor
+from unbroken.cluster.multinode import MultiNodeAgent
+from unbroken.cluster.progress import last_told
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.os import hostname
+from unbroken.core.ports import SystemNonces
+
+
+def supervise_health(options: HealthOptions, config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> HealthSupervisor:
+    """Start the background threads. The caller closes the result."""
+
+    def publish(drain: str, risk: int) -> None:
+        if isinstance(agent, MultiNodeAgent):
+            agent.meeting.publish(drain=drain, risk=risk)
+
+    return HealthSupervisor(options, _Locator(options, config, agent, launch_file), lambda: agent.history, publish)
+
+
+class _Locator:
+    """Returns this node's position in the job, or None before the rendezvous. The node's name never changes, whatever its index."""
+
+    def __init__(self, options: HealthOptions, config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> None:
+        self._options, self._agent, self._launch_file = options, agent, launch_file
+        self._job = text_digest(config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else "")[:16]
+        self._id, self._max_nodes = SystemNonces().nonce(), config.max_nodes
+
+    def __call__(self) -> Placement | None:
+        agent, run = self._agent, last_told(self._launch_file)
+        group: Any = agent.get_worker_group()
+        index, size, master, ranks = group.group_rank, group.group_world_size, group.master_addr, [w.global_rank for w in group.workers]
+        folder, min_nodes = run[0] if run else "", None
+        if isinstance(agent, MultiNodeAgent):
+            meeting = agent.meeting
+            node, job, rules = meeting.node, meeting.peek(), meeting.endpoint.rules
+            if job is None or not job.members:
+                return None
+            index, size, master = job.index_of(node.id), len(job.members), job.store[0]
+            ranks, folder = [] if index is None else list(job.ranks_of(index)), folder or job.run
+            min_nodes = rules.min_nodes if rules.has_spares else None
+        elif None in (master, index, size) or min(ranks) < 0:
+            return None
+        return Placement(
+            job=self._job,
+            node=node_name(self._options.node, master, os.getpid() if min_nodes else index, self._max_nodes),
+            launcher=self._id,
+            index=-1 if index is None else index,
+            num_nodes=size,
+            min_nodes=min_nodes,
+            ranks=tuple(ranks),
+            master=master,
+            scratch=os.path.dirname(self._launch_file),
+            folder=folder,
+            run=run if run and ranks and run[2] == ranks[0] else None,
+        )
