@@ -156,3 +156,9 @@ def test_the_threshold_follows_the_planners_costs(tmp_path):
     costs = [f"--set={one}" for one in ("stall_s=2", "migration_s=20", "detect_s=10", "requeue_s=300", "restore_s=30", "interval_s=200")]
     CliRunner().invoke(app, ["train", str(tmp_path), "--gpus=1024", *costs, f"--model={tmp_path}/m.json"], catch_exceptions=False)
     assert Model.load(tmp_path / "m.json").threshold == 22 / 440
+
+
+@pytest.mark.parametrize(("row", "ecc"), [("1;n;61,5;1.200", 1200), ('1,n,"61,5",1.200', 1200), ("1,n,61.5,1.200", 1.2)])
+def test_the_decimal_mark_of_one_column_settles_another(tmp_path, row, ecc):
+    (path := tmp_path / "table.csv").write_text(row[1].join(["Time", "Node", "Temp C", "ECC"]) + f"\n{row}\n")
+    assert read_table(path, "seconds")[["temp_c", "ecc"]].values.tolist() == [[61.5, ecc]]

@@ -8,7 +8,6 @@ import gzip
 import io
 import re
 import sys
-import unicodedata
 import zlib
 
 from unbroken.health.records import MIB
@@ -33,8 +32,7 @@ def read_text(path: str, max_bytes: int) -> str:
     if len(raw) > max_bytes:
         raise ValueError(f"the file exceeds the limit of {max_bytes // MIB} MiB. Split or filter it.")
     text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig", "replace")
-    text = unicodedata.normalize("NFKC", text)  # full-width digits and no-break spaces
-    return re.sub(r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n"))
+    return re.sub(r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " "))
 
 
 def delimiter(text: str) -> str:

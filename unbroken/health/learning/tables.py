@@ -41,7 +41,7 @@ def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool 
     """
     try:
         raw = (pd.read_parquet(path) if path.suffix == ".parquet" else _read_csv(path)).dropna(how="all")
-        raw = raw.reset_index(drop=not any(raw.index.names)).rename(columns=lambda name: str(name).strip().lower())
+        raw = raw.reset_index(drop=not any(raw.index.names)).rename(columns=lambda name: "_".join(str(name).lower().split()))
         raw = raw.rename(columns={alias: name for alias, name in ALIASES.items() if name not in raw})
         if "time" not in raw or "node" not in raw or raw.columns.has_duplicates:
             raise ValueError(f"the first row must name distinct columns, including time and node; found {list(raw.columns)[:8]}")
@@ -67,7 +67,17 @@ def _read_csv(path: Path) -> pd.DataFrame:
     options = {"sep": delimiter(first), "skipinitialspace": True, "low_memory": False}
     keys = {name: str for name in pd.read_csv(io.StringIO(first), **options).columns if _key(name) in ("node", "time")}
     body = re.sub(rf"(?m)^(#.*|{re.escape(first)})$", "", body)
+    body = _without_thousands_points(body, delimiter(first))
     return pd.read_csv(io.BytesIO(f"{first}\n{body}".encode()), dtype=keys, na_values=["[N/A]", "-"], **options)
+
+
+def _without_thousands_points(body: str, separator: str) -> str:
+    """Read 1.200 as 1200 if the table's other numbers have decimal commas. A column of such cells alone does not show that."""
+    start, end = rf'(?m)(?<![^{separator}\n"])', rf'(?![^{separator}\n"])'
+    quote = '"' if separator == "," else ""
+    if re.search(rf"{start}{quote}-?\d+,\d\d?{quote}{end}", body[:MIB]) and not re.search(rf"{start}-?\d+\.\d\d?{end}", body):
+        return re.sub(rf"{start}(-?[1-9]\d{{0,2}})\.(\d{{3}}){end}", r"\1\2", body)
+    return body
 
 
 def _key(title: str) -> str:
