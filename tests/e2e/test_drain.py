@@ -44,6 +44,7 @@ def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(t
         job.exporter.degrading = "n1"
         job.wait_for("health: n1 is drained")
         job.exporter.degrading = None
+        assert "drain of n1" in CliRunner().invoke(app, ["status", str(job.run)]).stdout
         drain("n1", "--undo")
         job.wait_for("n1 is no longer drained")
         assert "n0 is drained" in drain("0")

@@ -112,6 +112,8 @@ def _print_health(health: JobHealth, now_s: float) -> None:
     out = console()
     counts = ", ".join(f"{count} {state}" for state, count in Counter(verdict.state for verdict in health.nodes).items())
     out.print(f"\nnode health: {counts} (checked {duration(max(0, now_s - health.checked_s))} ago)")
+    for drain in health.drains:
+        out.print(f"drain of {drain.node}, {duration(max(0, now_s - drain.time_s))} ago: {drain.reason}")
     if health.silent:
         out.print(f"no health report from node {', '.join(map(str, health.silent))}")
     if ranks := health.rank_times.values():

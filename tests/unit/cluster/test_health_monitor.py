@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import subprocess
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -92,6 +94,11 @@ def test_a_short_launch_starts_no_monitor(monkeypatch):
     monkeypatch.setattr("subprocess.Popen", lambda *args, **kwargs: started.append(args))
     HealthSupervisor(HealthOptions(), lambda: None, list, print).close()
     assert not started
+
+
+def test_the_monitor_imports_no_large_library():
+    script = "import sys, unbroken.cluster.health.__main__; print(*{'numpy', 'torch', 'zmq'} & sys.modules.keys())"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == []
 
 
 def test_a_webhook_gets_json_and_its_token_is_never_shown(capsys, monkeypatch):

@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.health.drains import Drain, read_drains
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Contact
@@ -62,6 +63,7 @@ class JobHealth(Struct, frozen=True):
         silent: The indexes of the nodes whose monitor does not report.
         link_faults: Bad links for which neither end can be blamed.
         links: The links to each node.
+        drains: The standing drain requests. `read_health` adds them.
     """
 
     checked_s: float
@@ -70,12 +72,15 @@ class JobHealth(Struct, frozen=True):
     link_faults: list[Finding] = []
     rank_times: dict[int, RankTimes] = {}
     links: dict[str, list[Link]] = {}
+    drains: list[Drain] = []
 
 
 def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:
     """Return the health of a run's nodes, or None if they were never monitored."""
     health = read_json(job_directory(run, lineage) / SUMMARY_FILE, JobHealth)
-    return None if health is None else replace(health, nodes=[verdict.at(now_s) for verdict in health.nodes])
+    if health is None:
+        return None
+    return replace(health, nodes=[verdict.at(now_s) for verdict in health.nodes], drains=list(read_drains(Path(run)).values()))
 
 
 def report_path(directory: Path, index: int) -> Path:

@@ -14,8 +14,6 @@ import mmap
 import os
 from collections.abc import Iterator
 
-import numpy as np
-
 from unbroken.core.ports import Buffer
 from unbroken.store.tiers.into import ReadInto
 
@@ -149,6 +147,8 @@ def _is_shared() -> bool:
 
 def _is_cached(fd: int, offset: int, size: int) -> bool:
     """Return True if these whole pages of a file are all in the page cache. Nothing is read."""
+    import numpy as np
+
     resident = np.zeros(size // mmap.PAGESIZE, np.uint8)
     with contextlib.suppress(OSError, ValueError), mmap.mmap(fd, size, offset=offset, access=mmap.ACCESS_READ) as pages:
         _libc.mincore(ctypes.c_void_p(_address(memoryview(pages))), ctypes.c_size_t(size), ctypes.c_void_p(_address(resident.data)))
@@ -157,6 +157,8 @@ def _is_cached(fd: int, offset: int, size: int) -> bool:
 
 def _address(view: memoryview) -> int:
     """Return the view's memory address."""
+    import numpy as np  # only here, because the health monitor imports this module and has a memory budget
+
     return int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
 
 
