@@ -12,7 +12,7 @@ from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.records import StepRecord
 from unbroken.planner.timeline import Attempt, entries_of, has_steps, to_unix
 from unbroken.store.logs.journal import read_ends
-from unbroken.store.logs.lease import EXPIRY_S, LeaseRecord
+from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
 from unbroken.store.repository import Repository
 
@@ -62,7 +62,7 @@ def read_status(repository: Repository, lease: LeaseRecord | None, now_s: float,
     Args:
         repository: The run.
         lease: The lease's record, or None if it is free.
-        now_s: Unix time. A writer on another host counts as alive if it renewed its lease in the last `EXPIRY_S`.
+        now_s: Unix time. A writer on another host counts as alive until its lease expires.
         total_steps: Overrides the length that the run recorded.
     """
     generation, is_live = newest_generation(repository.log.state), lease is not None and _is_live(lease, now_s)
@@ -123,7 +123,7 @@ def read_status(repository: Repository, lease: LeaseRecord | None, now_s: float,
 def _is_live(lease: LeaseRecord, now_s: float) -> bool:
     if (lease.host, lease.boot_id) == (hostname(), boot_id()) and not is_alive(lease.pid):
         return False
-    return not lease.renewed or now_s - to_unix(lease.renewed) < EXPIRY_S
+    return not lease.renewed or now_s - to_unix(lease.renewed) < lease.expiry_s
 
 
 def _progress(lease: LeaseRecord | None, generation: int) -> _Progress:

@@ -178,7 +178,7 @@ def test_failback_needs_no_branch_if_the_old_site_stopped() -> None:
 
 
 def test_a_bucket_is_not_changed_under_a_running_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease, "RENEW_S", 0.02)
+    monkeypatch.setattr(lease.Timeouts, "renew_s", 0.02)
     monkeypatch.setattr(lease, "POLL_S", 0.02)
     a, b, trainer = two_sites()
     fail_over(b)

@@ -83,7 +83,7 @@ class VirtualClock:
 @pytest.fixture
 def remote(tmp_path, monkeypatch):
     """A lease of another host that keeps its file lock and renews only when the test says so."""
-    monkeypatch.setattr(leases, "RENEW_S", 3600)
+    monkeypatch.setattr(leases.Timeouts, "renew_s", 3600)
     lease = WriterLease.acquire(str(tmp_path), me(host="elsewhere", pid=42))
     del leases._held[lease.path]
     yield lease
@@ -96,6 +96,16 @@ def test_the_file_that_a_released_version_left_on_another_host_expires(tmp_path)
     lease = WriterLease.acquire(str(tmp_path), me(), clock=clock)
     assert "process 42 on elsewhere" in lease.took_over and clock.now_s == leases.EXPIRY_S
     lease.release()
+
+
+@pytest.mark.parametrize(("holders", "waited_s"), [("4", 2), ("600", 300)])
+def test_I12_the_lease_expires_by_the_node_timeout_of_its_holder(tmp_path, monkeypatch, remote, holders, waited_s):
+    monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", holders)
+    remote._renew()
+    monkeypatch.delenv("UNBROKEN_NODE_TIMEOUT_S")
+    clock = VirtualClock()
+    WriterLease.acquire(str(tmp_path), me(), clock=clock).release()
+    assert clock.now_s == waited_s
 
 
 def test_a_writer_that_renews_at_the_last_moment_is_not_displaced(tmp_path, remote):

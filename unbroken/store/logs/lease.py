@@ -1,7 +1,8 @@
 """The writer's lease on one lineage of a run folder, kept in `writer.json`.
 
 On one host the kernel's file lock decides, and it ends with the process. Across hosts the lease expires: the holder rewrites the file
-every RENEW_S, and a contender that sees no change for EXPIRY_S on its own clock replaces the file. No clocks are compared.
+periodically, and a contender that sees no change for `expiry_s` on its own clock replaces the file. No clocks are compared. Both times
+derive from the holder's `node_timeout_s`.
 A bucket has neither locks nor overwrites, so `BucketLease` keeps the same record in a compare-and-swap register.
 
 The lease only keeps writers from disturbing each other. Safety comes from the commit log, which fences older generations (I6).
@@ -20,7 +21,7 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Fenced, Refused, StoreError
-from unbroken.core.hosts import ROUND_VARIABLE
+from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
 from unbroken.core.log import logger
 from unbroken.core.os import boot_id, hostname, is_alive, process_facts, try_lock, unlock
 from unbroken.core.ports import Clock, SystemClock, Tier, environment
@@ -29,8 +30,9 @@ from unbroken.store import paths
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.choose import is_object, name_of, tier_at
 
-RENEW_S = 3.0
-EXPIRY_S = 15.0
+RENEW_S, EXPIRY_S = Timeouts().renew_s, Timeouts().lease_s
+"""With the default `node_timeout_s`."""
+
 POLL_S = 0.25
 
 _MAX_BYTES = 64 << 10
@@ -48,12 +50,19 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
         renewed: UTC time of the last renewal on the holder's clock, for display only.
         status: The holder's progress, for readers on other hosts.
         round: The start of a multi-node job in which the holder began; see `ROUND_VARIABLE`.
+        node_timeout_s: The holder's setting. None for a writer of a version that always used the default.
     """
 
     renewals: int | None = None
     renewed: str = ""
     status: dict[str, Any] = msgspec.field(default_factory=dict)
     round: str = ""
+    node_timeout_s: float | None = None
+
+    @property
+    def expiry_s(self) -> float:
+        """How long after its last renewal the lease expires."""
+        return EXPIRY_S if self.node_timeout_s is None else Timeouts(min(self.node_timeout_s, MAX_NODE_TIMEOUT_S)).lease_s
 
 
 def own_writer(clock: Clock) -> Writer:
@@ -88,8 +97,8 @@ class WriterLease:
     def acquire(cls, root: str, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None) -> WriterLease:
         """Become the writer of a lineage, creating its folder if necessary.
 
-        Waits up to EXPIRY_S if the holder is on another host or is stopped by a signal. A process takes over its own lease, as when
-        a notebook cell is run again.
+        Waits for the lease to expire if the holder is on another host or is stopped by a signal. A process takes over its own lease, as
+        when a notebook cell is run again.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -156,7 +165,7 @@ class WriterLease:
             del _held[self.path]
 
     def _keep_renewing(self) -> None:
-        while not self._released.wait(RENEW_S):
+        while not self._released.wait(Timeouts(node_timeout_s()).renew_s):
             with self._writing, suppress(OSError):  # tried again; if the disk stays broken, the lease rightly expires
                 if not self._released.is_set():
                     self._renew()
@@ -185,7 +194,7 @@ class BucketLease:
 
     @classmethod
     def acquire(cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None) -> BucketLease:
-        """Become the writer of a lineage. Waits up to EXPIRY_S, unless the holder is known to be dead or superseded.
+        """Become the writer of a lineage. Waits for the lease to expire, unless the holder is known to be dead or superseded.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -225,7 +234,7 @@ class BucketLease:
         return self._register.swap(version, self._record(version))
 
     def _keep_renewing(self) -> None:
-        while not self._released.wait(RENEW_S):
+        while not self._released.wait(Timeouts(node_timeout_s()).renew_s):
             self._update()
 
     def _update(self) -> None:
@@ -296,9 +305,9 @@ def _can_expire(left: LeaseRecord, writer: Writer) -> bool:
 
 
 def _has_expired(path: str, left: LeaseRecord, writer: Writer, clock: Clock, read: Callable[[], LeaseRecord | None]) -> bool:
-    """Watch the lease for EXPIRY_S. Returns False if it is released meanwhile, and raises Fenced if it is renewed."""
-    logger.info(f"{path}: waiting up to {EXPIRY_S:g} s to see whether {_who(left)} is still alive")
-    deadline_s = clock.monotonic() + EXPIRY_S
+    """Watch the lease until it expires. Returns False if it is released meanwhile, and raises Fenced if it is renewed."""
+    logger.info(f"{path}: waiting up to {left.expiry_s:g} s to see whether {_who(left)} is still alive")
+    deadline_s = clock.monotonic() + left.expiry_s
     while clock.monotonic() < deadline_s:
         clock.sleep(POLL_S)
         now = read()  # a file is opened each time, which makes NFS revalidate its cache
@@ -335,7 +344,7 @@ def _read(fd: int) -> LeaseRecord | None:
 
 
 def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
-    fields = msgspec.structs.asdict(writer)
+    fields = msgspec.structs.asdict(writer) | {"node_timeout_s": node_timeout_s()}
     return msgspec.json.encode(LeaseRecord(**fields, renewals=renewals, renewed=SystemClock().utc(), status=status, round=job_round))
 
 
