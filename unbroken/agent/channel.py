@@ -25,7 +25,7 @@ from unbroken.core.os import is_alive, peer_credentials, start_module, try_lock,
 from unbroken.core.ports import SystemClock, whole_environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.runtime import runtime_directory
-from unbroken.store.tiers.choose import identity_of
+from unbroken.store.tiers.choose import identity_of, unique_name_of
 
 MAX_DESCRIPTORS = 128
 """File descriptors per message. The kernel allows 253."""
@@ -54,7 +54,7 @@ _FOREIGN_PREFIXES = (
 def address(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> str:
     """Return the socket path of the agent for a lineage, on the node whose lowest rank is `first_rank`. The folder need not exist."""
     more = () if lineage == MAIN_LINEAGE else (lineage,)
-    name = text_digest(str(os.geteuid()), identity_of(directory), *more)[:24]
+    name = text_digest(str(os.geteuid()), unique_name_of(directory), *more)[:24]
     return os.path.join(runtime_directory(), f"{name[:16]}-{first_rank}.sock" if first_rank else f"{name}.sock")
 
 

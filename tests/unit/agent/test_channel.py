@@ -137,6 +137,14 @@ def test_the_address_is_that_of_the_real_folder(runtime: Path, tmp_path: Path) -
     assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
 
 
+def test_equal_urls_on_different_servers_have_different_agents(runtime: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = []
+    for endpoint in ("http://east", "http://west", "http://east/"):
+        monkeypatch.setenv("AWS_ENDPOINT_URL_S3", endpoint)
+        found.append(address("s3://bucket/run"))
+    assert found[0] == found[2] != found[1]
+
+
 def test_a_runtime_directory_too_long_for_a_socket_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deep = tmp_path / ("d" * 90)
     deep.mkdir()

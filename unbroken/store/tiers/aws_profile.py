@@ -44,6 +44,11 @@ def provider() -> Callable[[], Mapping[str, Any]] | None:
     return Boto3CredentialProvider(ttl=LIFETIME).__call__  # without its `config`, whose region ignores AWS_REGION
 
 
+def endpoint() -> str:
+    """Return the S3 server that the environment names, or ""."""
+    return environment("AWS_ENDPOINT_URL_S3") or environment("AWS_ENDPOINT_URL") or environment("AWS_ENDPOINT")
+
+
 def region() -> str:
     """Return the profile's region, or "" if it has none or the environment sets one."""
     return "" if environment("AWS_REGION") or environment("AWS_DEFAULT_REGION") else (_settings() or {}).get("region", "")

@@ -9,6 +9,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import Tier, environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.runtime import runtime_directory
+from unbroken.store.tiers import aws_profile
 from unbroken.store.tiers.disk import DiskTier, local_path
 from unbroken.store.tiers.retry import RetryTier
 
@@ -118,6 +119,13 @@ def local_folder(place: str, run_id: str) -> str:
 def identity_of(place: str) -> str:
     """Return a key that is equal for all names of one location: a folder's real path, or the URL."""
     return place if is_object(place) else os.path.realpath(place)
+
+
+def unique_name_of(place: str) -> str:
+    """Like `identity_of`, but equal URLs on different servers get different names. The name is for comparing, not for opening."""
+    azure = environment("AZURE_STORAGE_ENDPOINT") or environment("AZURE_STORAGE_ACCOUNT_NAME")
+    server = {"s3": aws_profile.endpoint(), "az": azure}.get(scheme_of(place))
+    return f"{place}@{text_digest(server.rstrip('/'))[:16]}" if server else identity_of(place)
 
 
 def tier_at(url: str | os.PathLike[str], retry_s: float = RETRY_S, timeout_s: float = TIMEOUT_S) -> Tier:

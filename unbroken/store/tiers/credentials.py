@@ -38,7 +38,6 @@ _SECRET_VARIABLES = (
     "AZURE_STORAGE_SAS_KEY",
     "AZURE_STORAGE_TOKEN",
 )
-_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _memories: dict[str, MemoryStore] = {}
 
 
@@ -91,7 +90,7 @@ def place_of(url: str, endpoint: str | None = None, credentials: Credentials | N
     if scheme in ("s3", "gs", "az") and not parts.netloc:
         raise ValueError(f"{url!r}: name the bucket: {scheme}://bucket/prefix")
     if scheme == "s3" and endpoint is None:
-        endpoint = next(filter(None, map(environment, _ENDPOINT_VARIABLES)), None)
+        endpoint = aws_profile.endpoint() or None
     if endpoint is not None:
         endpoint = _endpoint(endpoint, scheme)
     secrets = Secrets(map(environment, _SECRET_VARIABLES))
