@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from unbroken.agent.cluster_table import LOCAL
 from unbroken.agent.hang import Activity, overall
 from unbroken.agent.peer_copy import divert
@@ -20,6 +22,9 @@ from unbroken.health.network.routes import Routes
 
 if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
+
+GATHER_S = 50e-6
+"""The wait for further messages, for each follower. Acting on them visits every node, so a larger job needs larger batches."""
 
 
 class Followers:
@@ -76,12 +81,18 @@ class Followers:
         """Take in inventories and receipts, and yield the messages of remote workers. A lost node yields `Left` for each rank."""
         if self._socket is None or not self.has_input:
             return
+        self._clock.sleep(GATHER_S * len(self._inventories))
+        announced = set()
         for agent, message in self._socket.receive():
             if isinstance(message, Inventory):
                 self._inventories[agent] = message
                 self._unreachable.discard(agent)
             elif isinstance(message, Done):
                 self._registry.receipts.put(agent, message)
+            elif isinstance(message, m.Ready) and agent in self._inventories:
+                if (snapshot := replace(message, rank=0, slot=0)) not in announced:  # one rank's announcement stands for all
+                    announced.add(snapshot)
+                    yield message
             elif agent in self._inventories:
                 yield message
         while self._unreachable:

@@ -8,6 +8,7 @@ coordinator. Reading the file also proves that a node sees the same folder. In a
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import secrets
 from collections.abc import Iterator
@@ -16,13 +17,14 @@ from typing import Any, cast
 
 import msgspec
 import zmq
+from msgspec.structs import replace
 from zmq.utils import z85
 
-from unbroken.agent.peer_messages import ToCoordinator, ToFollower
+from unbroken.agent.peer_messages import CopyPart, Task, ToCoordinator, ToFollower
 from unbroken.core.errors import Permanent, Refused, StoreError, describe
 from unbroken.core.hosts import is_loopback, node_timeout_s
 from unbroken.core.limits import CONNECT_TIMEOUT_S
-from unbroken.core.messages import Join
+from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.ports import Clock
 from unbroken.store.tiers.choose import is_object, tier_at
 
@@ -33,6 +35,8 @@ SECRET_BYTES = 32
 
 SECRET_WAIT_S = 10.0
 """How long a network file system may take to show a new file on another host."""
+
+_connections = itertools.count()
 
 
 def new_socket(context: zmq.Context[Any], kind: int) -> Any:
@@ -134,18 +138,36 @@ class CoordinatorSocket(_Endpoint):
         self.secret = secret = secrets.token_bytes(SECRET_BYTES)
         self.secret_path = (_SecretObject if is_object(directory) else _write_secret)(directory, lineage, secret)
         super().__init__(zmq.ROUTER)
-        self._socket.router_mandatory = self._socket.router_handover = True
+        self._socket.router_mandatory = True
+        self._routes: dict[str, bytes] = {}
+        self._parts: tuple[SnapshotPart, ...] = ()
+        self._know_parts: set[bytes] = set()
         self.host = host
         host, port = listen(self._socket, host, secret)
         self.invitation = Join(host=host, port=port, secret_file=self.secret_path.name)
 
     def send(self, agent_id: str, message: ToFollower) -> bool:
-        """Queue a message. Returns False if the follower has disconnected or has stopped reading."""
-        return self._send(message, agent_id.encode())
+        """Queue a message. Returns False if the follower has disconnected or has stopped reading.
+
+        The list of parts has an entry for each node and rarely changes, so it is left out if this connection has already carried it.
+        """
+        route = self._routes.get(agent_id, b"unknown")
+        if not isinstance(message, (Task, CopyPart)):
+            return self._send(message, route)
+        if message.parts is not self._parts and message.parts != self._parts:
+            self._know_parts.clear()
+        self._parts = message.parts
+        is_sent = self._send(replace(message, parts=()) if route in self._know_parts else message, route)
+        if is_sent:
+            self._know_parts.add(route)
+        return is_sent
 
     def receive(self) -> Iterator[tuple[str, ToCoordinator]]:
         """Yield the messages that have arrived, each with its sender's id."""
-        return ((sender.decode(errors="replace"), message) for sender, message in self._receive(ToCoordinator))
+        for route, message in self._receive(ToCoordinator):
+            agent_id = route.partition(b"/")[0].decode(errors="replace")
+            self._routes[agent_id] = max(route, self._routes.get(agent_id, b""))  # its newest connection
+            yield agent_id, message
 
     def close(self) -> None:
         super().close()
@@ -165,7 +187,8 @@ class FollowerSocket(_Endpoint):
         self.secret = read_secret(directory, invitation.secret_file, clock)
         super().__init__(zmq.DEALER)
         self.invitation = invitation
-        self._socket.routing_id = agent_id.encode()
+        self._parts: tuple[SnapshotPart, ...] = ()
+        self._socket.routing_id = f"{agent_id}/{next(_connections):012d}".encode()
         self._socket.immediate = True
         connect(self._socket, invitation.host, invitation.port, self.secret)
         if not self._socket.poll(int(CONNECT_TIMEOUT_S * 1000), zmq.POLLOUT):
@@ -185,7 +208,12 @@ class FollowerSocket(_Endpoint):
 
     def receive(self) -> Iterator[ToFollower]:
         """Yield the messages that have arrived."""
-        return (message for _, message in self._receive(ToFollower))
+        for _, message in self._receive(ToFollower):
+            if isinstance(message, (Task, CopyPart)):
+                self._parts = message.parts or self._parts
+                yield replace(message, parts=self._parts)
+            else:
+                yield message
 
 
 def read_secret(directory: str, name: str, clock: Clock) -> bytes:

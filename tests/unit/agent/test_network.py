@@ -10,8 +10,10 @@ import zmq
 from tests.rigs.fake_trainer import until
 from unbroken.agent import network
 from unbroken.agent.network import CoordinatorSocket, FollowerSocket
-from unbroken.agent.peer_messages import Directive, Inventory
+from unbroken.agent.peer_messages import CopyPart, Directive, Inventory
+from unbroken.agent.slot_table import SnapshotId
 from unbroken.core.errors import Refused
+from unbroken.core.messages import SnapshotPart
 from unbroken.core.ports import SystemClock
 
 
@@ -41,6 +43,19 @@ def test_messages_pass_both_ways_and_each_side_notices_the_others_end(tmp_path, 
         coordinator.close()
         until(lambda: not follower.is_connected, "the coordinator is missed")
     assert not list(tmp_path.iterdir())
+
+
+def test_the_list_of_parts_travels_once_for_each_change_and_connection(tmp_path, coordinator, monkeypatch):
+    lengths, send = [], coordinator._send
+    monkeypatch.setattr(coordinator, "_send", lambda message, route: lengths.append(len(message.parts)) or send(message, route))
+    for sizes in ((2, 2, 3), (3, 3)):
+        with follow(tmp_path, coordinator) as follower:
+            follower.send(Inventory(host="b"))
+            received(coordinator)
+            for size in sizes:
+                order = CopyPart(SnapshotId(1, 0, False, size), tuple(SnapshotPart(ranks=(rank,)) for rank in range(size)), 0, 1.0)
+                assert coordinator.send("follower", order) and received(follower) == [order]
+    assert lengths == [2, 0, 3, 3, 0]
 
 
 def test_a_wrong_or_missing_secret_and_garbage_deliver_nothing(tmp_path, coordinator, monkeypatch):
