@@ -118,6 +118,7 @@ class Cluster(contextlib.ExitStack):
         self._fault_log = folder / "faults"
         self._env = {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": str(self._fault_log)} | (env or {})
         self._started: list[Node] = []
+        self.wrappers: dict[int, list[str]] = {}  # by node index: a command that runs the launcher inside its namespace
 
     def start(self, index: int, *flags: str, nodes: int | str = 2, script: list | None = None, env: dict | None = None) -> Node:
         """Start a node. With c10d the first one becomes node 0, so it is waited for."""
@@ -130,7 +131,7 @@ class Cluster(contextlib.ExitStack):
         command = [sys.executable, "-m", "torch.distributed.run"] if self._torchrun else None
         if self._spaces:
             enter = ["ip", "netns", "exec", self._spaces[index], "unshare", "--uts", "sh", "-c", f'hostname host{index}; exec "$@"', "sh"]
-            command = [*enter, sys.executable, "-m", "unbroken", "run"]
+            command = [*enter, *self.wrappers.get(index, ()), sys.executable, "-m", "unbroken", "run"]
         node = Node(self._folder / f"launch-{len(self._started)}", args, self._env | (env or {}), command)
         node.index = index
         self._started.append(node)

@@ -114,7 +114,7 @@ def test_each_port_drops_bad_clients_and_saves_continue(job):
     for port in (job.invitation.port, *(rank.ask(question, m.FindSlots).parts[0].port for rank in job.ranks[:2])):
         with socket.create_connection(("127.0.0.1", port)) as raw:
             raw.sendall(b"garbage" * 100)
-        for key in (None, b"x" * 32, secret):
+        for key in (None, b"x" * 32, secret) if port == job.invitation.port else ():  # test_transfer.py covers the HTTP ports
             with (
                 zmq.Context() as context,
                 new_socket(context, zmq.DEALER) as client,
