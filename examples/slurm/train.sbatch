@@ -30,8 +30,8 @@ requeue_without() {
 }
 srun --overlap --no-kill --kill-on-bad-exit=0 bash -c "$(declare -f requeue_without); requeue_without $SLURMD_NODENAME" &>/dev/null &
 
-# With on_signal=leave, an unfinished job exits with 128 + the signal, which is 138 for SIGUSR1.
-srun --no-kill --kill-on-bad-exit=0 --wait=0 unbroken run --rdzv-conf on_signal=leave,join_timeout=300 "$@"
+# With on_signal=leave, an unfinished job exits with 128 + the signal, which is 138 for SIGUSR1. Your own --nnodes overrides this one.
+srun --no-kill --kill-on-bad-exit=0 --wait=0 unbroken run --nnodes "$SLURM_JOB_NUM_NODES" --rdzv-conf on_signal=leave,join_timeout=300 "$@"
 code=$?
 
 # Requeue at the time limit, or if the job gave up (code 5) after it lost nodes.

@@ -1,6 +1,7 @@
 """`srun unbroken run` and the sbatch example on a real Slurm cluster of four nodes."""
 
 import json
+import os
 import shlex
 
 import pytest
@@ -74,8 +75,41 @@ def test_I13_the_example_is_requeued_if_it_cannot_do_without_a_node(slurm, tmp_p
 
 
 def test_one_task_per_gpu_shares_a_launcher(slurm):
-    shown = slurm.run("srun", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-node=2", "unbroken", "run", *SHOW)
+    shown = slurm.run("srun", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-node=2", "unbroken", "run", "--nnodes=2", *SHOW)
     assert sorted(shown.splitlines()) == [f"rank {rank}/4 local {rank % 2} n{1 + rank // 2} gpus 0,1" for rank in range(4)]
+
+
+SWEEP = """
+import os, sys, torch, unbroken
+task = int(os.environ["SLURM_PROCID"])
+model = torch.nn.Linear(2, 2)
+data = unbroken.Batches(torch.utils.data.TensorDataset(torch.ones(8, 2)), global_batch=2, seed=0)
+run = unbroken.Run(sys.argv[1].format(task), model=model, optimizer=torch.optim.SGD(model.parameters()), data=data, total_steps=2)
+for batch in run:
+    for micro in batch:
+        micro.backward(model(micro.data[0]).sum())
+    run.step()
+print(task, os.environ["RANK"], os.environ["WORLD_SIZE"], run.completed)
+"""
+
+
+@pytest.mark.parametrize("folder", ["{tmp_path}/run{{}}", "/run/own-disk"])
+def test_tasks_with_folders_of_their_own_are_a_sweep(slurm, tmp_path, folder):
+    (tmp_path / "sweep.py").write_text(SWEEP)
+    sweep = ["unbroken", "run", "--preload=", "--max-restarts=0", tmp_path / "sweep.py", folder.format(tmp_path=tmp_path)]
+    assert sorted(slurm.run("srun", "--nodes=2", "--gpus-per-node=2", *sweep).splitlines()) == ["0 0 1 2", "1 0 1 2"]
+
+
+def test_tasks_that_open_no_run_are_jobs_with_their_own_exit_codes(slurm):
+    task = "unbroken run --preload= --max-restarts=0 --no-python sh -c 'echo -n $RANK/$WORLD_SIZE; exit $((3 * SLURM_PROCID))'; echo =$?"
+    shown = slurm.run("srun", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "sh", "-c", task)
+    assert sorted(shown.splitlines()) == ["0/1=0", "0/1=3"]
+
+
+def test_I13_tasks_of_one_node_that_open_the_same_run_train_together(slurm, tmp_path, whole):  # noqa: F811
+    slurm.run("srun", "--nodes=1", "--ntasks=2", "unbroken", "run", "--max-restarts=0", SCRIPT, tmp_path / "run", str(STEPS))
+    assert starts(tmp_path) == [("fresh", 2)] and os.listdir(tmp_path) == ["run"]
+    assert_exact(tmp_path, whole)
 
 
 def test_I13_tasks_with_a_bound_gpu_each_train_together(slurm, tmp_path, whole):  # noqa: F811

@@ -34,6 +34,7 @@ from unbroken.cluster.progress import ProgressMonitor
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.slurm import LocalTasks, Step, fill_flags
+from unbroken.cluster.task_vote import OneJob, TaskAgent, TaskVote, process_state, voting
 from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE, Timeouts
 from unbroken.core.ports import SystemClock, environment, whole_environment
 from unbroken.core.restart_policy import Failure, Options
@@ -56,6 +57,7 @@ class Command(Struct, frozen=True, kw_only=True):
     config: LaunchConfig
     endpoint: Endpoint | None
     slurm_step: Step | None
+    timeouts: Timeouts
     leaves_on_signal: bool
     program: tuple[str, ...]
     options: Options
@@ -145,8 +147,8 @@ def parser() -> ArgumentParser:
     return made
 
 
-def parse(argv: Sequence[str], scratch: str) -> Command:
-    """Parse a command line or raise UsageError. Logs go to `scratch` unless --log-dir is given."""
+def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Command:
+    """Parse a command line or raise UsageError. Logs go to `scratch` unless --log-dir is given. See `fill_flags` for `is_one_job`."""
     made = parser()
     args = made.parse_args(list(argv))
     if args.steer:
@@ -167,7 +169,7 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
     args.log_dir = log_dir or os.path.join(scratch, "logs")
     end_signals = args.signals_to_handle
     try:
-        step = fill_flags(args, _given_flags(made, argv), whole_environment())
+        step = fill_flags(args, _given_flags(made, argv), whole_environment(), is_one_job=is_one_job)
         least, args.nproc_per_node = _split_range(args.nproc_per_node)
         if parse_min_max_nnodes(args.nnodes)[1] == 1 and not args.rdzv_endpoint and args.master_port is None:
             args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = "c10d", "localhost:0", str(uuid.uuid4())
@@ -199,6 +201,7 @@ def parse(argv: Sequence[str], scratch: str) -> Command:
         config=config,
         endpoint=endpoint,
         slurm_step=step,
+        timeouts=timeouts,
         leaves_on_signal=leaves,
         program=(*python, *how, args.training_script, *args.training_script_args),
         options=Options(
@@ -244,16 +247,27 @@ def _devices(max_nodes: int, num_workers: int, *, is_elastic: bool) -> Devices:
 
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
-    """Run a command line to its end; what came of it, and whether JSON was asked for. Takes over the process's signals."""
+    """Run a command line to its end. Returns the outcome, and whether JSON was asked for. Takes over the process's signals."""
+    restore = process_state()
+    try:
+        return _launch(argv, say, is_one_job=False)
+    except OneJob:
+        restore()
+    return _launch(argv, say, is_one_job=True)
+
+
+def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool) -> tuple[Outcome, bool]:
     scratch = tempfile.mkdtemp(prefix="unbroken-run-")
     keep = False
     try:
-        command = parse(argv, scratch)
+        command = parse(argv, scratch, is_one_job=is_one_job)
         tasks = LocalTasks(command.slurm_step, argv)
         if not tasks.is_launcher:
             raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
         tasks.gather()
-        outcome = _run(command, os.path.join(scratch, "launch.jsonl"), say)
+        launch_file = os.path.join(scratch, "launch.jsonl")
+        with voting(command.slurm_step, argv, launch_file, command.timeouts, say) as vote:
+            outcome = _run(command, launch_file, say, vote)
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
@@ -266,7 +280,8 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
             shutil.rmtree(scratch, ignore_errors=True)
 
 
-def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outcome:
+def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: TaskVote | None) -> Outcome:
+    os.environ[NODE_TIMEOUT_VARIABLE] = str(command.timeouts.node_s)
     clock = SystemClock()
     started_s = clock.monotonic()
     config = command.config
@@ -295,7 +310,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None]) -> Outc
     inbox.install()
     if server is not None:
         server.open()
-    agent = _make_agent(command, around)
+    agent = _make_agent(command, around, vote)
     health = command.health and supervise_health(command.health, config, agent, launch_file)
     result: RunResult | None = None
     interrupted: Interrupted | None = None
@@ -366,11 +381,10 @@ def _set_environment(launch_file: str, end_signals: set[signal.Signals]) -> None
     os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)  # each attempt has a store of its own; rank 0 must not make another
 
 
-def _make_agent(command: Command, around: Surroundings) -> ElasticAgent:
+def _make_agent(command: Command, around: Surroundings, vote: TaskVote | None) -> ElasticAgent:
     config, endpoint = command.config, command.endpoint
     assert config.logs_specs is not None, "torchrun's config always has them"
     if endpoint is not None:
-        os.environ[NODE_TIMEOUT_VARIABLE] = str(endpoint.rules.timeouts.node_s)
         # TorchElastic asks a handler for the run id. This one is never asked to meet, so it opens no connection.
         idle = StaticTCPRendezvous(endpoint.host, endpoint.port, 0, config.max_nodes, config.run_id, 0)
         spec = _worker_spec(config, command.program, idle)
@@ -385,6 +399,8 @@ def _make_agent(command: Command, around: Surroundings) -> ElasticAgent:
         **config.rdzv_configs,
     )
     spec = _worker_spec(config, command.program, get_rendezvous_handler(parameters))
+    if vote is not None:
+        return TaskAgent(spec, config.logs_specs, around, config.log_line_prefix_template, vote)
     return ElasticAgent(spec, config.logs_specs, around, config.log_line_prefix_template)
 
 

@@ -1,7 +1,10 @@
 """Derive the launcher's flags from the Slurm job step that it runs in.
 
-A node normally has one launcher. If srun starts several tasks there, the first one launches all workers and the others wait for it, so
-that the workers share one agent and its memory. Where Slurm binds GPUs to tasks, no task can use the others' GPUs, and each is a launcher.
+With `--nnodes`, the step's tasks form one job. Without it they start as independent jobs, until `cluster.task_vote` finds otherwise.
+
+In one job, a node normally has one launcher. If srun starts several tasks there, the first one launches all workers and the others wait
+for it, so that the workers share one agent and its memory. Where Slurm binds GPUs to tasks, no task can use the others' GPUs, and each is a
+launcher.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import socket
 import subprocess
 from argparse import Namespace
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 import psutil
@@ -47,6 +50,7 @@ class Step:
         local_task: This task's index on its node.
         variable: Lists `gpus`, the GPUs that this task sees.
         node_gpus: The number of GPUs that the step has on this node.
+        is_undecided: The tasks may be independent jobs.
     """
 
     name: str
@@ -57,6 +61,12 @@ class Step:
     variable: str
     gpus: tuple[str, ...]
     node_gpus: int
+    is_undecided: bool = False
+
+    @property
+    def is_first(self) -> bool:
+        """True on the first task of the first node."""
+        return self.node == self.local_task == 0
 
     @property
     def is_bound(self) -> bool:
@@ -67,6 +77,14 @@ class Step:
     def launchers(self) -> tuple[int, ...]:
         """The number of launchers on each node. With unequal task counts, a node cannot tell whether GPUs are bound on the others."""
         return self.tasks if self.is_bound or len(set(self.tasks)) > 1 else (1,) * len(self.tasks)
+
+    def first_address(self) -> str:
+        """Return the address at which the tasks reach the first node."""
+        return _address_of(self.first_node) if len(self.tasks) > 1 else "127.0.0.1"
+
+    def port(self, number: int = 0) -> int:
+        """Return one of the step's ports on its first node."""
+        return PORTS[(int(text_digest(self.name), 16) + number) % len(PORTS)]
 
 
 def current_step(env: Mapping[str, str]) -> Step | None:
@@ -110,13 +128,14 @@ def _is_shell(env: Mapping[str, str]) -> bool:
     return False
 
 
-def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str]) -> Step | None:
+def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], *, is_one_job: bool = False) -> Step | None:
     """Complete torchrun's flags in place.
 
     Args:
         args: The parsed flags.
         given: The names of those that the user gave. They are kept.
         env: This task's environment.
+        is_one_job: The tasks are known to form one job. Otherwise only `--nnodes` says so, and without it no flag changes.
 
     Returns:
         The step, or None if there is none or the flags already say where the nodes meet.
@@ -126,7 +145,11 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str]) 
     """
     least, most = parse_min_max_nnodes(args.nnodes)
     is_placed = any(name in given for name in ("rdzv_endpoint", "master_addr", "node_rank")) or args.rdzv_backend not in ("static", "c10d")
-    if args.standalone or is_placed or ("nnodes" in given and most == 1) or (step := current_step(env)) is None:
+    if args.standalone or is_placed or ("nnodes" in given and most == 1):
+        return None
+    if "nnodes" not in given and not is_one_job:
+        return _undecided_step(env)
+    if (step := current_step(env)) is None:
         return None
     if not 1 <= least <= most:
         raise ValueError(f"--nnodes {args.nnodes}: needs 1 <= MIN <= MAX")
@@ -143,10 +166,17 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str]) 
     if sum(launchers) > 1:
         args.rdzv_backend, args.rdzv_id = "static", args.rdzv_id if "rdzv_id" in given else step.name
         args.node_rank = sum(launchers[: step.node]) + step.local_task % launchers[step.node]
-        args.master_addr = _address_of(step.first_node) if num_nodes > 1 else "127.0.0.1"
-        args.master_port = args.master_port or PORTS[int(text_digest(step.name), 16) % len(PORTS)]
+        args.master_addr = step.first_address()
+        args.master_port = args.master_port or step.port()
         args.rdzv_conf = f"is_host={args.node_rank == 0},{args.rdzv_conf}".rstrip(",")
     return step
+
+
+def _undecided_step(env: Mapping[str, str]) -> Step | None:
+    with contextlib.suppress(ValueError):  # independent jobs need none of Slurm's variables
+        if (step := current_step(env)) is not None and sum(step.tasks) > 1:
+            return replace(step, is_undecided=True)
+    return None
 
 
 def _workers(step: Step, per_node: str | None) -> str:
@@ -179,7 +209,7 @@ class LocalTasks:
     """The tasks of a node that share one launcher. They lend it their CPUs, and exit with its code."""
 
     def __init__(self, step: Step | None, argv: Sequence[str]) -> None:
-        self._count = step.tasks[step.node] // step.launchers[step.node] if step else 1
+        self._count = step.tasks[step.node] // step.launchers[step.node] if step and not step.is_undecided else 1
         self._command = text_digest(*map(ascii, argv))
         self._peers: list[socket.socket] = []
         self.is_launcher = True

@@ -20,6 +20,9 @@ NODE_TIMEOUT_VARIABLE = "UNBROKEN_NODE_TIMEOUT_S"
 TLS_VARIABLE = "UNBROKEN_PEER_TLS"
 """Names the folder with the certificates for transfers between nodes."""
 
+UNDECIDED_SUFFIX = ".undecided"
+"""While the launch file with this suffix exists, it is not known whether this Slurm task is a job of its own."""
+
 ROUND_VARIABLE = "UNBROKEN_ROUND"
 """Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
 

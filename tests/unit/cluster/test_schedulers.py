@@ -3,6 +3,7 @@
 import contextlib
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,6 +12,8 @@ from tests.rigs.torture_runs import finish, wait_until
 from tests.rigs.warm import unbroken_run
 from unbroken.cluster.launch import UsageError, parse
 from unbroken.cluster.rendezvous import Rendezvous
+from unbroken.cluster.slurm import LocalTasks, current_step
+from unbroken.core.errors import Refused
 from unbroken.core.ports import SystemClock
 
 
@@ -26,10 +29,10 @@ def parsed(tmp_path, monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [])
     monkeypatch.setattr("psutil.Process.parents", lambda _: [])  # the tests may run in a batch job
 
-    def parse_with(env, flags=""):
+    def parse_with(env, flags="", is_one_job=True):
         for name, value in env.items():
             monkeypatch.setenv(name, value)
-        return parse([*flags.split(), "-m", "train"], str(tmp_path))
+        return parse([*flags.split(), "-m", "train"], str(tmp_path), is_one_job=is_one_job)
 
     return parse_with
 
@@ -111,13 +114,20 @@ def test_flags_that_do_not_fit_are_refused(parsed, env, flags, message):
         parsed(env, flags)
 
 
-@pytest.mark.parametrize(("second", "code"), [("same", 3), ("other", 4)])
-def test_the_tasks_of_a_node_share_a_command_and_an_exit_code(runtime, second, code):
-    program = ["--preload=", "--no-python", "sh", "-c", "echo $LOCAL_WORLD_SIZE; exit 3"]
-    tasks = [unbroken_run(*program, word, env=step("2", local=local)) for local, word in enumerate(("same", second))]
-    (found, out, err), other = map(finish, tasks)
-    assert (found, other) == (code, (code, "", ""))
-    assert set(out.split()) == {"2"} if code == 3 else "--standalone" in err
+@pytest.mark.parametrize(("env", "flags", "nodes"), [(step("2(x4)"), "", 1), (step("many"), "", 1), (step(), "--nnodes 4", 4)])
+def test_only_nnodes_makes_the_tasks_start_as_one_job(parsed, env, flags, nodes):
+    config = parsed(env, flags, is_one_job=False).config
+    assert (config.max_nodes, config.nproc_per_node) == (nodes, 1 if nodes == 1 else 2)
+
+
+def test_the_tasks_of_one_job_on_a_node_must_have_the_same_command(runtime, parsed, monkeypatch):
+    first, second = (LocalTasks(current_step(step("2", local=local)), [word]) for local, word in enumerate("ab"))
+    with ThreadPoolExecutor(1) as pool:
+        code = pool.submit(second.wait, (), SystemClock())
+        monkeypatch.setattr(socket.socket, "detach", socket.socket.close)  # as if the launcher had exited
+        with pytest.raises(Refused, match="--standalone"):
+            first.gather()
+        assert code.result(60) == 4
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,16 @@ Local rank 0 appends one line per opened run to the file named by UNBROKEN_LAUNC
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Sequence
 
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.ports import environment, set_environment
+from unbroken.core.hosts import UNDECIDED_SUFFIX, node_timeout_s
+from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.ports import Clock, environment, set_environment
 from unbroken.core.records import MAIN_LINEAGE
 
 MAX_LAUNCH_FILE_BYTES = 1 << 20
@@ -36,6 +40,20 @@ def attempt() -> int:
 def set_attempt(number: int) -> None:
     """Record that this process continues as part of a later attempt."""
     set_environment("TORCHELASTIC_RESTART_COUNT", str(number))
+
+
+def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> None:
+    """Name the run that this worker is about to open, and wait while the launcher compares it with those of the other Slurm tasks.
+
+    If they are the same, the launcher kills this process and starts one job. See `cluster.task_vote`.
+    """
+    if not (launch_file := environment("UNBROKEN_LAUNCH_FILE")):
+        return
+    path, deadline_s = launch_file + UNDECIDED_SUFFIX, clock.monotonic() + 4 * node_timeout_s() + REPLY_TIMEOUT_S
+    with contextlib.suppress(FileNotFoundError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "wb") as file:
+        file.write(os.fsencode(f"{location}\0{lineage}\0\0"))
+    while os.path.exists(path) and clock.monotonic() < deadline_s:
+        clock.sleep(0.05)
 
 
 def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> None:

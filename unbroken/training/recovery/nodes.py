@@ -23,8 +23,9 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
-from unbroken.store.tiers.choose import identity_of
+from unbroken.store.tiers.choose import identity_of, unique_name_of
 from unbroken.training.recovery.agent_client import AgentClient
+from unbroken.training.recovery.attempts import wait_for_other_tasks
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.step.exchange import Exchange
@@ -72,6 +73,7 @@ class Nodes:
 
     def discover(self) -> None:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ."""
+        wait_for_other_tasks(unique_name_of(self._directory), self._lineage, self._clock)
         launcher, folders = environment("GROUP_RANK"), (self._directory, identity_of(self._directory))
         own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage)
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)

@@ -1,0 +1,90 @@
+"""The decision whether the tasks of a Slurm step are a sweep or one job, with real stores and threads in place of workers."""
+
+import contextlib
+import os
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.rigs.torture_runs import wait_until
+from unbroken.cluster import task_vote
+from unbroken.cluster.slurm import Step
+from unbroken.cluster.task_vote import TaskVote
+from unbroken.core.hosts import UNDECIDED_SUFFIX, Timeouts
+from unbroken.core.ports import SystemClock
+from unbroken.training.recovery import attempts
+
+PATIENT = Timeouts(600)
+
+
+@pytest.fixture
+def tasks(tmp_path, runtime, monkeypatch):
+    """Start a task of a step of three. `run` is the folder and lineage that its worker opens."""
+    monkeypatch.setattr(task_vote, "POLL_S", 0.01)
+    name, votes = secrets.token_hex(8), []
+
+    def start(number, run=None, argv=("train.py",), timeouts=PATIENT):
+        step = Step(name=name, first_node="", tasks=(3,), node=0, local_task=number, variable="", gpus=(), node_gpus=0)
+        votes.append(vote := TaskVote(step, argv, str(tmp_path / f"launch{len(votes)}"), timeouts, SystemClock()))
+        if vote.start() and run:
+            with contextlib.suppress(FileNotFoundError), vote._gate.open("r+") as file:
+                file.write("\0".join(map(str, (*run, "", ""))))
+        return vote
+
+    yield start
+    for vote in votes:
+        vote.close()
+
+
+def results(*votes):
+    wait_until(lambda: all(vote.is_one_job or not vote._gate.exists() for vote in votes), 60, "a result")
+    assert all(vote.is_one_job == vote._gate.exists() for vote in votes), "workers of one job wait until they are killed"
+    return [vote.is_one_job for vote in votes]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_one_job"),
+    [("a main", "a main", True), ("a main", "b main", False), ("a main", "a lr3", False), ("s3://b/a main", "s3://b/a main", True)],
+)
+def test_the_first_two_runs_decide_for_all_and_nothing_is_left(tasks, tmp_path, first, second, is_one_job):
+    (folder := tmp_path / "runs").mkdir()
+    runs = [(place if "://" in place else folder / place, lineage) for place, lineage in map(str.split, (first, second))]
+    early = tasks(2, runs[0]), tasks(0, runs[1])
+    assert results(*early) + results(tasks(1)) == [is_one_job] * 3
+    assert not os.listdir(folder)
+
+
+def test_equal_paths_on_different_disks_are_a_sweep(tasks, tmp_path, monkeypatch):
+    monkeypatch.setattr(task_vote, "_proof_of_sharing", lambda _: contextlib.nullcontext(str(tmp_path / "on another disk")))
+    assert results(tasks(0, ("/scratch/run", "main")), tasks(1, ("/scratch/run", "main"))) == [False, False]
+
+
+def test_different_arguments_decide_before_any_run_is_opened(tasks):
+    assert results(tasks(0), tasks(1, argv=("evaluate.py",))) == [False, False]
+
+
+@pytest.mark.parametrize("ended", [(0,), (0, 2), (1, 2)])
+def test_a_task_does_not_wait_for_tasks_that_have_ended(tasks, tmp_path, ended):
+    last = min({0, 1, 2} - set(ended))
+    votes = [tasks(number, (tmp_path, "main") if number == last else None) for number in range(3)]
+    for number in ended:
+        votes[number].close()
+    assert results(votes[last]) == [False]
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["alone", "unreachable"])
+def test_I11_a_task_waits_only_once_for_others_that_open_no_run(tasks, tmp_path, number):
+    assert results(tasks(number, (tmp_path, "main"), timeouts=Timeouts(0.5))) == [False]
+    assert not tasks(number)._gate.exists()
+
+
+def test_a_worker_names_its_run_and_waits_for_the_result(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", str(tmp_path / "launch"))
+    (gate := tmp_path / f"launch{UNDECIDED_SUFFIX}").touch()
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(attempts.wait_for_other_tasks, "/runs/a", "main", SystemClock())
+        assert wait_until(gate.read_bytes, 60, "the name") == b"/runs/a\0main\0\0" and not worker.done()
+        gate.unlink()
+    attempts.wait_for_other_tasks("/runs/b", "main", SystemClock())
+    assert not gate.exists()
