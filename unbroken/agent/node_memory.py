@@ -15,7 +15,7 @@ from unbroken.agent.memory_source import MemorySource, name_of
 from unbroken.agent.peer_copy import copy_part
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.slot_table import SlotTable, SnapshotId
-from unbroken.core.errors import Damaged, describe
+from unbroken.core.errors import Damaged, UnbrokenError, describe
 from unbroken.core.hosts import address_towards
 from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.os import hostname, yield_to_others
@@ -35,6 +35,8 @@ class _Snapshot:
     slots: list[Slot]
     own: MemorySource | None = None
     copies: dict[SnapshotPart, MemorySource] = field(default_factory=dict)
+    changing_bytes: int = 0  # of the copies
+    frozen_bytes: int = 0
     num_orders_done: int = 0
     is_copy_done: bool = False
 
@@ -60,7 +62,14 @@ class NodeMemory:
         self.copies_from: int | None = None
         self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
         self._is_failing = self._has_news = False
+        self._has_room = True
         self._events: list[EventRecord] = []
+
+    @property
+    def copy_bytes(self) -> int:
+        """The memory of the copies. All snapshots share their frozen tensors."""
+        found = [snapshot for snapshot in self._snapshots.values() if snapshot.copies]
+        return sum(one.changing_bytes for one in found) + max((one.frozen_bytes for one in found), default=0)
 
     def serve(self, invitation: Join, secret: bytes) -> None:
         """Serve the snapshots to the nodes of this coordinator."""
@@ -78,7 +87,7 @@ class NodeMemory:
         for cut in table.partial_cuts():
             known, slots = self._snapshots.get(SnapshotId.of(cut)), table.find(cut.slots)
             found[SnapshotId.of(cut)] = known if known and known.slots == slots else _Snapshot(tuple(s.rank for s in cut.slots), slots)
-        self._snapshots = found
+        self._snapshots, self._has_room = found, table.keeps_copies
         return list(found)
 
     def parts(self, snapshot: SnapshotId) -> tuple[SnapshotPart, ...]:
@@ -161,10 +170,14 @@ class NodeMemory:
             raise Damaged(name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete")
 
         try:
+            if not self._has_room:
+                raise UnbrokenError("this node's memory plan has no room for a copy")
             older = [copy for one in self._snapshots.values() for copy in one.copies.values()]
             with self.peers(order.id, order.parts, pace) as peers:
                 copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older)
             found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
+            found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind == "frozen")
+            found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind != "frozen")
         except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
             if not self._is_failing:
                 self._events.append(EventRecord(name="peer_copy_failed", step=order.id.step, facts={"reason": describe(error)}))

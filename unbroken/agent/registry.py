@@ -215,7 +215,7 @@ class SnapshotRegistry:
             "last_committed": self._last_committed,
             "last_milestone": self._last_milestone,
             "draining": self._draining.step if self._draining is not None else None,
-            "slots_bytes": self.table.total_bytes,
+            "slots_bytes": self.table.total_bytes + self.table.memory.copy_bytes,
         }
 
     def _covered(self, cut: MemoryCut) -> bool:

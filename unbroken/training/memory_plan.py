@@ -20,6 +20,8 @@ AGENT_BYTES = 256 << 20
 """Kept free for the agent's write buffers."""
 
 _INDEX_BYTES_PER_MOMENT = 768
+_SMALL_COPY_BYTES = 16 << 20
+"""Copies up to this size, such as the random states of replicas, are kept even if memory is short."""
 
 
 class RankMemory(Struct, frozen=True, kw_only=True):
@@ -104,7 +106,7 @@ def plan_memory(ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: i
     """
     budget = available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in ranks)
     best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes, peer_bytes=peer_bytes)
-    own = structs.replace(best, keeps_copies=not peer_bytes)
+    own = structs.replace(best, keeps_copies=peer_bytes <= _SMALL_COPY_BYTES)
     plans = [best, own, *(structs.replace(own, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
     return next((plan for plan in plans if plan.host_bytes <= budget), plans[-1])
 

@@ -12,18 +12,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.rigs.fake_trainer import pieces_of
+from tests.rigs.fake_trainer import pieces_of, until
 from tests.rigs.persist_jobs import LocalJob, job_of, save
 from unbroken.agent.channel import encode
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.persist import Poisoned
+from unbroken.agent.slot_table import SlotTable, SnapshotId
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.errors import CheckFailed, Damaged, SaveFailed, Transient, describe
-from unbroken.core.messages import Begin, Failed, Opened, Rules
+from unbroken.core.messages import Begin, Failed, NeedSlots, Opened, Rules
 from unbroken.core.ports import SystemClock, SystemNonces, arm
 from unbroken.core.records import EventRecord, Keep, RootRecord, SlotIndex, StepRecord
 from unbroken.core.slots import Slot
+from unbroken.health.network.routes import Routes
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.packs import deltas
 
@@ -44,6 +47,18 @@ def open_run(folder: RunFolder, **options: int) -> LiveJournal:
 
 def steps(folder: RunFolder) -> list[int]:
     return [commit.step for commit in folder.repository.visible()]
+
+
+def test_a_node_whose_plan_has_no_room_makes_no_peer_copy(folder: RunFolder) -> None:
+    job = job_of(folder, open_run(folder), 0, {"/w": b"1"})
+    table, snapshot = SlotTable(), SnapshotId.of(job.cut)
+    table.give(0, NeedSlots(size_bytes=4096, num=1, keeps_copies=False))
+    table.partial_cuts, table.find = lambda: [job.cut], lambda _: job.slots
+    job.memory.update(table)
+    job.memory.start_copy(CopyPart(snapshot, tuple(job.parts), 0, 1e9), Routes())
+    until(lambda: job.memory.is_copy_done(snapshot), "the copy has ended")
+    assert "memory plan has no room" in job.memory.take_events()[0].facts["reason"]
+    table.close()
 
 
 def test_ranks_without_logical_pieces_are_no_divergence(folder: RunFolder) -> None:
