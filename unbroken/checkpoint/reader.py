@@ -12,9 +12,7 @@ from msgspec import UNSET
 
 from unbroken.checkpoint.dcp_state import is_dcp
 from unbroken.checkpoint.dcp_tree import DcpTree
-from unbroken.checkpoint.restore_plan import MAX_TRIES, is_withdrawn, read_newest
-from unbroken.checkpoint.restore_plan import Found as Found  # noqa: PLC0414
-from unbroken.checkpoint.restore_plan import PassedOver as PassedOver  # noqa: PLC0414
+from unbroken.checkpoint.restore_plan import MAX_TRIES, Found, PassedOver, is_withdrawn, read_newest
 from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused
 from unbroken.core.limits import MAX_MESSAGE_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.os import boot_id, hostname, is_alive

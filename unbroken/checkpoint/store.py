@@ -19,6 +19,7 @@ from typing import Any
 from unbroken.checkpoint import reader, scratch
 from unbroken.checkpoint.background import Background
 from unbroken.checkpoint.replication import copies_of
+from unbroken.checkpoint.restore_plan import Found, PassedOver
 from unbroken.checkpoint.staging import Buffers, CopyFailed, Staging
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed, saves_failed
 from unbroken.core.codec.metrics import Value, checked
@@ -130,7 +131,7 @@ class Store:
         self._in_flight: deque[_Save] = deque()
         self._failures: list[tuple[int, Exception]] = []
         self._loaded: CommitEntry | None = None
-        self._damaged: list[reader.PassedOver] = []
+        self._damaged: list[PassedOver] = []
         self._is_closed = False
         weakref.finalize(self, _report_unseen, self._failures)
 
@@ -370,7 +371,7 @@ class Store:
                 notes, holder.notes = holder.notes, []
                 _warn(notes, 2)
 
-    def _pass_over(self, found: reader.Found[Any], damage: Sequence[str]) -> None:
+    def _pass_over(self, found: Found[Any], damage: Sequence[str]) -> None:
         """Warn once of what was skipped, and withdraw it if this Store may write."""
         reasons = [str(bad) for bad in found.passed_over]
         reasons += [f"log: {text}" for text in damage if not any(text in reason for reason in reasons)]

@@ -10,7 +10,7 @@ from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt, Ticket
-from unbroken.checkpoint.reader import PassedOver
+from unbroken.checkpoint.restore_plan import PassedOver
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Fenced, Refused, SaveFailed
