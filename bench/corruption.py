@@ -35,13 +35,16 @@ def train(folder: Path, ranks: int, faults: list[dict[str, Any]], **options: Any
 
 
 def flips(scratch: Path, count: int, draw: random.Random) -> dict[str, Any]:
-    """Inject `count` flips into the state and as many into gradients, one every other step, under full verification."""
+    """Inject `count` flips into the state and as many into gradients, one every other step, under full verification.
+
+    Every step is a checkpoint. A memory-only snapshot is skipped while no slot is free, and two flips could then share one rollback.
+    """
     targets = [*(("weights", "optimizer")[number % 2] for number in range(count)), *["gradients"] * count]
     draw.shuffle(targets)
     faults = [flip(2 * number + 2, draw.randrange(RANKS), target, seed=draw.getrandbits(32)) for number, target in enumerate(targets)]
     steps = 2 * len(faults) + 1
     train(scratch / "reference", 1, [], steps=steps, lose_at_most="1h")
-    found = {one.step: one for one in train(scratch / "flipped", RANKS, faults, steps=steps, verify="100%", **EVERY_STEP).corruptions}
+    found = {one.step: one for one in train(scratch / "flipped", RANKS, faults, steps=steps, verify="100%").corruptions}
     result: dict[str, Any] = {}
     for target in sorted(set(targets)):
         own = [(fault, found.pop(fault["step"], None)) for fault in faults if fault["target"] == target]
@@ -78,6 +81,7 @@ def main() -> None:
     parser.add_argument("--snapshots", type=int, default=1000)
     parser.add_argument("--trials", type=int, default=10)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--only", choices=("flips", "clean_run", "clean_own_loop", "persistent_fault"))
     options = parser.parse_args()
     draw = random.Random(options.seed)
     with tempfile.TemporaryDirectory(prefix="corruption-", ignore_cleanup_errors=True) as name:
@@ -89,8 +93,8 @@ def main() -> None:
             "persistent_fault": lambda: delays(scratch, options.trials, draw),
         }
         results = {}
-        for part, measure in parts.items():
-            results[part] = measure()
+        for part in [options.only] if options.only else parts:
+            results[part] = parts[part]()
             print(part, results[part], file=sys.stderr, flush=True)
     print(json.dumps({"command": " ".join(["python -m bench.corruption", *sys.argv[1:]]), "ranks": RANKS, **results}, indent=1))
     sys.exit(not all(result["passed"] for result in results.values()))

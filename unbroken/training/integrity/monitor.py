@@ -74,6 +74,9 @@ class IntegrityMonitor:
 
     def load(self) -> None:
         """Read the record of earlier generations. Call on all ranks."""
+        config = self._startup.config
+        if config.verify and config.reduce == "ring" and self._exchange.rank == 0:
+            logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs unbroken.Run and its default reduce")
         stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
         self.record = self._exchange.share(stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord)[0]
 
