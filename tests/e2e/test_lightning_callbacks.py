@@ -58,5 +58,4 @@ def test_interrupted_in_every_epoch_and_restarted_after_the_end(tmp_path, case):
     assert result(train(tmp_path / "run", callback(), **options)) == expected
     assert result(train(tmp_path / "run", callback(), **options)) == expected
     assert result(train(tmp_path / "whole", callback(), **options)) == expected
-    if case != "swa-batchnorm":  # after a restart in the BatchNorm epoch, the model is exact but the certificate finds a difference
-        assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
+    assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"

@@ -49,9 +49,9 @@ def repeating_epoch_start(trainer: Any) -> Iterator[None]:
     counter, epoch = trainer.fit_loop.epoch_progress.current, trainer.current_epoch
     for swa in _of_kind(trainer, StochasticWeightAveraging):
         if epoch > swa.swa_end:  # in its extra epoch for BatchNorm statistics, the callback does not install its scheduler
-            counter.processed = swa.swa_end
+            counter.processed = counter.completed = swa.swa_end
             swa.on_train_epoch_start(trainer, trainer.lightning_module)
-            counter.processed = epoch
+            counter.processed = counter.completed = epoch
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The provided params to be frozen already exist")
         yield
