@@ -34,6 +34,7 @@ TIMEOUT_S = 60.0
 COMMAND = (sys.executable, "-m", "unbroken.cluster.advisor")
 HISTORY_FILE = "steering.json"
 _POLL_S = 0.2
+_FIRST_STALLS = 3
 
 
 class _History(Struct, frozen=True, kw_only=True):
@@ -85,6 +86,8 @@ class Steering:
             self._decisions.append((history.decision, False))
         self._timings.stalls_s.extendleft(reversed(history.stalls_s))
         while not self._closing.wait(_POLL_S):
+            if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):  # the next start may fail before any snapshot
+                history = self._store(replace(history, stalls_s=tuple(self._timings.stalls_s)))
             now_s = unix_time(self._startup.clock)
             has_failed = bool(history.failures_s) and history.failures_s[-1] > history.consulted_s
             if abs(now_s - history.consulted_s) < (MIN_GAP_S if has_failed else PERIOD_S) or not (
@@ -114,7 +117,7 @@ class Steering:
 
     def _observe(self, now_s: float, history: _History) -> Situation | None:
         config, step = self._startup.config, self._counters.step
-        if (seen := self._timings.observed(step, len(history.failures_s), min_stalls=2)) is None:
+        if (seen := self._timings.observed(step, len(history.failures_s), min_stalls=1)) is None:
             return None
         given = config.interval
         return Situation(
