@@ -2,7 +2,7 @@
 
     python -m bench.health [--simulated] [--seconds 90] [--nodes 3]
     python -m bench.health --fault lossy|slow
-    python -m bench.health --migrate restart|stay
+    python -m bench.health --migrate [--standby 1]
 
 Up to four monitors run on loopback; node 0 sees the others as copies of a real report. `--simulated` gives each 8 GPUs and 8 InfiniBand
 ports, without the cost of the real NVML library and drivers. `--fault` uses network namespaces and needs root, iproute2 and nftables.
@@ -96,14 +96,17 @@ def reaction(folder: Path, fault: str) -> dict:
     return result
 
 
-def migration(folder: Path, survivors: str) -> dict:
+def migration(folder: Path, standby: str) -> dict:
     env = {"UNBROKEN_HEALTH_INTERVAL_S": "1", "UNBROKEN_HEALTH_MIGRATE": "true", "MONITORED_UNIT_S": "0.1"}
-    with contextlib.redirect_stdout(sys.stderr), spared_job(folder, f"--survivors={survivors}", env=env) as job:
+    with contextlib.redirect_stdout(sys.stderr), spared_job(folder, f"--standby={standby}", env=env) as job:
+        if standby.isdecimal():
+            job.until(lambda: all("with the state of step" in node.stderr for node in job.nodes), "hot standbys")
+        job.wait_for("", steps=10)
         job.exporter.degrading = "n1"
         job.wait_for("health: n1 is drained", steps=5)
         job.stop()
         steps = [record["step"] for record in job.steps()]
-        return {"survivors": survivors, "steps_repeated": len(steps) - len(set(steps)), **job.timing()}
+        return {"standby": standby, "steps_repeated": len(steps) - len(set(steps)), **job.timing()}
 
 
 if __name__ == "__main__":
@@ -112,11 +115,12 @@ if __name__ == "__main__":
     parser.add_argument("--seconds", type=float, default=90)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--fault", choices=("lossy", "slow"))
-    parser.add_argument("--migrate", metavar="SURVIVORS", choices=("restart", "stay"))
+    parser.add_argument("--migrate", action="store_true")
+    parser.add_argument("--standby", default="plain")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         if args.migrate or args.fault:
-            print(json.dumps(migration(folder, args.migrate) if args.migrate else reaction(folder, args.fault)))
+            print(json.dumps(migration(folder, args.standby) if args.migrate else reaction(folder, args.fault)))
         else:
             print(json.dumps(cost(folder, args.nodes, args.seconds, args.simulated)))

@@ -33,7 +33,7 @@ Reviewer(options, placement, run, run, SystemClock()).review(reports)
 """
 
 
-@pytest.mark.parametrize("survivors", ["restart"])
+@pytest.mark.parametrize("survivors", ["restart", pytest.param("stay", marks=pytest.mark.slow)])
 def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(tmp_path, directory, survivors):
     def drain(*args):
         result = CliRunner().invoke(app, ["drain", str(job.run), *args])
