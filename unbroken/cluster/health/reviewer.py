@@ -122,8 +122,9 @@ class Reviewer:
         placement, options = self._placement, self._options
         facts = asdict(alert) | {"snapshot": alert.snapshot and placement.run is not None and placement.index == 0}
         advice = " Requesting a snapshot." if facts["snapshot"] else ""
-        if alert.snapshot and alert.nodes and placement.min_nodes and not options.migrate and (base := placement.shared_directory(options)):
-            advice += f" To move the job off the node: unbroken drain {base} {alert.nodes[0]}"
+        live = [node for node in alert.nodes if all(node != lost.node for lost in self._lost.values())]
+        if alert.snapshot and live and placement.min_nodes and not options.migrate and (base := placement.shared_directory(options)):
+            advice += f" To move the job off the node: unbroken drain {base} {live[0]}"
         self._report(f"WARNING: health: {alert.text}{advice}", facts)
 
     def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
