@@ -9,8 +9,9 @@ import threading
 import pytest
 
 from tests.rigs.torture_runs import wait_until
-from unbroken.agent import peer_copy, signed_http, transfer
+from unbroken.agent import node_memory, peer_copy, signed_http, transfer
 from unbroken.agent.memory_source import Key, MemorySource
+from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_copy import complete_set, copy_part, divert, pair_up
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.signed_http import HttpClient, HttpServer, RemoteError
@@ -20,9 +21,11 @@ from unbroken.agent.transfer import SnapshotServer, peer_sources
 from unbroken.core.boxes import whole
 from unbroken.core.errors import Damaged, Refused, UnbrokenError, Unreadable
 from unbroken.core.messages import SnapshotPart
+from unbroken.core.ports import SystemClock
 from unbroken.core.records import Piece
 from unbroken.core.slots import checksum
 from unbroken.core.snapshot import Staged
+from unbroken.health.network.routes import Routes
 
 SECRET, SNAPSHOT = b"s" * 32, SnapshotId(1, 0, False, 2)
 DATA = random.Random(0).randbytes(3000)
@@ -209,6 +212,19 @@ def test_an_avoided_node_holds_no_copy_if_another_domain_can(domains, avoided, s
     assert sorted(source for _, source in copies) == list(range(len(parts))) and all(domains[a] != domains[b] for a, b in copies)
     assert {node for node, _ in copies} & avoided == staying and len({node for node, _ in orders}) == len(parts)
     assert all(order.total == [one for one, _ in copies].count(node) <= 2 for node, order in orders)
+
+
+@pytest.mark.parametrize("sources", [[], [1, 2]])
+def test_a_node_offers_all_the_copies_that_it_was_ordered_to_make(monkeypatch, sources):
+    memory, parts = NodeMemory(SystemClock()), parts_in("abc")
+    memory._snapshots[SNAPSHOT] = node_memory._Snapshot((0,), [], source_of(0, "/w"))
+    monkeypatch.setattr(memory, "peers", lambda *_: contextlib.nullcontext([source_of(rank, "/w", f"/{rank}") for rank in range(3)]))
+    for source in sources or [1]:
+        assert not memory.is_copy_done(SNAPSHOT)
+        memory.start_copy(CopyPart(SNAPSHOT, parts, source, 1.0, len(sources)), Routes())
+        wait_until(memory.take_news, 60, "the copy")
+    assert memory.is_copy_done(SNAPSHOT) and [part.ranks[0] for part in memory.parts(SNAPSHOT)] == [0, *sources]
+    assert [[key.pointer for key in memory.source(SNAPSHOT, rank).staged] for rank in sources] == [[f"/{rank}"] for rank in sources]
 
 
 def test_copies_stand_in_for_one_domain_only():

@@ -6,7 +6,7 @@ import pytest
 
 from unbroken.health.network.links import WINDOW, Link, judge, rank
 from unbroken.health.network.probe import Probe, ProbeListener, measure
-from unbroken.health.network.prober import neighbours
+from unbroken.health.network.prober import Contact, Prober, neighbours
 from unbroken.health.network.routes import Routes
 
 PROBES = {
@@ -58,6 +58,16 @@ def test_ranking_has_hysteresis():
 def test_routes_keep_the_callers_choice_unless_it_is_degraded(tmp_path):
     assert Routes(degraded=frozenset({8})).prefer([8, 24, 16]) == [24, 16, 8]
     assert Routes.load(str(tmp_path), "main", 0).address(8, "default") == "default"
+
+
+def test_the_link_that_carries_the_copies_gets_every_third_probe(monkeypatch):
+    ports = []
+    monkeypatch.setattr("unbroken.health.network.prober.measure", lambda address, port, secret: ports.append(port) or PROBES["."])
+    with contextlib.closing(Prober("127.0.0.1", 0)) as prober:
+        prober.set_peers({peer: Contact(peer, ("127.0.0.1",), peer, b"") for peer in (1, 4, 7)})
+        for _ in range(15):
+            prober.probe_next({}, source=4)
+    assert ports[3::3] == [4] * 4 and set(ports[3:]) == {1, 4, 7}
 
 
 def test_the_number_of_peers_is_bounded():
