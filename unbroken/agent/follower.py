@@ -176,6 +176,7 @@ class Follower(NodeAgent):
 
     def _status(self, client: Client, message: m.Status) -> None:
         shared = self._directive.facts if self._directive.facts.get("generation") == self.generation else {}
-        own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts, "slots_bytes": self._table.total_bytes}
+        own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts}
+        own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
         own["rank_times"], own["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))
