@@ -170,6 +170,11 @@ class LauncherLink:
             with contextlib.suppress(OSError):  # the worker dies with its launcher
                 self._socket.send(msgspec.json.encode(Report(state, self._attempt)))
 
+    def acknowledge(self, notice: Notice) -> None:
+        """Report "stays" for a notice that `on_notice` has received. Safe in any thread."""
+        self._attempt = max(self._attempt, notice.attempt)
+        self.report("stays")
+
     def _connect(self, path: str) -> None:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:

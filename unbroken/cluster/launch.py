@@ -30,6 +30,8 @@ from unbroken.cluster.forked import ForkServer
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.multinode import MultiNodeAgent
+from unbroken.cluster.policy_options import COMPENSATIONS, POLICIES, PolicyOptions, policy_options
+from unbroken.cluster.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.cluster.progress import ProgressMonitor
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
@@ -46,6 +48,8 @@ LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 
 FAILURES_FILE = "failures.json"
 """What failed, in the folder of the logs, whether or not workers' output was kept there."""
+
+_LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows")
 
 HARMLESS_SIGNAL = "SIGURG"
 """TorchElastic insists on taking over at least one signal; it gets one that nobody sends."""
@@ -67,6 +71,7 @@ class Command(Struct, frozen=True, kw_only=True):
     devices: Devices
     grace_s: float
     survivors: str
+    policy: PolicyOptions
     standby: str
     health: HealthOptions | None
     wants_json: bool
@@ -117,6 +122,10 @@ def parser() -> ArgumentParser:
         choices=("restart", "stay"),
         help="When a worker dies: start all again (default), or that one alone while the others go back to the last snapshot in place.",
     )
+    helps = {setting.name: setting.help for setting in POLICY_SETTINGS}
+    made.add_argument("--policy", type=str.lower, choices=POLICIES, help=helps["policy"])
+    made.add_argument("--compensate", type=str.lower, choices=COMPENSATIONS, help=helps["compensate"])
+    made.add_argument("--shadows", type=int, metavar="K", help=helps["shadows"])
     made.add_argument(
         "--standby",
         default=None,
@@ -158,8 +167,9 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     if not (args.module or args.no_python or os.path.exists(args.training_script)):
         made.error(f"no such script: {args.training_script}")
     try:
-        given = {name: value for name in ("preload", "survivors", "standby") if (value := getattr(args, name)) is not None}
+        given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
         settings = gather(LAUNCH, given, read_file(find_file()))
+        policy = policy_options(settings)
     except ValueError as error:
         made.error(str(error))
     budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
@@ -189,6 +199,11 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         config, _, _ = config_from_args(args)
         script, timeouts = [args.training_script, *args.training_script_args], Timeouts(settings["node_timeout_s"].value)
         endpoint = endpoint_of(config, script, timeouts, has_spares=":" in args.nnodes)
+        policy.require_workers(min_workers * config.min_nodes)
+        if policy.continues and (not settings["preload"].value or (config.max_nodes > 1 and endpoint is None)):
+            made.error(f"--policy {policy.name} needs the fork server (--preload) and the c10d or static rendezvous: use --policy barrier")
+        if policy.continues and args.survivors == "restart":
+            made.error(f"--policy {policy.name} keeps the survivors running: remove --survivors restart")
         leaves = endpoint.leaves_on_signal if endpoint else leaves_on_signal(config, default=False)
     except UsageError:
         raise
@@ -216,7 +231,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         learns_imports=settings["preload"].origin == "default",
         devices=devices,
         grace_s=settings["grace_s"].value,
-        survivors=settings["survivors"].value,
+        survivors="stay" if policy.continues else settings["survivors"].value,
+        policy=policy,
         standby=settings["standby"].value,
         health=health_options(settings),
         wants_json=args.json,
@@ -287,6 +303,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
     config = command.config
     end_signals = named(command.end_signals) | set(ALWAYS)
     _set_environment(launch_file, end_signals)
+    os.environ.update(command.policy.environment())
     links = _open_links(command, launch_file, say)
     monitor = ProgressMonitor(launch_file)
     inbox = SignalInbox(end_signals)

@@ -37,6 +37,10 @@ def main(argv: list[str]) -> NoReturn:
         os.execvp(argv[0], argv)
     sys.argv = argv
     try:
+        if environment("UNBROKEN_POLICY", "barrier") != "barrier":
+            from unbroken.cluster.replacement_setup import begin_setup  # other workers need not import it
+
+            begin_setup()
         _run_module(argv[0]) if how == "-m" else _run_script(argv[0])
     except SystemExit as end:
         sys.exit(_hidden_code(end))

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
+from unbroken.cluster.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.intervals import to_seconds
 from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
@@ -87,6 +88,7 @@ LAUNCH = Table(
             help="What workers get to finish their step and commit after a signal, before they are killed.",
             check=_seconds,
         ),
+        *POLICY_SETTINGS,
         *HEALTH_SETTINGS,
     ),
 )

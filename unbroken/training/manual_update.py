@@ -72,7 +72,7 @@ class ManualStepper(Stepper):
         self._require_all_units("update.reduce()")
         failpoint("step.reduce")
         try:
-            reduced = self._update.reduce(self._checkpointer.flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
+            reduced = self._update.reduce(self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
         except ExchangeFailed as error:
             self._exchange.abandon()
             step = self._counters.step + 1

@@ -37,7 +37,7 @@ class Reporter:
     def send(self, journal: JournalClient, step: int, *, wait: bool) -> None:
         """Journal the metrics that have arrived from the device. With `wait`, used before a snapshot, wait for all of them."""
         for known, values in self._metrics.take(step, wait=wait):
-            if self._rank == 0:
+            if journal.keeps_backlog:
                 journal.metrics(known, values)
 
     def committed(self, news: Committed | None) -> None:

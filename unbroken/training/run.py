@@ -39,9 +39,11 @@ from unbroken.store.tiers.choose import absolute
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.config import Options, configure
 from unbroken.training.manual_update import ManualStepper, OwnUpdate
+from unbroken.training.policies.base import FirstAttempt
+from unbroken.training.policies.choose import choose_policy, startup_type
 from unbroken.training.schedulers import check_interval, describe_scheduler
 from unbroken.training.session import DriverHooks, Session
-from unbroken.training.startup import Startup, device_of, refuse_metric_schedulers, refuse_sync_batch_norm
+from unbroken.training.startup import device_of, refuse_metric_schedulers, refuse_sync_batch_norm
 from unbroken.training.step.micro import Batch
 
 __all__ = ["EnvironmentChanged", "Run", "SaveWarning", "StepLost"]
@@ -123,10 +125,14 @@ class Run:
         self._loop: CodeType | None = None
         self._versions_left: Any = None
         self._session = Session(
-            Startup(self._directory, config, self._stack, self._source, device, self._clock, moments),
+            startup_type()(self._directory, config, self._stack, self._source, device, self._clock, moments),
             DriverHooks(enter=self._enter, finish=self._finish, hand_over=self._hand_over, release=self._release),
         )
-        self._session.open()
+        self._policy = choose_policy(self._session)
+        first = self._policy.open()
+        self._is_joining = first is not None  # the other ranks are already inside their loops
+        if first is not None:
+            self._make_stepper(first)
         for one in parts.schedulers.values() if self._session.exchange.rank == 0 else ():
             steps_per_epoch = getattr(self._source, "steps_per_epoch", None)
             describe_scheduler(one, scheduler_interval, steps_per_epoch, config.total_steps or self._source.num_steps())
@@ -170,7 +176,7 @@ class Run:
         try:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
-                self._rewind = None if self._is_epoch_start() else Rewind(self._stack)
+                self._rewind = None if self._is_epoch_start() and not self._is_joining else Rewind(self._stack)
                 position = self.completed, self._session.checkpointer
                 self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
                 yield self._epoch
@@ -258,16 +264,19 @@ class Run:
 
     def _enter_loop(self) -> None:
         """Pass the boundary before the first step of a generation. Call on all ranks."""
-        self._boundary()
-        self._session.stop_if_requested()
+        if not self._is_joining:
+            self._boundary()
+            self._session.stop_if_requested()
 
     def _goes_on(self) -> bool:
-        """Perform any pending rejoin or rollback, and return True if another step follows."""
-        if self._stepper.rejoin:
-            self._rejoin()
-            self._enter_loop()
+        """Perform any pending change of ranks or rollback, and return True if another step follows."""
+        self._is_joining = False
+        if self._stepper.must_regroup:
+            self._regroup()
         elif self._guard.must_go_back:
             self._roll_back()
+        elif self._policy.lacks_ranks and self._should_admit() and not self._at_end():
+            self._regroup()
         return not self._at_end() and self._stepper.has_data()
 
     def _require_open(self) -> None:
@@ -291,11 +300,12 @@ class Run:
                     "before Run(...), else a resumed run would lose what it has learned"
                 )
 
-    def _at_end(self) -> bool:
-        if self._num_epochs is not None and self._epoch_after(self.completed) >= self._num_epochs:
+    def _at_end(self, steps_ahead: int = 0) -> bool:
+        completed = self.completed + steps_ahead
+        if self._num_epochs is not None and self._epoch_after(completed) >= self._num_epochs:
             return True
         ends = [n for n in (self._config.total_steps, self._source.num_steps()) if n is not None]
-        return bool(ends) and self.completed >= min(ends)
+        return bool(ends) and completed >= min(ends)
 
     def step(self, *, clip_grad_norm: float | None = None) -> bool:
         """Reduce the units' gradients and apply the update on all ranks, or on none. Call once per batch on all ranks.
@@ -458,12 +468,27 @@ class Run:
         self._session.rolled_back(plan, counters)
         self._stepper.mark()
 
-    def _rejoin(self) -> None:
-        """Keep this process while the launcher replaces a lost rank."""
-        self._stepper.is_whole = False
-        self._stepper.close()
+    def _should_admit(self) -> bool:
+        """Return True if replacements are ready, or only one step is left: the code after the loop needs all ranks."""
+        return self._stepper.told[0].regroup or self._at_end(steps_ahead=1)
+
+    def _regroup(self) -> None:
+        """Keep this process while ranks are lost or replaced. The policy decides how."""
+        admit, (report, finished) = self._should_admit(), self._stepper.leave()
         self._guard = AnomalyGuard(self._config.anomalies)  # the new rank has no history, and all ranks must decide alike
-        self._session.rejoin(self._stepper.rejoin)
+        first = self._policy.regroup(report, finished, admit=admit)
+        if first is None:
+            self._enter_loop()
+            return
+        if self.completed != report.step and self._epoch is not None and self._is_epoch_start():
+            raise StepLost(f"this rank has missed the end of epoch {self._epoch}, which other ranks have passed")
+        self._make_stepper(first)
+        self._stepper.mark()
+
+    def _make_stepper(self, first: FirstAttempt) -> None:
+        session = self._session
+        self._guard.enter(session.startup, session.counters, session.checkpointer)
+        self._stepper: ManualStepper = ManualStepper(session, self._guard, self._policy, first)
 
     def _leave_loop(self) -> None:
         """Take a snapshot when an interactive user leaves the loop, because the next cell may change the state."""
@@ -475,9 +500,7 @@ class Run:
     # -- the session's hooks, see `DriverHooks` -----------------------------------------------------------------------------
 
     def _enter(self, plan: Plan) -> int:
-        session = self._session
-        self._guard.enter(session.startup, session.counters, session.checkpointer)
-        self._stepper: ManualStepper = ManualStepper(session.startup, session.counters, session.checkpointer, self._guard)
+        self._make_stepper(FirstAttempt())
         self._boundary_open = plan.source == "fresh"
         return self._stepper.gradient_bytes
 

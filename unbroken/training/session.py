@@ -17,8 +17,9 @@ from typing import NoReturn
 from weakref import WeakValueDictionary
 
 from unbroken.agent.heartbeat import Phase
+from unbroken.cluster.policy_options import policy_in_force
 from unbroken.cluster.preempt import StopRequest
-from unbroken.core.errors import Fenced, UnbrokenError
+from unbroken.core.errors import Fenced, Refused, UnbrokenError
 from unbroken.core.faults import arm_from_environment
 from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
@@ -58,6 +59,7 @@ class Session:
 
     counters: Counters
     checkpointer: Checkpointer
+    checkpointer_type: type[Checkpointer] = Checkpointer
 
     def __init__(self, startup: Startup, driver: DriverHooks) -> None:
         self.startup = startup
@@ -78,16 +80,25 @@ class Session:
         """True while the session is open. False in a forked child, which only has a copy of this object."""
         return not self.is_closed and os.getpid() == self._owner
 
-    def open(self) -> None:
-        """Meet the other ranks and the agent, restore the newest verified state, and open a new generation."""
+    def open(self, join: Callable[[], None] | None = None) -> None:
+        """Meet the other ranks and the agent, restore the newest verified state, and open a new generation.
+
+        A process that enters a running job passes `join`, which does this instead and calls `regrouped`.
+        """
         key = f"{identity_of(self.startup.directory)}@{self.startup.config.lineage}"
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:
                 earlier._driver.hand_over()
-            plan, counters = self.startup.open()
-            self.stop.install()
-            self._enter(plan, counters)
+            if self.checkpointer_type is Checkpointer and (policy := policy_in_force()).continues:
+                raise Refused(f"--policy {policy.name} moves micro-batches between ranks, which needs unbroken.Run: use --policy barrier")
+            if join is None:
+                plan, counters = self.startup.open()
+                self.stop.install()
+                self._enter(plan, counters)
+            else:
+                join()
+                self.stop.install()
         except UnbrokenError as error:
             self._release()
             raise error.with_traceback(None) from None  # the message is complete; our frames would only hide it
@@ -138,13 +149,22 @@ class Session:
         self.checkpointer.leave()
         self._enter(plan, counters)
 
-    def rejoin(self, attempt: int) -> None:
+    def rejoin(self) -> None:
         """Meet the replacement of a lost rank in a new process group, and roll back with it to the newest snapshot."""
         self.checkpointer.leave()
         plan, counters = self.startup.open_again()
         self._enter(plan, counters)
         if self.exchange.rank == 0:
             logger.info(f"{self.startup.directory}: this process stayed; back to step {plan.step}")
+
+    def regrouped(self, plan: Plan, counters: Counters, *, is_new: bool) -> None:
+        """Continue with the live state in another process group. `is_new`: the group has just opened the generation of `plan`."""
+        if hasattr(self, "checkpointer"):
+            self.checkpointer.leave()
+        self.counters = self.startup.start.counters = counters
+        self.checkpointer = self.checkpointer_type(self.startup, plan, counters, self.startup.clock)
+        if is_new:
+            self._arm_faults(plan)
 
     def close(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Idempotent."""
@@ -161,15 +181,19 @@ class Session:
     def _enter(self, plan: Plan, counters: Counters) -> None:
         """Begin a generation. The live objects already hold the state of `plan.step`."""
         startup, self.counters = self.startup, counters
-        self.checkpointer = Checkpointer(startup, plan, counters, startup.clock)
+        self.checkpointer = self.checkpointer_type(startup, plan, counters, startup.clock)
         gradient_bytes = self._driver.enter(plan)
-        arm_from_environment(self.exchange.rank, plan.generation, startup.phase, partial(flip_bit, startup.stack))
+        self._arm_faults(plan)
         position[:] = [counters.step + 1, plan.generation]
         startup.moments["align"] = startup.clock.monotonic()
         node_ranks = next(ranks for ranks in startup.start.nodes.groups if self.exchange.rank in ranks)
         announce(startup, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
         self.checkpointer.start()
         startup.report_ready()
+
+    def _arm_faults(self, plan: Plan) -> None:
+        startup = self.startup
+        arm_from_environment(self.exchange.rank, plan.generation, startup.phase, partial(flip_bit, startup.stack))
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""

@@ -7,9 +7,10 @@ applied or undone. While the optimizers run it is not, and must not be saved.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
+from msgspec import structs
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
@@ -22,8 +23,10 @@ from unbroken.data.loader import OrderedSource
 from unbroken.data.source import Unit
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.batch_scaling import scale_learning_rates
-from unbroken.training.checkpointer import Checkpointer
-from unbroken.training.recovery.restore import Counters
+from unbroken.training.integrity.verifier import Verifier
+from unbroken.training.policies.base import FirstAttempt, Policy
+from unbroken.training.policies.shadow_check import ShadowCheck
+from unbroken.training.session import Session
 from unbroken.training.startup import Startup
 from unbroken.training.step.anomalies import Action
 from unbroken.training.step.clipping import Clipper
@@ -38,20 +41,13 @@ from unbroken.training.step.undo import Undo
 from unbroken.training.step.update import Applied, Finished, Update, check_clip, passed_over, refuse_scaled
 
 
-class FirstAttempt(NamedTuple):
-    """How the first step of a new process group is dealt, and this rank's units that it keeps from the failed attempt."""
-
-    deal: Deal
-    finished: Finished | None = None
-
-
 class Stepper:
     """One step at a time, on this rank. All ranks call the same things in the same order."""
 
-    def __init__(
-        self, startup: Startup, counters: Counters, checkpointer: Checkpointer, guard: AnomalyGuard, first: FirstAttempt | None = None
-    ) -> None:
-        self._source, self._first = startup.source, first
+    def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
+        startup, counters, checkpointer = session.startup, session.counters, session.checkpointer
+        self._source, self._policy, self._first = startup.source, policy, first
+        self._shadows = ShadowCheck(startup, checkpointer.integrity)
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard = guard
@@ -60,7 +56,7 @@ class Stepper:
         self._is_ring = startup.config.reduce == "ring"
         roles = roles_of(self._stack, self._exchange)
         interleave = startup.interleave(roles.world_size)
-        self._update = _make_update(startup, roles, interleave)
+        self._update = _make_update(startup, roles, interleave, policy.options.continues)
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
         self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, startup.clip_version)
         self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), startup.lr_factor)
@@ -73,6 +69,9 @@ class Stepper:
         self._cursor = Cursor(startup.source, block)
         self._follow_deals()
         self._cursor.start(counters.step + 1, startup.start.loader_state)
+        self._verifier = Verifier(
+            startup, checkpointer.integrity, guard.coverage, self._update, roles=roles, deal=self._regular, padding=self._cursor.padding
+        )
         self._attempt = 0
         self._was_skipped = False
         self._digest = ""
@@ -86,10 +85,10 @@ class Stepper:
         self.is_whole = True
         self.is_own = False
         self.told = [Flags()]
-        self.finished: Finished | None = None
-        """After a failed step: the units whose gradients are intact."""
-        self.rejoin = 0
-        """The launcher attempt in which to join the replacement of a lost rank, or 0."""
+        self._finished: Finished | None = None
+        self._scheduler_steps: list[Any] = []
+        self.must_regroup = False
+        """The step has failed, and cannot be retried in this process group."""
 
     @property
     def gradient_bytes(self) -> int:
@@ -147,23 +146,31 @@ class Stepper:
         self._require_all_units("run.step()")
         failpoint("step.reduce")
         try:
-            reduced = self._update.reduce(self._checkpointer.flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
-            action, reason = self._guard.judge(reduced)
+            reduced = self._update.reduce(self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
+            must_repeat = self._shadows.must_repeat(self._counters.step + 1, reduced.facts.flags.shadow_sum)
+            action, reason = ("rollback", "") if must_repeat else self._guard.judge(reduced)
         except ExchangeFailed as error:
-            self._outcome = False
-            with self._heartbeat.within(Phase.VERDICT):
-                self._refuse(error)
-            self._heartbeat.mark(Phase.BODY)
+            self._refuse(error)
             return None
         if action == "rollback":
             self._outcome = False
             self._put_back()
+            if must_repeat:
+                self._repeat()
             self._heartbeat.mark(Phase.BODY)
             return None
         self._heartbeat.mark(Phase.UPDATE)
         self.is_whole = False
         checks = {"check_norm": self._guard.checks_norm, "careful": self._guard.is_careful()}
-        applied = self._update.apply(reduced, clip_grad_norm, skip=reason if action == "skip" else "", **checks)
+        skip, lost_share = reason if action == "skip" else "", self._lost_share(reduced)
+        try:
+            applied = self._update.apply(reduced, clip_grad_norm, skip=skip, lost_share=lost_share, **checks)
+        except ExchangeFailed as error:  # while clipping sharded gradients, so before any optimizer has run
+            if not self._policy.options.continues or self._stack.parts.scaler is not None:
+                raise
+            self.is_whole = True
+            self._refuse(error)
+            return None
         return self._done(applied, reduced, action, now_s)
 
     def pass_over(self, stop: bool, now_s: Callable[[], float]) -> bool:
@@ -182,11 +189,10 @@ class Stepper:
         for number in self._deal.units[self._roles.rank]:
             ids, weight = loaded.get(number) or (self._ids(number), len(self._ids(number)))
             units.append(UnitFacts(number, unit_digest(ids), weight, "", samples=weight))
-        told = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._checkpointer.flags(stop))
+        told = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._flags(stop))
         try:
             facts = share_facts(self._exchange, told, self._update.reduction.shares.most_units)
         except ExchangeFailed as error:
-            self._outcome = False
             self._refuse(error)
             return True
         self._outcome, self.is_inside = True, False
@@ -204,11 +210,22 @@ class Stepper:
         """Was the step committed last not applied, because of an anomaly?"""
         return self._was_skipped
 
-    def report(self) -> Report:
-        """Return what this rank brings to a new process group."""
-        assigned = set(self._deal_of(self._counters.step + 1).units[self._roles.rank])
-        assigned -= set(self._first.deal.dropped) if self._first else set()
-        return Report(self._counters.step, tuple(sorted(assigned)), self.finished.numbers if self.finished else ())
+    def leave(self) -> tuple[Report, Finished | None]:
+        """Close this stepper between two steps, and return what the rank brings to a new process group.
+
+        Raises:
+            StepLost: The loop has changed state that cannot be restored, although `run.step()` returned False.
+        """
+        step, finished, self.is_whole = self._counters.step + 1, self._finished, False
+        if self.must_regroup and self._policy.options.continues:
+            if changed := self._undo.changed() or ["scheduler"] * (self._scheduler_steps != self._read_schedulers()):
+                raise StepLost(f"step {step} was undone, but the loop has updated {changed}: do that only if run.step() returns True")
+            self._undo.back()
+            self._streams.back()
+        self.close()
+        deal = self._deal_of(step)
+        assigned = sorted(set(deal.units[self._roles.rank]).difference(deal.dropped))
+        return Report(step - 1, tuple(assigned), finished.numbers if finished else ()), finished
 
     def mark(self) -> None:
         """Record the RNG state at a boundary, to restore if the next step is undone."""
@@ -221,14 +238,29 @@ class Stepper:
             hook.remove()
 
     def _deal_of(self, step: int) -> Deal:
-        return self._first.deal if self._first and step == self._counters.step + 1 else self._regular
+        return self._first.deal if self._first.deal and step == self._counters.step + 1 else self._policy.deal(step, self._regular)
+
+    def _flags(self, stop: bool) -> Flags:
+        flags = self._checkpointer.flags(stop)
+        if not self._policy.options.continues:
+            return flags
+        return structs.replace(flags, regroup=self._policy.has_replacements(), shadow_sum=self._shadows.term)
+
+    def _lost_share(self, reduced: Reduced) -> float:
+        """Return the share of the step's samples whose gradient is extrapolated."""
+        if not self._deal.dropped or self._policy.options.compensate != "extrapolate":
+            return 0.0
+        return int(reduced.facts.units["samples"][list(self._deal.dropped)].sum()) / max(1, reduced.facts.num_samples)
+
+    def _read_schedulers(self) -> list[Any]:
+        return [getattr(one, "last_epoch", None) for one in (*self._stack.parts.schedulers.values(), *self._stack.parts.extras.values())]
 
     def _to_compute(self, step: int) -> Sequence[int]:
         """Return the units that this rank loads and computes. Its own come last, so that their gradients can be sent during backward."""
         deal, rank = self._deal_of(step), self._roles.rank
         if deal is self._regular:
             return deal.units[rank]
-        kept = self._first.finished.numbers if self._first and self._first.finished and deal is self._first.deal else ()
+        kept = self._first.finished.numbers if self._first.finished and deal is self._first.deal else ()
         return [*deal.mirrored.get(rank, ()), *sorted(set(deal.units[rank]).difference(kept, deal.dropped))]
 
     def _follow_deals(self) -> None:
@@ -240,7 +272,7 @@ class Stepper:
 
     def _repeat(self) -> None:
         """Load the units of the next step again."""
-        self._first = self._first and self._first._replace(finished=None)  # the attempt has used them up
+        self._first = FirstAttempt()  # the attempt has used up what was kept
         self._follow_deals()
         self._cursor.repeat(self._counters.step + 1)
 
@@ -252,6 +284,7 @@ class Stepper:
         step = self._counters.step + 1
         if self._turn:
             self._update.own("with a closure")
+        self._verifier.begin(step, self._turn, skip=self._is_ring or self._deal is not self._regular)
         for number in self._cursor.block:
             self._heartbeat.mark(Phase.DATA, number)
             unit = self._take(step, number)
@@ -265,6 +298,7 @@ class Stepper:
                 yield from self._pad(step)
         for _ in range(self._rounds_left()):
             yield from self._pad(step)
+        yield from self._verifier.recompute()
 
     def _rounds_left(self) -> int:
         return self._sharded.rounds_left if self._sharded else 0
@@ -279,6 +313,7 @@ class Stepper:
     def _compute(self, unit: Unit) -> Iterator[Micro]:
         """Yield one micro-batch to the loop, and check that it ran backward."""
         self._update.start_unit()
+        self._verifier.keep(unit)
         self._streams.enter(unit.step, unit.unit, self._turn)
         position[0] = unit.step
         failpoint("step.forward")
@@ -319,10 +354,12 @@ class Stepper:
         if loss is not None:
             refuse_scaled(self._stack.parts.scaler, loss)
             is_last = micro.unit in self._cursor.block[-1:] and micro.unit in self._deal.units[self._roles.rank]
-            last_unit = micro.unit if is_last else None
+            last_unit = micro.unit if is_last and not self._verifier.is_due else None
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
         elif micro.weight or self._rounds_left():
             self._update.take_over(micro.weight, samples)
+        self._verifier.computed(micro, loss)
+        self._shadows.computed()
         if not micro.is_padding:
             self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
 
@@ -333,11 +370,12 @@ class Stepper:
         if self._outcome is not False:
             self._undo.mark()
             self._update.begin()
-        if self._first and self._first.finished:
+        if self._first.finished:
             self._update.resume(self._first.finished)
         for number in set(deal.dropped).intersection(deal.units[self._roles.rank]):
             self._update.finish_unit(number, unit_digest(ids := self._ids(number)), 0, None, len(ids))
-        self._outcome = self.finished = None
+        self._shadows.begin(deal)
+        self._outcome = None
         self.is_inside = True
         self._start_over()
 
@@ -366,7 +404,8 @@ class Stepper:
         self._was_skipped = bool(applied.reason)
         self._count(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)
-        self._attempt, self._first = 0, None
+        self._policy.applied(self._counters.step, self._deal)
+        self._attempt, self._first = 0, FirstAttempt()
 
     def _count(self, applied: Applied) -> None:
         counters = self._counters
@@ -376,20 +415,20 @@ class Stepper:
         counters.skipped += applied.status == "skipped"
 
     def _refuse(self, error: ExchangeFailed) -> None:
-        """Vote to retry the step. Every rank must confirm that it applied nothing, because a collective can fail on some ranks only."""
-        step = self._counters.step + 1
-        self._exchange.abandon()
-        changed = self._undo.changed()
-        if changed:
-            raise StepLost(f"step {step} was refused ({error}) and extras {changed} have changed within it: only a snapshot has them whole")
-        verdict, self.finished = self._checkpointer.retry(step, self._attempt, error), self._update.finished
-        self._put_back()
-        if verdict.rejoin:
-            self.rejoin = verdict.rejoin
-            return
-        self._attempt = verdict.attempt
-        self._exchange.connect(f"{self._checkpointer.generation}/{step}/{self._attempt}")
-        self._repeat()
+        """Undo a step whose collective has failed, and ask the policy what follows. It may have succeeded on other ranks."""
+        step, self._outcome = self._counters.step + 1, False
+        with self._heartbeat.within(Phase.VERDICT):
+            self._exchange.abandon()
+            if changed := self._undo.changed():
+                raise StepLost(f"step {step} was refused ({error}) and extras {changed} have changed within it: only a snapshot has them")
+            attempt, self._finished = self._policy.step_failed(step, self._attempt, error), self._update.finished
+            self._put_back()
+            self.must_regroup, self._scheduler_steps = attempt is None, self._read_schedulers()
+            if attempt is not None:
+                self._attempt, self._finished = attempt, None
+                self._exchange.connect(f"{self._checkpointer.generation}/{step}/{attempt}")
+                self._repeat()
+        self._heartbeat.mark(Phase.BODY)
 
     def _put_back(self) -> None:
         self._update.undo()
@@ -397,11 +436,11 @@ class Stepper:
         self._streams.back()
 
 
-def _make_update(startup: Startup, roles: Roles, interleave: int) -> Update:
+def _make_update(startup: Startup, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
     common = (startup.stack, startup.num_units, startup.exchange, full_weight(startup.source.facts(), startup.num_units))
     if startup.stack.is_sharded:
         per_host = ranks_per_host(startup.start.nodes.groups, roles.degree)
-        return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host)
+        return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host, outlives_replicas=outlives_replicas)
     return RingUpdate(*common) if startup.config.reduce == "ring" else Update(*common, interleave=interleave)
 
 

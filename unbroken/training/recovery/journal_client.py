@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -30,17 +30,33 @@ MAX_UNCOVERED = 1 << 16
 
 
 class JournalClient:
-    """Writes one generation's journal. On ranks other than 0, every call does nothing."""
+    """Writes one generation's journal. On ranks other than 0, every call does nothing.
+
+    Attributes:
+        keeps_backlog: Keep the records that no checkpoint covers, for `continued`. Set it on any rank that may become rank 0.
+        is_muted: Only keep records, because the ranks have regrouped and have no generation yet.
+    """
 
     def __init__(self, link: AgentClient, plan: Plan, rank: int, world_size: int) -> None:
         self._link = link
         self._plan = plan
         self._rank = rank
+        self.keeps_backlog, self.is_muted = rank == 0, False
         self._world_size = world_size
         self._aligned_s = 0.0
         self._compensated_s = 0.0
         self._uncovered: deque[StepRecord] = deque(maxlen=MAX_UNCOVERED)
         self._uncovered_metrics: deque[EventRecord] = deque(maxlen=MAX_UNCOVERED)
+
+    @property
+    def backlog(self) -> list[StepRecord | EventRecord]:
+        """The records that no checkpoint is known to cover."""
+        return [*self._uncovered, *self._uncovered_metrics]
+
+    def inherit(self, backlog: Sequence[StepRecord | EventRecord]) -> None:
+        """Take over the `backlog` of another client."""
+        self._uncovered.extend(record for record in backlog if isinstance(record, StepRecord))
+        self._uncovered_metrics.extend(record for record in backlog if isinstance(record, EventRecord))
 
     def continued(self, link: AgentClient, plan: Plan) -> JournalClient:
         """The journal of the next generation, after the agent has died: it starts with the steps that no checkpoint covers.
@@ -51,6 +67,7 @@ class JournalClient:
         if kept and kept[0].step != plan.step + 1:
             raise StepLost(f"the agent died, and steps {plan.step + 1} to {kept[0].step - 1} are in no checkpoint that can be read")
         journal = JournalClient(link, plan, self._rank, self._world_size)
+        journal.keeps_backlog = self.keeps_backlog
         journal._aligned_s = journal._compensated_s = self._aligned_s
         clock = [msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),)) for r in kept]
         journal._uncovered.extend(clock)
@@ -83,14 +100,17 @@ class JournalClient:
         for kept in (self._uncovered, self._uncovered_metrics):
             while kept and kept[0].step <= covered:
                 kept.popleft()
-        if self._rank == 0:
+        if self.keeps_backlog:
             self._uncovered.append(record)
         self.write(record, *self._caught_up(step, now_s))
 
     def metrics(self, step: int, values: Mapping[str, Value]) -> None:
         """Record the loop's metrics for a step. Call before that step's snapshot."""
-        event = EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values))
-        if self._rank == 0:
+        self.record(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values)))
+
+    def record(self, event: EventRecord) -> None:
+        """Journal an event that belongs to its step, and is repeated with it in a `continued` journal."""
+        if self.keeps_backlog:
             self._uncovered_metrics.append(event)
         self.write(event)
 
@@ -105,7 +125,7 @@ class JournalClient:
 
     def write(self, *records: Record) -> None:
         """Send records; without an agent, one warning."""
-        if self._rank != 0 or self._link.lost is not None:
+        if self._rank != 0 or self.is_muted or self._link.lost is not None:
             return
         try:
             for part in _parts(records):

@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.rendezvous import rendezvous
 
+from unbroken.cluster.replacement_setup import LAZY_GLOO
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.ports import environment, failpoint, temporary_environment
 from unbroken.training.step.connection import Connection, MonitoredConnection, new_group
@@ -57,7 +58,15 @@ class Exchange:
         self._connection = Connection([])
         self.store: Any = None
         self._name = ""
+        self._root_store: Any = None
         self._parts: dict[str, Exchange] = {}
+
+    @classmethod
+    def among(cls, device: torch.device, timeout_s: float, store: Any, rank: int, world_size: int) -> Exchange:
+        """Return an unconnected exchange among processes that meet in `store`, or in that of the default group if it is None."""
+        made = cls(device, timeout_s)
+        made._root_store, made.rank, made.world_size = store, rank, world_size
+        return made
 
     def as_connected(self) -> Exchange:
         """Return a copy bound to the current group, so that work in flight cannot continue on a later group."""
@@ -69,8 +78,8 @@ class Exchange:
             return self
         which = f"of {'-'.join(map(str, members))}"
         if which not in self._parts:
-            self._parts[which] = made = Exchange(self.device, self.timeout_s)
-            made.rank, made.world_size = members.index(self.rank), len(members)
+            made = Exchange.among(self.device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
+            self._parts[which] = made
             if self._name:
                 made.connect(f"{self._name}/{which}")
         return self._parts[which]
@@ -85,8 +94,11 @@ class Exchange:
     def _connect(self, name: str) -> None:
         if self.world_size == 1:
             return
-        store = c10d.PrefixStore(f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store())
-        _times_named[name] += 1
+        if self._root_store is not None:  # it belongs to this exchange and its parts alone
+            store = c10d.PrefixStore(name, self._root_store)
+        else:
+            store = c10d.PrefixStore(f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store())
+            _times_named[name] += 1
         # Collectives are matched by order, so those that may overtake others need a second group. Direct sends have tags for that.
         stores = [store] if self._is_direct else [store, c10d.PrefixStore("aside", store)]
         try:
@@ -264,6 +276,27 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
     atexit.unregister(_destroy_world)
     atexit.register(_destroy_world, os.getpid())
     return True
+
+
+def renew_world(exchange: Exchange, store: Any) -> None:
+    """Replace the default process group by one of the ranks of `exchange`, so that the script's own collectives work again.
+
+    Nothing is done if there are other groups, such as a device mesh's, which would be destroyed with it. Connects on first use.
+    """
+    backend = dist.get_default_backend_for_device(exchange.device)
+    if dist.is_initialized():
+        if len(c10d._world.pg_map) > 1:
+            return
+        backend = dist.get_backend()
+        leave_world(exchange.device)
+    with (
+        temporary_environment(LAZY_GLOO, "1"),
+        temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")),
+    ):
+        timeout = datetime.timedelta(seconds=exchange.timeout_s)
+        dist.init_process_group(backend, store=store, rank=exchange.rank, world_size=exchange.world_size, timeout=timeout)
+    atexit.unregister(_destroy_world)
+    atexit.register(_destroy_world, os.getpid())
 
 
 def _destroy_world(owner: int) -> None:

@@ -42,6 +42,8 @@ class Flags(Struct, frozen=True, array_like=True):
         snapshot_sum, replica_sum: Terms that cancel if all ranks have the same newest snapshot, and if its replicas agree.
         verify_ppm: The verification budget that steering asks for, in parts per million, or 0. Set by rank 0.
         distrusted: Steering asks for a rollback to before this step, or 0. Set by rank 0.
+        regroup: Replacements are ready to join before the next step.
+        shadow_sum: A term that cancels if shadows agree with the ranks that they mirror.
     """
 
     stop: bool = False
@@ -53,6 +55,8 @@ class Flags(Struct, frozen=True, array_like=True):
     replica_sum: int = 0
     verify_ppm: int = 0
     distrusted: int = 0
+    regroup: bool = False
+    shadow_sum: int = 0
 
 
 class RankFacts(Struct, frozen=True):
@@ -83,7 +87,7 @@ class StepFacts:
 
     Attributes:
         units: A record per unit, in unit order, with the fields unit, rank, digest, weight, samples, loss and has_loss.
-        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, the two sums, and every other flag that any rank set.
+        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, the sums, and every other flag that any rank set.
         present: For each tensor, whether any rank had a value.
         buffers: The distinct reports in rank order, each with the number of ranks that made it.
         late: Any rank was late.
@@ -179,7 +183,7 @@ def _payloads(exchange: Exchange, rows: NDArray[Any], mine: bytes) -> list[tuple
 def _combined(flags: NDArray[Any]) -> Flags:
     values = {name: flags[name].max().item() for name in Flags.__struct_fields__}
     values["snapshot_next"] = bool(flags["snapshot_next"][0])
-    values |= {name: int(flags[name].sum()) for name in ("snapshot_sum", "replica_sum")}
+    values |= {name: int(flags[name].sum()) for name in ("snapshot_sum", "replica_sum", "shadow_sum")}
     if values["poisoned"]:
         values["poisoned"] = int(flags["poisoned"][flags["poisoned"] > 0].min())
     return Flags(**values)

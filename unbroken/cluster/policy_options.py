@@ -1,0 +1,74 @@
+"""The recovery policy's settings. The launcher checks them and passes them to the workers in the environment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+from unbroken.core.settings import Found, Setting, Table, gather, number, one_of, whole
+
+POLICIES = ("barrier", "async", "shadow")
+COMPENSATIONS = ("replay", "reweight", "extrapolate")
+
+SETTINGS = (
+    Setting(
+        name="policy",
+        default="barrier",
+        accepts='"barrier", "async" or "shadow"',
+        help="When a worker dies: all ranks wait for its replacement, the others keep training, or a redundant rank takes over.",
+        check=lambda value: one_of(value, dict.fromkeys(POLICIES, "")),
+    ),
+    Setting(
+        name="compensate",
+        default="replay",
+        accepts='"replay", "reweight" or "extrapolate"',
+        help="Under async or shadow, what replaces a lost rank's gradients in the failed step. Only replay is exact.",
+        check=lambda value: one_of(value, dict.fromkeys(COMPENSATIONS, "")),
+    ),
+    Setting(
+        name="shadows",
+        default=None,
+        accepts="a whole number from 1",
+        help="Under the shadow policy, how many of the workers are redundant. Default: 1.",
+        check=whole,
+        from_text=number,
+    ),
+)
+
+
+class PolicyOptions(NamedTuple):
+    """The settings in force. `shadows` is 0 under the other policies."""
+
+    name: Literal["barrier", "async", "shadow"] = "barrier"
+    compensate: Literal["replay", "reweight", "extrapolate"] = "replay"
+    shadows: int = 0
+
+    @property
+    def continues(self) -> bool:
+        """True if survivors keep training."""
+        return self.name != "barrier"
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables from which `policy_in_force` reads these options."""
+        return {setting.variable: str(value) for setting, value in zip(SETTINGS, self, strict=True) if value}
+
+    def require_workers(self, world_size: int) -> None:
+        """Raise ValueError if the job is too small for the policy."""
+        if self.continues and world_size < max(2, self.shadows + 1):
+            flags = f"--policy {self.name}" + (f" --shadows {self.shadows}" if self.shadows else "")
+            raise ValueError(f"{flags} needs at least {max(2, self.shadows + 1)} workers, not {world_size}: add some, or use barrier")
+
+
+def policy_options(settings: Mapping[str, Found]) -> PolicyOptions:
+    """Combine the settings. Raises ValueError if they contradict each other."""
+    name, compensate, shadows = (settings[setting.name].value for setting in SETTINGS)
+    if name == "barrier" and compensate != "replay":
+        raise ValueError(f"--compensate {compensate} needs --policy async or shadow: the barrier policy always replays")
+    if name != "shadow" and shadows is not None:
+        raise ValueError(f"--shadows {shadows} needs --policy shadow")
+    return PolicyOptions(name, compensate, shadows or int(name == "shadow"))
+
+
+def policy_in_force() -> PolicyOptions:
+    """Return a worker's options."""
+    return policy_options(gather(Table("launch", SETTINGS), {}, None))

@@ -1,0 +1,66 @@
+"""Build the policy that the launcher has asked for, or refuse a run that it cannot serve."""
+
+from __future__ import annotations
+
+from unbroken.cluster.policy_options import PolicyOptions, policy_in_force
+from unbroken.core.errors import Refused
+from unbroken.core.ports import environment
+from unbroken.data.loader import OrderedSource
+from unbroken.state import sharded
+from unbroken.training.policies.asynchronous import Async
+from unbroken.training.policies.barrier import Barrier
+from unbroken.training.policies.base import Policy
+from unbroken.training.policies.regrouping import GroupStartup
+from unbroken.training.policies.shadow import Shadow
+from unbroken.training.session import Session
+from unbroken.training.startup import Startup
+from unbroken.training.step.extrapolation import has_momentum
+from unbroken.training.step.sharded import max_shards
+
+
+def startup_type() -> type[Startup]:
+    """Return the class that opens a run under the policy in force."""
+    return GroupStartup if policy_in_force().continues else Startup
+
+
+def choose_policy(session: Session) -> Policy:
+    """Return the policy of a run that is about to open. Raises Refused, naming the alternative."""
+    startup = session.startup
+    if not isinstance(startup, GroupStartup):
+        return Barrier(session, PolicyOptions())
+    options, shards = startup.policy, max_shards(startup.stack)
+    if reason := _obstacle(startup) or (_sharded_obstacle(startup, shards) if startup.stack.is_sharded else ""):
+        raise Refused(f"--policy {options.name} {reason}")
+    return (Shadow if options.name == "shadow" else Async)(session, startup, shards)
+
+
+def _obstacle(startup: GroupStartup) -> str:
+    config, options = startup.config, startup.policy
+    if not startup.launcher.is_connected:
+        return "needs the launcher: start the script with `unbroken run`, or unset UNBROKEN_POLICY"
+    if not isinstance(startup.source, OrderedSource):
+        return "needs data that any rank can load: use unbroken.Batches or unbroken.Sampler, or --policy barrier"
+    if config.reduce == "ring":
+        return 'moves units between ranks, which reduce="ring" cannot: remove that option, or use --policy barrier'
+    if config.batch_scaling != "keep":
+        return f"keeps the global batch while ranks are absent: remove batch_scaling={config.batch_scaling!r}, or use --policy barrier"
+    if options.shadows and config.verify:
+        return "verifies gradients by itself: remove verify=, or use --policy async"
+    if options.compensate == "extrapolate" and not all(map(has_momentum, startup.stack.parts.optimizers.values())):
+        return "with --compensate extrapolate needs an optimizer with momentum, such as AdamW: use --compensate reweight or replay"
+    return ""
+
+
+def _sharded_obstacle(startup: GroupStartup, shards: int) -> str:
+    stack, world_size = startup.stack, int(environment("WORLD_SIZE"))
+    owned = {id(p) for _, module in sharded.named_fsdp_modules(stack.parts.models) for p in module.parameters()}
+    meshes = [p.device_mesh for p in stack.parameters().values() if sharded.is_distributed(p)]  # type: ignore[attr-defined]
+    if shards == world_size:
+        return "needs at least 2 replicas of the model, and FSDP has 1: shard over a (replicas, shards) mesh, or use --policy barrier"
+    if not owned or any(tuple(mesh.shape) != (world_size // shards, shards) for mesh in meshes):
+        return "supports sharded models on one (replicas, shards) mesh, without tensor parallelism: use --policy barrier"
+    if startup.policy.name == "shadow":
+        return "does not support sharded models: use --policy async"
+    if startup.policy.compensate != "replay":
+        return f"with --compensate {startup.policy.compensate} does not support sharded models: use --compensate replay"
+    return ""

@@ -1,0 +1,176 @@
+"""Form process groups among the ranks that the launcher has not declared lost.
+
+The launcher is the only authority on membership. A group is named after its notice, and lost ranks are not part of it, so nothing that
+they compute or send later can reach the others. Their commits are fenced by the next generation.
+
+Requests to a store run in a background thread, because they block for minutes if its node or a member has just died.
+"""
+
+from __future__ import annotations
+
+import datetime
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from unbroken.cluster.control import Notice
+from unbroken.core.errors import StepLost
+from unbroken.core.log import logger
+from unbroken.core.order.deal import View, survivors
+from unbroken.core.ports import environment, set_environment
+from unbroken.training.policies.regrouping import GroupStartup
+from unbroken.training.recovery.attempts import attempt
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
+
+T = TypeVar("T")
+Address = tuple[str, int]
+
+POLLS_PER_S = 20_000
+"""The limit on the store requests of all waiting ranks together."""
+
+MIN_POLL_S, MAX_POLL_S = 0.0005, 0.01
+_ADMIT = 1 << 32
+"""Added to a roll call by a rank that asks to admit the replacements."""
+
+
+class Membership:
+    """This rank's view of who takes part in training.
+
+    Attributes:
+        view: The membership of the newest group.
+        rank, world_size: As the launcher has assigned them. They never change.
+        replica_size: The number of consecutive ranks that hold one copy of the model.
+        store: The store in which the newest group has met, under a prefix of its own.
+    """
+
+    def __init__(self, startup: GroupStartup, replica_size: int) -> None:
+        self.view = View(attempt())
+        self.rank, self.world_size, self.replica_size = int(environment("RANK")), int(environment("WORLD_SIZE")), replica_size
+        self.store: Any = None
+        self._startup = startup
+        self._notice: Notice | None = None
+        self._changed = threading.Condition()
+        self._address, self._round = _master({}), 0
+        self._lookup: tuple[View, Future[Any]] | None = None
+
+    @property
+    def ranks(self) -> list[int]:
+        """The launcher's ranks of the members, in group order."""
+        return survivors(self.world_size, self.view.lost, self.replica_size)
+
+    @property
+    def has_news(self) -> bool:
+        """True if a member of the newest group has been lost."""
+        return self._notice is not None and self.view.after(self._notice.attempt, self._notice.lost) != self.view
+
+    def on_notice(self, notice: Notice) -> None:
+        """Interrupt the current group if it contains a lost rank. Called in the launcher link's thread."""
+        if self.rank not in survivors(self.world_size, notice.lost, self.replica_size):
+            logger.warning(f"rank {self.rank} exits, because its replica has lost a rank")
+            os._exit(1)  # FSDP2's own collectives cannot be interrupted
+        with self._changed:
+            exchange, view, self._notice = self._startup.exchange, self.view, notice
+            self._changed.notify_all()
+        self._startup.launcher.acknowledge(notice)
+        if view.after(notice.attempt, notice.lost) != view:
+            exchange.interrupt()
+
+    def has_replacements(self) -> bool:
+        """Return True if the replacements of all absent ranks are waiting. Does not block."""
+        view, notice = self.view, self._notice
+        if not view.lost or notice is None or not notice.is_started or self.has_news:
+            return False
+        if self._lookup is None or self._lookup[0] != view:
+            address, key, size = _master(notice.env), f"{View(view.attempt)}/0", self.world_size - len(self.ranks)
+            self._lookup = view, self._start(lambda: self._count(address, key, 0, size, view))
+        return self._lookup[1].done() and self._lookup[1].exception() is None
+
+    def connect(self, *, admit: bool) -> Exchange:
+        """Connect the survivors and, if any of them passes `admit`, the replacements that have been started.
+
+        Raises:
+            ExchangeFailed: Another rank was lost meanwhile. Call again.
+            StepLost: The others did not come.
+        """
+        notice = self._notice
+        if notice is not None and (view := self.view.after(notice.attempt, notice.lost)) != self.view:
+            self.view, self._address, self._round = view, notice.store, 0
+        are_coming = notice is not None and notice.is_started and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
+        if self._roll_call(1 + _ADMIT * (admit and are_coming)) < _ADMIT:
+            return self._connect()
+        self._wait(lambda: self._notice is not None and self._notice.is_started)
+        for name, value in self._notice.env.items() if self._notice else ():
+            set_environment(name, value)
+        self.view = View(self.view.attempt)
+        return self.join()
+
+    def join(self) -> Exchange:
+        """Connect all ranks. A replacement waits here until the survivors admit it. Raises as `connect` does."""
+        self._address, self._round = _master({}), 0
+        self._roll_call(1)
+        return self._connect()
+
+    def _roll_call(self, amount: int) -> int:
+        """Add to a counter, and return its value once all members have."""
+        address, view, size = self._address, self.view, len(self.ranks)
+        key, self._round = f"{view}/{self._round}", self._round + 1
+        self.store, total = self._result(self._start(lambda: self._count(address, key, amount, size, view)))
+        return total
+
+    def _count(self, address: Address, key: str, amount: int, size: int, view: View) -> tuple[Any, int]:
+        clock, timeout = self._startup.clock, datetime.timedelta(seconds=self._startup.config.collective_timeout)
+        store = dist.PrefixStore(f"unbroken/regroup/{key}", dist.TCPStore(*address, timeout=timeout))
+        total, began_s = store.add("count", amount), clock.monotonic()
+        while total % _ADMIT < size:
+            if self.view != view:
+                raise ExchangeFailed("the ranks have changed")
+            clock.sleep(max(self.world_size / POLLS_PER_S, min(MIN_POLL_S + (clock.monotonic() - began_s) / 100, MAX_POLL_S)))
+            total = store.add("count", 0)
+        return store, total
+
+    def _connect(self) -> Exchange:
+        startup, ranks = self._startup, self.ranks
+        exchange = Exchange.among(startup.device, startup.config.collective_timeout, self.store, ranks.index(self.rank), len(ranks))
+        self._result(self._start(lambda: exchange.connect("group")))
+        startup.regroup(exchange)
+        self._wait(lambda: True)  # a notice may have interrupted the previous group instead
+        return exchange
+
+    def _start(self, work: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(work())
+            except RuntimeError as error:
+                future.set_exception(error)
+            with self._changed:
+                self._changed.notify_all()
+
+        threading.Thread(target=run, name="unbroken-regroup", daemon=True).start()
+        return future
+
+    def _result(self, future: Future[T]) -> T:
+        """Wait for background work. If it has failed, a member or the store is gone, so wait for the launcher's notice."""
+        try:
+            self._wait(lambda: future.done() and future.exception() is None)
+        except StepLost as error:
+            raise error from future.exception() if future.done() else None
+        return future.result()
+
+    def _wait(self, is_done: Callable[[], bool]) -> None:
+        timeout_s = self._startup.config.collective_timeout
+        with self._changed:
+            if not self._changed.wait_for(lambda: self.has_news or is_done(), timeout_s):
+                raise StepLost(f"the other ranks did not regroup within {timeout_s:g} s")
+        if self.has_news:
+            raise ExchangeFailed("another rank was lost")
+
+
+def _master(changes: dict[str, str]) -> Address:
+    host, port = (changes.get(name) or environment(name) for name in ("MASTER_ADDR", "MASTER_PORT"))
+    return host, int(port)

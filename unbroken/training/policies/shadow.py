@@ -1,0 +1,17 @@
+"""The shadow policy: redundant ranks recompute the others' units, and take over when one is lost."""
+
+from __future__ import annotations
+
+from unbroken.core.order.deal import Deal, shadow_deal
+from unbroken.training.policies.asynchronous import Async
+
+
+class Shadow(Async):
+    """As `Async`, but the last `shadows` ranks contribute no units, so the loss of that many ranks does not slow training down.
+
+    A shadow applies every update. If it has mirrored the lost rank in the failed step, its gradients replace the lost ones.
+    """
+
+    def deal(self, step: int, regular: Deal) -> Deal:
+        primaries = self._membership.world_size - self.options.shadows
+        return shadow_deal(step, self._startup.num_units, len(regular.units), primaries)

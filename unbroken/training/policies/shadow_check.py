@@ -1,0 +1,88 @@
+"""Compare the gradients of shadows with those of the ranks that they mirror.
+
+Both hash each unit's gradient. The hashes enter a sum that travels with the step's flags and is 0 if they agree, so agreement costs no
+collective. After a mismatch the step is not applied but repeated a few times, which shows who was wrong.
+"""
+
+from __future__ import annotations
+
+import math
+
+from xxhash import xxh3_64_intdigest
+
+from unbroken.core.corruption import Corruption
+from unbroken.core.order.deal import Deal
+from unbroken.training.integrity.digests import MODULUS, GradientDigest
+from unbroken.training.integrity.monitor import IntegrityMonitor
+from unbroken.training.integrity.verdicts import judge_replay
+from unbroken.training.startup import Startup
+from unbroken.training.step.overlap import dense
+
+NUM_REPLAYS = 3
+
+
+class ShadowCheck:
+    """Call `begin` for each attempt at a step, `computed` for each unit, and `must_repeat` after the reduction."""
+
+    def __init__(self, startup: Startup, monitor: IntegrityMonitor) -> None:
+        self._startup, self._monitor = startup, monitor
+        self._owners: dict[int, int] = {}  # by shadow
+        self._weight = self._digest = 0
+        self._is_enabled = True
+        self._has_agreed = False
+        self._pair: tuple[int, int] | None = None
+        self._results: list[dict[int, int]] = []
+
+    @property
+    def is_due(self) -> bool:
+        """True if this rank's gradients are compared in this attempt. They must then not be sent during backward."""
+        return self._weight != 0
+
+    @property
+    def term(self) -> int:
+        """This rank's part of `Flags.shadow_sum`."""
+        return self._weight * self._digest % MODULUS
+
+    def begin(self, deal: Deal) -> None:
+        """Start an attempt."""
+        rank = self._startup.exchange.rank
+        self._owners = {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()} if self._is_enabled else {}
+        self._weight, self._digest = (rank in self._owners) - list(self._owners.values()).count(rank), 0
+        self._period = math.ceil((len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored)))
+
+    def computed(self) -> None:
+        """Hash the gradients of the unit that has just finished its backward pass."""
+        if self.is_due:
+            digest = GradientDigest()
+            digest.add(dense(parameter.grad) for parameter in self._startup.stack.parameters().values())
+            self._digest = xxh3_64_intdigest(f"{self._digest} {digest.value}".encode())
+
+    def must_repeat(self, step: int, total: int) -> bool:
+        """Evaluate the sum of the ranks' terms. Call on all ranks. Raises ExchangeFailed if a collective fails."""
+        if self._pair is None and not total % MODULUS:
+            self._has_agreed |= bool(self._owners)
+            return False
+        digests = self._startup.exchange.share(self._digest, int)
+        self._pair = self._pair or next(pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]])
+        self._results.append({rank: digests[rank] for rank in self._pair})
+        if len(self._results) <= NUM_REPLAYS:
+            return True
+        (shadow, owner), (first, *replays), self._pair, self._results = self._pair, self._results, None, []
+        verdict = judge_replay(first, {rank: [one[rank] for one in replays] for rank in first}, trusts_steady=self._has_agreed)
+        reason = f"rank {owner} and its shadow, rank {shadow}, computed different gradients"
+        if verdict.kind == "irreproducible":
+            self._is_enabled = False
+            self._monitor.irreproducible(step, f"{reason}, and replays disagree too. No device is blamed, and shadows compare no more")
+            return False
+        is_persistent = verdict.kind != "transient"
+        corruption = Corruption(
+            step=step,
+            kind="gradient",
+            reason=reason,
+            verified_step=max(0, step - (self._period if is_persistent else 1)),
+            ranks=verdict.ranks,
+            evidence="replay" if verdict.ranks else "none",
+            persistent=is_persistent,
+        )
+        self._monitor.found(corruption)
+        return True
