@@ -13,6 +13,8 @@ from unbroken.core.records import MAIN_LINEAGE
 if TYPE_CHECKING:
     from unbroken.checkpoint.certificate.certify import Certificate
 
+MAX_SAMPLES_SHOWN = 16
+
 FACTS = (
     "steps",
     "final_step",
@@ -72,6 +74,9 @@ def _print(certificate: Certificate) -> None:
         console().print(f"skipped: step {step.step}: {step.reason}")
     for corruption in certificate.corruptions:
         console().print(f"rolled back: {corruption}")
+    for found in certificate.approximations:
+        samples = " ".join(map(str, found.samples[:MAX_SAMPLES_SHOWN])) + " ... (see --json)" * (len(found.samples) > MAX_SAMPLES_SHOWN)
+        console().print(f"approximated: step {found.step}: {found.compensation}, without samples {samples}")
     for one in certificate.condemned:
         console().print(f"condemned: step {one.step} of generation {one.generation}: {one.reason}")
     if certificate.quantised:
@@ -84,7 +89,9 @@ def _print(certificate: Certificate) -> None:
         console().print("The history is intact. To test for the grade exact, pass --against with an uninterrupted run.")
     if not certificate.certified:
         console().print(styled("not certified", "red"))
-    elif certificate.grade == "inexact":
-        console().print(styled("grade inexact", "yellow", ": the stored history is intact, but differs from an uninterrupted run"))
+    elif certificate.grade in ("inexact", "approximate"):
+        console().print(
+            styled(f"grade {certificate.grade}", "yellow", ": the stored history is intact, but differs from an uninterrupted run")
+        )
     else:
         console().print(styled("certified", "green", f", grade {certificate.grade}"))

@@ -7,6 +7,7 @@ Grades:
 - "exact" adds that every loss and state root is bit-identical to the reference, and every superseded step to its replay.
 - "tolerance" is "sequence" for a run that resumed from a quantised checkpoint, within its recorded error. It is never exact afterwards.
 - "inexact" is "sequence" for a run known to differ from an uninterrupted one: a recomputed step or the batch split changed.
+- "approximate" is "sequence" for a run in which `--compensate reweight` or `extrapolate` replaced some gradients.
 - "none" means that the checks for "sequence" failed.
 """
 
@@ -19,7 +20,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Attempt, History, read_history
+from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Approximation, Attempt, History, read_history
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
@@ -31,7 +32,7 @@ from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
-Grade = Literal["exact", "sequence", "inexact", "tolerance", "none"]
+Grade = Literal["exact", "sequence", "inexact", "approximate", "tolerance", "none"]
 
 _NO_LOSS = 0x7FF8 << 48
 """The bits of the NaN that the journal stores when the script did not report a loss."""
@@ -111,6 +112,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
         quantised: The steps with quantised checkpoints. These alone do not limit the claim.
         lossy_bases: The quantised checkpoints that the run resumed from.
         corruptions: The silent data corruptions that were detected and rolled back.
+        approximations: The steps that lack the gradients of some samples. `samples_exactly_once` is then False.
     """
 
     certified: bool
@@ -138,6 +140,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
     quantised: list[int] = []
     lossy_bases: list[LossyBase] = []
     corruptions: list[Corruption] = []
+    approximations: list[Approximation] = []
 
 
 def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main") -> Certificate:
@@ -169,6 +172,9 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
     differences = _differences(history, repository.facts.options)
     if superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
         differences.append("inexact resume: a step was recomputed with a different loss")
+    approximations = [one for part in history.chain() for one in part.approximations]
+    if approximations and sequence:
+        grade = "approximate"
     if grade == "sequence" and any("inexact resume" in text for text in differences):
         grade = "inexact"
     return Certificate(
@@ -180,7 +186,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         steps_lost_total=_steps_lost(history),
         losses_equal=losses_equal,
         state_root_equal=root_equal,
-        samples_exactly_once=history.samples_as_ordered,
+        samples_exactly_once=False if approximations else history.samples_as_ordered,
         superseded_equal=superseded_equal,
         fell_back=_fell_back(repository.log.state),
         num_skipped=len(skipped),
@@ -197,6 +203,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         quantised=[commit.step for commit in repository.visible(lossy=True) if not is_exact(commit)],
         lossy_bases=lossy,
         corruptions=[corruption for one in history.chain() for corruption in one.corruptions],
+        approximations=approximations,
     )
 
 

@@ -14,17 +14,37 @@ from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
+from msgspec import Struct
+
 from unbroken.checkpoint.certificate.samples import ExpectedUnits
 from unbroken.core.corruption import IRREPRODUCIBLE, Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, Generation, JournalLine, Loss, RootRecord, StepRecord
+from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, EventRecord, Generation, JournalLine, Loss, RootRecord, StepRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import first_chain, read_journal
 from unbroken.store.logs.log import branch_of, reach
 from unbroken.store.repository import Repository
 
 MAX_PROBLEMS = 100
+
+
+MAX_LISTED_SAMPLES = 1_000_000
+
+
+class Approximation(Struct, frozen=True, kw_only=True):
+    """A step whose update lacks the gradients of some units, because their rank was lost.
+
+    Attributes:
+        compensation: "reweight" or "extrapolate".
+        samples: The ids of the samples in `units`, which contributed to no update. At most MAX_LISTED_SAMPLES are listed per run.
+    """
+
+    step: int
+    compensation: str
+    units: list[int]
+    samples: list[int] = []
 
 
 @dataclass
@@ -73,6 +93,7 @@ class History:
         samples_as_ordered: The steps used the expected samples. None if the order could not be computed.
         lossy: Its generations that resumed from a quantised checkpoint.
         corruptions: The silent data corruptions that it detected.
+        approximations: Its surviving steps that were approximated, which list `num_listed` samples.
     """
 
     lineage: str
@@ -86,6 +107,8 @@ class History:
     samples_as_ordered: bool | None = None
     lossy: list[tuple[Attempt, Loss]] = field(default_factory=list)
     corruptions: list[Corruption] = field(default_factory=list)
+    approximations: list[Approximation] = field(default_factory=list)
+    num_listed: int = 0
 
     @property
     def final_step(self) -> int:
@@ -215,6 +238,8 @@ class _Reader:
             self._take_begin(number, record)
         elif record.name == "diverged":
             self._attempt.diverged = str(record.facts.get("reason"))
+        elif record.name == "approximated" and self._attempt.base < record.step <= self._attempt.end:
+            self._take_approximation(number, record)
         elif record.name == "rollback":
             self._history.num_rollbacks += 1
         elif record.name == "continued" and isinstance(steps := record.facts.get("steps"), int):
@@ -235,6 +260,17 @@ class _Reader:
         if number != 1 or stated != (generation.number, generation.base_step, generation.world_size):
             self._problem(f"{self._path} line {number}: begins (generation, base, world size) {stated}, which the log does not say")
         self._attempt.begin = record
+
+    def _take_approximation(self, number: int, record: EventRecord) -> None:
+        history = self._history
+        try:
+            found = msgspec.convert(record.facts | {"step": record.step}, Approximation)
+            samples = self._expected.samples(found.step, found.units) if self._expected else []
+        except ValueError as error:
+            self._problem(f"{self._path} line {number}: not a valid record of an approximated step: {error}")
+            return
+        history.approximations.append(msgspec.structs.replace(found, samples=samples[: MAX_LISTED_SAMPLES - history.num_listed]))
+        history.num_listed += len(history.approximations[-1].samples)
 
     def _take_root(self, number: int, record: RootRecord) -> None:
         known = self._attempt.roots.setdefault(record.step, record.state_root)

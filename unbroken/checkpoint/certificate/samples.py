@@ -6,7 +6,7 @@ million steps are checked in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -55,6 +55,10 @@ class ExpectedUnits:
             self._first, self._block = step, self._compute(step, last)
             self._block_steps = min(2 * self._block_steps, self._most_steps)
         return self._block[step - self._first]
+
+    def samples(self, step: int, units: Sequence[int]) -> list[int]:
+        """Return the sample ids of some units of a step."""
+        return [sample for unit in units for sample in self._order.unit_ids(step, unit).tolist()]
 
     def _compute(self, first: int, last: int) -> list[tuple[str, ...]]:
         """Steps first..last, every one of them a full global batch."""
