@@ -73,7 +73,8 @@ def _print_plan(plan: Plan) -> None:
         ]
     )
     out.print("", *(f"{name}: {one.description}" for name, one in zip(names, strategies, strict=True)), sep="\n")
-    out.print("* Model only: unbroken cannot run this yet. Cost is that of lost time, spares and storage.\n")
+    out.print("* Model only: unbroken cannot run this for a sharded model. " * any(one.model_only for one in strategies), end="")
+    out.print("Cost is that of lost time, spares and storage. async and shadow need unbroken.Run.\n")
     spares = f", with {plan.spares:,} spare node{'s' * (plan.spares != 1)} kept free in the cluster" if plan.spares else ""
     out.print(styled(f"Recommended: {plan.recommended}", "bold green", f"{spares}\n  {plan.command}"))
     if memory := plan.memory_snapshots:

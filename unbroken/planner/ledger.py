@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
 import sys
@@ -9,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Literal
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Struct, structs
 from numpy.typing import ArrayLike, NDArray
 
 from unbroken.core.corruption import Corruption, collect
@@ -146,7 +147,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         productive_s=book.totals["productive"],
         ettr=book.totals["productive"] / wall_s if wall_s else 0.0,
         lost_s={name: book.totals[name] for name in CAUSES},
-        incidents=incidents,
+        incidents=sorted([*incidents, *book.survived], key=lambda incident: incident.at_s),
         device_hours=book.device_hours,
         step=last.last_step,
         steps=last.last_step - min(attempt.generation.base_step for attempt in attempts),
@@ -169,6 +170,7 @@ class _Book:
         self.device_hours = dict.fromkeys(COLUMNS, 0.0)
         self.timeline = {name: np.zeros(_TIMELINE_BINS) for name in COLUMNS}
         self._edges_s = np.linspace(start_s, end_s, _TIMELINE_BINS + 1)
+        self.survived: list[Incident] = []
         self._per_step = per_step
         self._ranks = 0
         self._step_s = 0.0
@@ -195,6 +197,10 @@ class _Book:
             extra = np.where(work > SLOW_FACTOR * usual, work - usual, 0)
             self._step_s = float(usual[-1])
         is_first, is_discarded = np.arange(len(steps)) == 0, steps > survives_to
+        regrouping = extra * (np.isin(steps, list(attempt.regroups)) & ~is_first)
+        self._add("restart", times_s, regrouping)
+        self._note_survived(attempt, times_s, regrouping)
+        work, extra = work - regrouping, extra - regrouping
         parts = {
             "productive": (work - extra) * ~is_discarded,
             "recomputed": (work - extra) * is_discarded,
@@ -211,6 +217,21 @@ class _Book:
         self._until(attempt.moment("closed", "end"), "snapshot")
         self._discarded += zip(steps[is_discarded].tolist(), parts["recomputed"][is_discarded].tolist(), strict=True)
         return float(parts[warm_up_cause].sum())
+
+    def _note_survived(self, attempt: Attempt, times_s: NDArray[np.float64], delays_s: NDArray[np.float64]) -> None:
+        """List the losses of ranks that the others trained through. Each is charged with the delays until the next."""
+        absent: set[int] = set()
+        for step, events in sorted(attempt.regroups.items()):
+            index, before = min(bisect.bisect_left(attempt.steps, step), len(delays_s)), absent
+            lists = [ranks if isinstance(ranks := event.facts.get("absent"), list) else [] for event in events]
+            absent = {rank for rank in lists[-1] if isinstance(rank, int)}
+            lost = sorted({rank for ranks in lists for rank in ranks if isinstance(rank, int)} - before)
+            if lost:
+                at_s, detail = float(times_s[index]), f"rank {', '.join(map(str, lost))}: lost while the others kept training"
+                where = {"time": to_utc(at_s), "at_s": at_s - float(self._edges_s[0]), "step": step - 1, "resumed_step": step - 1}
+                self.survived.append(Incident(kind="failure", detail=detail, outage_s=0.0, lost_s={}, **where))  # type: ignore[arg-type]
+            if self.survived and (outage_s := self.survived[-1].outage_s + float(delays_s[index : index + 1].sum())):
+                self.survived[-1] = structs.replace(self.survived[-1], outage_s=outage_s, lost_s={"restart": outage_s})
 
     def discard_after(self, step: int) -> float:
         """Return the time of the steps that resuming from `step` throws away."""

@@ -10,7 +10,6 @@ import numpy as np
 
 from unbroken.planner.budget import Cost
 from unbroken.planner.ledger import CAUSES, COLUMNS, Ledger
-from unbroken.planner.policies import MODEL_ONLY
 from unbroken.planner.quantities import Money, duration
 from unbroken.planner.simulator import Simulation
 
@@ -58,15 +57,15 @@ def cost_lines(cost: Cost) -> list[str]:
     return [*lines, f"Warning: {cost.warning}"] if cost.warning else lines
 
 
-def policy_label(name: str) -> str:
-    """Return a policy's name, marked if it cannot be run."""
-    return f"{name} (model only)" if name in MODEL_ONLY else name
+def policy_label(results: Sequence[Simulation]) -> str:
+    """Return the name of the results' policy, marked if it cannot be run for one of their jobs."""
+    return results[0].policy + " (model only)" * any(result.model_only for result in results)
 
 
 def sweep_rows(name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]) -> Rows:
     """Tabulate the ETTR of each policy at each value of the input `name`."""
     body = [[value, *(f"{series[index].ettr:.1%}" for series in results.values())] for index, value in enumerate(values)]
-    return [[name, *map(policy_label, results)], *body]
+    return [[name, *map(policy_label, results.values())], *body]
 
 
 def report_page(title: str, ledger: Ledger, cost: Cost | None) -> str:
@@ -100,7 +99,7 @@ def sweep_page(name: str, values: Sequence[str], results: Mapping[str, Sequence[
             shapes.append(f'<path d="M{_x(tick)},{low}V{high}" stroke="{colour}"/>')
             shapes.append(f'<circle cx="{_x(tick)}" cy="{mean}" r="4" fill="{colour}"><title>{one.ettr:.2%}</title></circle>')
         shapes.append(f'<polyline points="{" ".join(points)}" fill="none" stroke="{colour}" stroke-width="2"/>')
-    chart = _chart(f"ETTR by {name}", shapes, ticks, floor, map(policy_label, results))
+    chart = _chart(f"ETTR by {name}", shapes, ticks, floor, map(policy_label, results.values()))
     lines = ["These results are simulated, not measured. Bars show the 95% interval of the mean."]
     return _page(f"Simulated ETTR by {name}", lines, chart, sweep_rows(name, values, results))
 

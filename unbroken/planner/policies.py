@@ -14,10 +14,8 @@ POLICIES = {
     "incremental": "memory snapshots, incremental checkpoints in the background; the scheduler replaces a lost node",
     "barrier": "as incremental, and all ranks wait while a warm spare replaces a lost node",
     "async": "the other replicas continue while the failed one heals",
-    "shadow": "as async, and one redundant replica takes over at once",
+    "shadow": "as async, and one redundant replica takes over",
 }
-MODEL_ONLY = frozenset({"async", "shadow"})
-"""Policies that unbroken cannot run yet. They are labelled in all output and never recommended."""
 
 NEED_REPLICAS = frozenset({"async", "shadow"})
 _REPLICATED_INTERVAL_S = 600.0
@@ -25,7 +23,10 @@ _REPLICATED_INTERVAL_S = 600.0
 
 
 class Policy(Struct, frozen=True, kw_only=True):
-    """A policy's times in one scenario. `restart_s` applies if no node is lost, `replace_s` otherwise."""
+    """A policy's times in one scenario. `restart_s` applies if no node is lost, `replace_s` otherwise.
+
+    `model_only`: unbroken cannot run it for this job, because shadows need replicas of one GPU. It is labelled and never recommended.
+    """
 
     name: str
     interval_s: float
@@ -33,6 +34,7 @@ class Policy(Struct, frozen=True, kw_only=True):
     restart_s: float
     replace_s: float
     restore_s: float
+    model_only: bool = False
 
     @property
     def continues(self) -> bool:
@@ -65,7 +67,19 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         restart_s=scenario.requeue_s if blocks else scenario.restart_s,
         replace_s=scenario.requeue_s if name in ("full", "incremental") else scenario.restart_s,
         restore_s=scenario.read_s if blocks else scenario.restore_s,
+        model_only=name == "shadow" and scenario.replicas < scenario.gpus,
     )
+
+
+def lost_share(scenario: Scenario, policy: Policy) -> float:
+    """Return the share of the step in progress that the loss of one replica discards, if the others continue.
+
+    Unsharded survivors keep their gradients, and a shadow has those of one primary.
+    """
+    if scenario.replicas < scenario.gpus:
+        return 1.0
+    primaries = scenario.replicas - (policy.name == "shadow")
+    return (1 - (policy.name == "shadow") / primaries) / primaries
 
 
 def alarm_costs_s(scenario: Scenario) -> tuple[float, float]:

@@ -69,7 +69,8 @@ class Scenario:
     restart_s: float = _input(0.0, 0, DAY_S, "restart on warm nodes (ByteRobust, 2,048 to 16,384 GPUs; extrapolated outside)")
     requeue_s: float = _input(0.0, 0, DAY_S, "restart through the scheduler (ByteRobust, likewise)")
     regroup_s: float = _input(24.0, 0, DAY_S, "rebuilding the communicators of running processes")
-    takeover_s: float = _input(1.0, 0, DAY_S, "promoting a shadow replica whose communicators already exist")
+    takeover_s: float = _input(0.0, 0, DAY_S, "promoting a shadow replica; regroup_s, because the communicators are rebuilt")
+    join_s: float = _input(0.0, 0, DAY_S, "pause when a replacement joins running replicas; regroup_s")
     recovery_sigma: float = _input(1.0, 0, 3, "lognormal spread of recovery times around their mean")
     operator_s: float = _input(HOUR_S, 0, 1e7, "time until somebody resubmits a job that the launcher gave up")
 
@@ -142,6 +143,8 @@ def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | N
     bandwidth = values.setdefault("storage_bytes_per_s", min(job.storage_bytes_per_s, job.nodes * _NODE_STORAGE_BYTES_PER_S))
     values.setdefault("write_s", state_bytes / bandwidth)
     values.setdefault("read_s", state_bytes / bandwidth)
+    values.setdefault("takeover_s", job.regroup_s)
+    values.setdefault("join_s", job.regroup_s)
     for name, published_s in _PUBLISHED_S.items():
         values.setdefault(name, _at_size(job.gpus, published_s))
         sources.setdefault(name, "published" if _PUBLISHED_GPUS[0] <= job.gpus <= _PUBLISHED_GPUS[-1] else "assumed")

@@ -16,7 +16,7 @@ from msgspec import Struct
 from unbroken.core.restart_policy import DEFAULT_OPTIONS, Failure, decide
 from unbroken.planner.faults import Fault, Trace, arrivals, require_few, resample, spares_for, synthesize
 from unbroken.planner.formulas import DAY_S, memory_loss_probability
-from unbroken.planner.policies import MODEL_ONLY, Policy, policy_for
+from unbroken.planner.policies import Policy, lost_share, policy_for
 from unbroken.planner.scenario import Scenario
 
 MAX_REPLICATIONS = 1000
@@ -75,7 +75,7 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
     causes = sorted({cause for job in jobs for cause in job.lost_s})
     return Simulation(
         policy=policy,
-        model_only=policy in MODEL_ONLY,
+        model_only=chosen.model_only,
         gpus=scenario.gpus,
         spares=spares,
         interval_s=chosen.interval_s,
@@ -135,6 +135,8 @@ class Job:
             until_s = min([to_s, *self._healing])
             self._spend(until_s - self._now_s)
             self._now_s = until_s
+            if until_s in self._healing:
+                self._pause(restart=self._scenario.join_s)
             self._healing = [back_s for back_s in self._healing if back_s > until_s]
 
     def _spend(self, seconds: float) -> None:
@@ -185,7 +187,7 @@ class Job:
         if policy.continues and in_memory and absent < scenario.replicas:
             in_flight_s = self._running_s % scenario.step_s
             self._book(roll_back=False)
-            self._discard(in_flight_s)
+            self._discard(in_flight_s * lost_share(scenario, policy))
             pause_s = scenario.takeover_s if policy.name == "shadow" and absent == 1 else scenario.regroup_s
             self._pause(detection=luck * scenario.detect_s, restart=luck * pause_s)
             self._healing += [self._now_s + luck * scenario.detect_s + restart_s + policy.restore_s] * hit

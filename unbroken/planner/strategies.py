@@ -9,7 +9,7 @@ from msgspec import Struct
 from unbroken.core.limits import KEEP_NEWEST, NUM_SLOTS
 from unbroken.planner.faults import spares_for
 from unbroken.planner.formulas import ETTR_FORMULA, HOUR_S, best_interval_s, expected_ettr
-from unbroken.planner.policies import MODEL_ONLY, NEED_REPLICAS, POLICIES, Policy, policy_for
+from unbroken.planner.policies import NEED_REPLICAS, POLICIES, Policy, policy_for
 from unbroken.planner.quantities import Money
 from unbroken.planner.scenario import Scenario
 
@@ -17,11 +17,12 @@ FORMULAS = (
     "rate = nodes * failure_rate * (1 - recall) + crashes",
     ETTR_FORMULA,
     "interval = the maximum of ETTR, near sqrt(2 * stall / rate), in whole steps; at least write_s if written in the background",
-    "async and shadow: the same with interval = step_s, times (1 - idle replicas / replicas) * interval / (interval + stall)",
+    "async and shadow: interval = step_s and join_s added, times (1 - idle replicas / replicas) * interval / (interval + stall)",
     "predictor: ETTR is multiplied by exp(-migration_s * node faults per second * recall / precision)",
     "spares = the spare_coverage quantile of the nodes in repair, with bursts and relapses; ETTR assumes that the pool is never empty",
     "cost = price * hours * (gpus * (1 - ETTR) + GPUs of the spares) + storage_price * stored GB * months",
 )
+_NEED_SPARES = frozenset({"barrier", *NEED_REPLICAS})
 _CHAIN = 10
 """Checkpoints from one full checkpoint to the next."""
 
@@ -72,7 +73,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
     spares = spares_for(scenario)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
     strategies = [_forecast(scenario, policy_for(name, scenario), spares, price.amount) for name in names]
-    runnable = [one for one in strategies if not one.model_only and (one.name != "barrier" or (scenario.nodes > 1 and spares))]
+    runnable = [one for one in strategies if not one.model_only and (one.name not in _NEED_SPARES or (scenario.nodes > 1 and spares))]
     best = min(runnable, key=lambda one: one.cost)
     return Plan(
         gpus=scenario.gpus,
@@ -111,7 +112,7 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
         pause_s = shadow_ready * scenario.takeover_s + (1 - shadow_ready) * scenario.regroup_s
         idle = min(scenario.replicas, max(has_shadow, rate * max(0.0, repair_s - pause_s)))
         recovery_s, at_risk_s = scenario.detect_s + pause_s, scenario.step_s
-        ettr = expected_ettr(rate, at_risk_s, 0, recovery_s) * (1 - idle / scenario.replicas)
+        ettr = expected_ettr(rate, at_risk_s, 0, recovery_s + scenario.join_s) * (1 - idle / scenario.replicas)
         ettr *= policy.interval_s / (policy.interval_s + policy.stall_s)
     else:
         recovery_s, at_risk_s = scenario.detect_s + repair_s, policy.interval_s
@@ -126,7 +127,7 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
     return Strategy(
         name=policy.name,
         description=POLICIES[policy.name],
-        model_only=policy.name in MODEL_ONLY,
+        model_only=policy.model_only,
         ettr=ettr,
         interval_s=policy.interval_s,
         recovery_s=recovery_s,
@@ -146,6 +147,8 @@ def _command(scenario: Scenario, strategy: Strategy, interval_s: float) -> str:
         words.append(f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}")
     words.append(f"unbroken run --nproc-per-node {min(scenario.gpus, scenario.gpus_per_node)}")
     if scenario.nodes > 1:
-        size = f"{scenario.nodes}:{scenario.nodes}" if strategy.name == "barrier" else scenario.nodes  # further launchers are spares
+        size = f"{scenario.nodes}:{scenario.nodes}" if strategy.name in _NEED_SPARES else scenario.nodes  # further launchers are spares
         words.append(f"--nnodes {size} --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR:29400")
+    if strategy.name in NEED_REPLICAS:
+        words.append(f"--policy {strategy.name}")
     return " ".join([*words, "train.py"])

@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from msgspec import structs
+
 from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
@@ -34,6 +36,7 @@ class Attempt:
     Attributes:
         steps: The completed steps, and `ends_s` when each one ended.
         stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
+        regroups: The changes of the process group that training continued through, by the step that they delayed.
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
     """
@@ -46,6 +49,7 @@ class Attempt:
     stalls_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
     evaluations_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
     events: dict[str, EventRecord] = field(default_factory=dict)
+    regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
     corruption_events: list[EventRecord] = field(default_factory=list)
 
     @property
@@ -67,6 +71,8 @@ class Attempt:
                 self.corruption_events.append(record)
             elif record.name == "captured":
                 self.stalls_s[record.step + 1] += self.number("captured", "stall_s") or 0.0
+            elif record.name == "regrouped":
+                self.regroups.setdefault(record.step, []).append(record)
             elif record.name == "evaluation":
                 self.evaluations_s[record.step] += self.number("evaluation", "seconds") or 0.0
 
@@ -150,11 +156,14 @@ def read_attempts(repository: Repository, since_s: float = 0.0) -> tuple[list[At
 
 
 def _extend(attempt: Attempt, continuation: Attempt) -> None:
-    """Join a generation that began because the agent was replaced. Training did not stop, and unsaved steps were journalled again."""
+    """Join a generation that began because the agent or a rank was replaced. Training did not stop, and its journal repeats some steps."""
     first = bisect.bisect_right(continuation.steps, attempt.last_step)
     attempt.steps += continuation.steps[first:]
-    attempt.ends_s += continuation.ends_s[first:]
+    attempt.ends_s.extend(end_s + continuation.offset_s - attempt.offset_s for end_s in continuation.ends_s[first:])
+    attempt.regroups |= continuation.regroups
     attempt.stalls_s |= continuation.stalls_s
     attempt.evaluations_s |= continuation.evaluations_s
-    attempt.events |= continuation.events
+    shift_s = continuation.offset_s - attempt.offset_s  # rank 0 may have moved to another host
+    for name, event in continuation.events.items():
+        attempt.events[name] = structs.replace(event, at={key: at_s + shift_s for key, at_s in event.at.items()})
     attempt.corruption_events += continuation.corruption_events

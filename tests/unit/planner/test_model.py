@@ -68,7 +68,11 @@ def test_one_failure_worked_out_by_hand() -> None:
     assert lost_s == {"detection": 10, "restart": 50, "restore": 5, "recomputed": 30}
     assert replay("barrier", fault, spares=0).lost_s["queueing"] == 4000
     assert replay("async", fault, spares=0).lost_s["idle_replicas"] == pytest.approx(1000, rel=0.01)
-    assert replay("shadow", fault, spares=1).ettr == pytest.approx((0.75 * (DAY_S - 11) - 2.5) / DAY_S)  # half a step was in flight
+    unsharded = replay("async", Fault(1032, 1032, 0), gpus=4, gpus_per_node=1)
+    assert (unsharded.lost_s["recomputed"], unsharded.lost_s["restart"]) == (2 / 4, 24 + 24)  # the survivors keep their gradients
+    shadow = replay("shadow", fault, spares=1, takeover_s=1, join_s=2)
+    assert shadow.ettr == pytest.approx((0.75 * (DAY_S - 13) - 2.5) / DAY_S)  # half a step was in flight
+    assert shadow.model_only
 
 
 @pytest.mark.parametrize("policy", ["barrier", "async"])
