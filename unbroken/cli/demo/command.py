@@ -27,21 +27,30 @@ def command(
     directory: Annotated[str, typer.Option("--dir", metavar="DIR", help="Where to write; must be empty or missing.")] = "demo-run",
     seed: Annotated[int, typer.Option(min=0, help="Of the data, the model and the moments of the faults.")] = 0,
     ranks: Annotated[int, typer.Option(min=2, max=4, help="Training processes.")] = 3,
+    policy: Annotated[str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")] = "barrier",
     as_json: JsonOption = False,
 ) -> None:
     """Train a small GPT, kill it again and again, and prove that the result has the same bits as without faults."""
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it
             raise MissingExtra("torch", "torch")
-        from unbroken.cli.demo.main import run_demo
+        from unbroken.cli.demo.main import DemoResult, run_demo
+        from unbroken.cli.demo.policies import PolicyDemoResult, run_policy_demo
+        from unbroken.cluster.policy_options import POLICIES
+
+        if (name := policy.lower()) not in POLICIES:
+            raise ValueError(f"--policy {policy!r}: choose one of {', '.join(POLICIES)}")
+
+        def run(tell: Callable[[Told], None]) -> DemoResult | PolicyDemoResult:
+            return run_demo(directory, seed, ranks, tell) if name == "barrier" else run_policy_demo(directory, seed, ranks, name, tell)
 
         if as_json:
-            result = run_demo(directory, seed, ranks, _say)
+            result = run(_say)
             print_json(result)
         else:
             people = console()
             with people.status("") as status:
-                result = run_demo(directory, seed, ranks, _show(people, status))
+                result = run(_show(people, status))
     raise typer.Exit(0 if result.certified else 1)
 
 

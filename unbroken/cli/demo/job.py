@@ -44,7 +44,7 @@ class Job:
         self._clock = SystemClock()
         self._launchers: list[subprocess.Popen[bytes]] = []
 
-    def start(self, ranks: int, faults: Sequence[Fault] = (), nodes: int = 1) -> None:
+    def start(self, ranks: int, faults: Sequence[Fault] = (), nodes: int = 1, policy: str = "barrier") -> None:
         """Start `ranks` workers with this fault plan, divided among `nodes` launchers on loopback."""
         environment = whole_environment() | {
             "UNBROKEN_FAULTS": msgspec.json.encode(list(faults)).decode(),
@@ -55,7 +55,7 @@ class Job:
             port = probe.getsockname()[1]
         self._launchers = []
         for node in range(nodes):
-            flags = ["--nnodes", str(nodes), "--nproc-per-node", str(len(range(node, ranks, nodes)))]
+            flags = ["--policy", policy, "--nnodes", str(nodes), "--nproc-per-node", str(len(range(node, ranks, nodes)))]
             if nodes > 1:
                 flags += ["--node-rank", str(node), "--master-addr", "127.0.0.1", "--master-port", str(port)]
             command = [sys.executable, "-m", "unbroken", "run", *flags, "-m", "unbroken.cli.demo.train", str(self.directory), *self._script]

@@ -46,17 +46,23 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
     ValueError for a folder with files in it or a number of ranks other than 2, 3 or 4; GaveUp if a job fails. The proof itself failing
     is no error: `certified` is False then and `problems` says why.
     """
-    root = Path(directory)
-    if root.exists() and not root.is_dir():
-        raise ValueError(f"{directory} is a file: choose a new folder for the demo")
-    if root.exists() and any(root.iterdir()):
-        raise ValueError(f"{directory} is not empty: choose a new folder for the demo")
+    root = require_empty(directory)
     plan = plan_faults(seed, ranks)
     root.mkdir(parents=True, exist_ok=True)
     tell(Told("note", f"A small GPT reads the sources of Python's library, twice from seed {seed}: undisturbed, then under faults."))
     _reference(root / "reference", plan, tell)
     power = _interrupted(root / "interrupted", plan, tell)
     return _prove(root, plan, power, tell)
+
+
+def require_empty(directory: str) -> Path:
+    """Return the path of a folder that is empty or missing, or raise ValueError."""
+    root = Path(directory)
+    if root.exists() and not root.is_dir():
+        raise ValueError(f"{directory} is a file: choose a new folder for the demo")
+    if root.exists() and any(root.iterdir()):
+        raise ValueError(f"{directory} is not empty: choose a new folder for the demo")
+    return root
 
 
 def _job(directory: Path, plan: Plan, tell: Tell) -> Job:
