@@ -29,7 +29,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns fuzz bench-ettr bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns fuzz bench-ettr bench-policies bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -129,6 +129,18 @@ bench-bounds: $(STAMP) ## Check speed bounds: import, restart, stop, growth with
 bench-ettr: $(STAMP) ## 50 live faults beside torchrun with DCP, and the prediction of the simulator. Up to 12 minutes on an idle machine.
 	$(BIN)/python -W ignore -m bench.ettr > bench/results/ettr.json.new
 	mv bench/results/ettr.json.new bench/results/ettr.json
+
+$(VENV)/torchft: $(STAMP)
+	rm -rf $@
+	$(INSTALL) --no-deps --target $@ torchft==0.2.0
+	$(INSTALL) --target $@ opentelemetry-api opentelemetry-sdk opentelemetry-exporter-otlp-proto-http
+	touch $@
+
+bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 8 minutes.
+	PYTHONPATH=$(abspath $<) $(BIN)/python -W ignore -m bench.policies pauses > bench/results/policies.json.new
+	$(BIN)/python -W ignore -m bench.policies ettr > bench/results/policies_ettr.json.new
+	$(BIN)/python -W ignore -m bench.compensation > bench/results/compensation.json.new
+	for name in policies policies_ettr compensation; do mv bench/results/$$name.json.new bench/results/$$name.json; done
 
 bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of status and report at a million steps.
 	$(BIN)/python -W ignore -m bench.planner > bench/results/planner.json.new
