@@ -38,16 +38,22 @@ def load_source(exchange: Exchange, stack: TrainingState, spec: StartFrom, clock
     need_bytes = 0 if stack.is_sharded else reader_bytes(spec.source)
     below: int | None = None
     passed: list[str] = []
+    attempt = 0
     while True:
+        attempt += 1
         load = partial(start_from, stack, spec, exchange.rank, lazy=stack.is_sharded, below=below)
         try:
-            report = within_memory(exchange, load, need_bytes, clock, name=str(below))
+            report = within_memory(exchange, load, need_bytes, clock, name=str(attempt))
         except NoCheckpoint as error:
             if not passed:
                 raise
             raise NoCheckpoint(f"{spec.source}: no usable checkpoint:\n  " + "\n  ".join(passed)) from error
-        damage = next(filter(None, exchange.share(report.damage, str)), "")
-        if not damage:
+        found = exchange.share((report.step or 0, report.damage), tuple[int, str])
+        steps = {step for step, _ in found}
+        if report.format == "unbroken" and len(steps) > 1:  # the source's run has committed between two ranks' reads
+            below = min(steps) + 1
+        elif damage := next((text for _, text in found if text), ""):
+            passed.append(f"step {report.step}: {damage}")
+            below = report.step
+        else:
             return structs.replace(report, notes=[*report.notes, *(f"passed over: {text}" for text in passed)])
-        passed.append(f"step {report.step}: {damage}")
-        below = report.step

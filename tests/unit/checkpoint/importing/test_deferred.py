@@ -77,7 +77,7 @@ def test_boxes_of_deepspeed_partitions(stage):
         assert torch.equal(lazy[name][box], full[name][box])
 
 
-def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path):
+def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path, tmp_path_factory):
     def weights(step):
         return {f"{rank}.weight": torch.full((300, 200), 10.0 * step + rank) for rank in range(3)}
 
@@ -87,16 +87,20 @@ def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path):
                 data[at] ^= 1
                 pack.write_bytes(data)
 
-    def load(exchange, **options):
+    def load(exchange, source=tmp_path, **options):
         model = nn.ModuleDict({str(exchange.rank): nn.Linear(200, 300, bias=False)})
         stack = stack_of(model, torch.optim.SGD(model.parameters()))
         stack.is_sharded = True  # as with pipeline stages
-        spec = check_start_from({"source": tmp_path, "strict": False, **options})
+        spec = check_start_from({"source": source, "strict": False, **options})
         return load_source(exchange, stack, spec, SystemClock()), model[str(exchange.rank)].weight.unique().tolist()
 
     with unbroken.Store(tmp_path) as store:
         for step in (1, 2):
             store.save(step, {"model": weights(step)})
+    with unbroken.Store(behind := tmp_path_factory.mktemp("behind")) as store:  # what a rank saw before step 2 was committed
+        store.save(1, {"model": weights(1)})
+    found = all_ranks(3, lambda exchange: load(exchange, behind if exchange.rank == 1 else tmp_path))
+    assert [values for _, values in found] == [[10.0], [11.0], [12.0]]
     damage(21.0)
     for rank, (report, values) in enumerate(all_ranks(3, load)):
         assert (report.step, values) == (1, [10.0 + rank]) and report.notes[-1].startswith("passed over: step 2")
