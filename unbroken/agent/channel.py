@@ -41,7 +41,7 @@ _clock = SystemClock()
 AGENT_MODULE = "unbroken.agent"
 _CREDENTIAL_FILES = (
     "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AZURE_FEDERATED_TOKEN_FILE",
-    "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "SSL_CERT_FILE",
+    "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "SSL_CERT_FILE", "UNBROKEN_PEER_TLS",
 )  # fmt: skip
 """Variables that may hold a relative path. The agent has another working directory."""
 
@@ -291,7 +291,7 @@ def agent_environment() -> dict[str, str]:
     package = str(Path(unbroken.__file__).resolve().parent.parent)
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (package, env.get("PYTHONPATH", ""))))
     env["PYTHONSAFEPATH"] = "1"
-    env |= {name: os.path.abspath(env[name]) for name in _CREDENTIAL_FILES if os.path.isfile(env.get(name, ""))}
+    env |= {name: os.path.abspath(env[name]) for name in _CREDENTIAL_FILES if os.path.exists(env.get(name, ""))}
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     return env
 

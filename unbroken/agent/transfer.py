@@ -7,6 +7,7 @@ used, because it is broken exactly when recovery needs it.
 from __future__ import annotations
 
 import contextlib
+import errno
 import ssl
 import sys
 from collections import defaultdict
@@ -20,12 +21,18 @@ from unbroken.agent.memory_source import Entry, Key, MemorySource, name_of
 from unbroken.agent.signed_http import HttpClient, HttpServer, RemoteError, tls_context
 from unbroken.agent.slot_table import SnapshotId
 from unbroken.core.errors import Damaged, Unreadable
+from unbroken.core.hosts import node_timeout_s
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.ownership import Layout
-from unbroken.core.ports import Buffer
+from unbroken.core.ports import Buffer, SystemClock
 
 MAX_READ_BYTES = 72 << 20
 """The limit for a request with several boxes, which the server may have to assemble in its memory."""
+
+_OUTAGE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
+"""A link that is down gives these at once. The last address is tried again for as long as a silent node would be waited for."""
+
+_clock = SystemClock()
 
 
 class _GetLayout(Struct, tag="layout"):
@@ -112,6 +119,7 @@ class PeerSource:
 
     def _ask(self, question: _Question) -> memoryview:
         name = f"{name_of(self.ranks)} at {self._part.host}:{self._part.port}"
+        deadline_s = _clock.monotonic() + node_timeout_s()
         while self._clients:
             try:
                 return self._clients[0].post(msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)))
@@ -119,7 +127,10 @@ class PeerSource:
                 raise Damaged(name, str(error)) from None
             except OSError as error:
                 self._cause = str(error)
-                del self._clients[0]
+                if error.errno in _OUTAGE and len(self._clients) == 1 and _clock.monotonic() < deadline_s:
+                    _clock.sleep(0.2)
+                else:
+                    del self._clients[0]
         remedy = "If that node is up, allow TCP between the nodes in the firewall, and give them the same TLS settings"
         raise Unreadable(name, f"its agent cannot be reached ({self._cause}). {remedy}")
 
