@@ -29,7 +29,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns fuzz bench-ettr bench-policies bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -114,6 +114,14 @@ campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots
 bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
 	$(BIN)/python -W ignore -m bench.steering > bench/results/steering.json.new
 	mv bench/results/steering.json.new bench/results/steering.json
+
+soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 6 minutes.
+	$(BIN)/python -W ignore -m bench.soak > bench/results/soak.json.new || (cat bench/results/soak.json.new; exit 1)
+	mv bench/results/soak.json.new bench/results/soak.json
+
+bench-nodes: $(STAMP) ## The cost of a transfer between nodes, and of coordinating 10, 100 and 1,000 lightweight nodes.
+	$(BIN)/python -m bench.transfer > bench/results/transfer.json
+	TORCH_CPP_LOG_LEVEL=ERROR $(BIN)/python -m bench.coordinator > bench/results/coordinator.json
 
 campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.
 	$(BIN)/python -W ignore -m bench.crash > bench/results/crash.json.new || (cat bench/results/crash.json.new; exit 1)

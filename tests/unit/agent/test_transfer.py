@@ -1,13 +1,14 @@
 """Reads between agents on loopback, and the order in which a restore tries its sources."""
 
 import contextlib
+import errno
 import random
 import socket
-import subprocess
 import threading
 
 import pytest
 
+from tests.rigs.certificates import tls_folder
 from tests.rigs.torture_runs import wait_until
 from unbroken.agent import node_memory, peer_copy, signed_http, transfer
 from unbroken.agent.memory_source import Key, MemorySource
@@ -133,11 +134,22 @@ def test_a_silent_agent_is_given_up_after_the_node_timeout(monkeypatch):
     woken.set()
 
 
+def test_a_read_waits_for_a_link_that_is_down(server, monkeypatch):
+    errors, post = [OSError(errno.EHOSTUNREACH, "No route to host")], HttpClient.post
+
+    def post_after_errors(client, request):
+        if errors:
+            raise errors.pop()
+        return post(client, request)
+
+    monkeypatch.setattr(HttpClient, "post", post_after_errors)
+    with peer_of(server) as peer:
+        assert peer.read(KEY) == DATA
+
+
 def test_tls_needs_a_certificate_of_the_same_authority_on_both_sides(remote, tmp_path, monkeypatch):
-    make = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=job -keyout tls.key -out tls.crt && cp tls.crt ca.crt"
     for name in ("own", "other"):
-        (tmp_path / name).mkdir()
-        subprocess.run(make, shell=True, cwd=tmp_path / name, check=True, capture_output=True)
+        tls_folder(tmp_path / name)
     (tmp_path / "other/ca.crt").write_bytes((tmp_path / "own/ca.crt").read_bytes())  # it trusts the server, but is not trusted
     monkeypatch.setenv("UNBROKEN_PEER_TLS", str(tmp_path / "own"))
     with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: remote)) as server:
