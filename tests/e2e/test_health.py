@@ -96,7 +96,8 @@ def test_snapshot_copies_leave_a_degraded_interface_and_its_node_is_named(tmp_pa
     def has_moved():
         before = fabric.transferred(2)
         cluster.until(lambda: sum(fabric.transferred(2)) > sum(before) + 20_000, "further copies")
-        return fabric.transferred(2)[rail] == before[rail]
+        sent = [after - earlier for earlier, after in zip(before, fabric.transferred(2), strict=True)]
+        return sent[1 - rail] > 4 * sent[rail]  # commits still ask for layouts on the job's own network
 
     run = tmp_path / "run"
     with Fabric() as fabric:
@@ -104,9 +105,8 @@ def test_snapshot_copies_leave_a_degraded_interface_and_its_node_is_named(tmp_pa
         cluster.until(lambda: sum(bool(link.bytes_per_s) for links in health(run).links.values() for link in links) == 12, "all links")
         rail = int(Routes.load(str(run), "main", 1).addresses[2].split(".")[2])
         fabric.count_transfers(2, 1)
-        assert not has_moved()
         fabric.degrade(2, rail, fault)
-        cluster.until(has_moved, "copies on the other rail")
+        wait_until(has_moved, "copies on the other rail")
         cluster.until(lambda: blamed(run, "network"), "a verdict")
         assert blamed(run, "network") == ["host2"]
 

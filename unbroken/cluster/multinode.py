@@ -60,9 +60,10 @@ class MultiNodeAgent(ElasticAgent):
         try:
             detected_s: float | None = None
             while (job := self._next_round()).phase != "ended":
+                was_drained = job.round > self._meeting.node.round + 1  # it has waited as a spare since its workers stopped
                 self._job = job
                 self._initialize_workers(self._worker_group)
-                if detected_s is not None:
+                if detected_s is not None and not was_drained:
                     self._recovered(detected_s)
                 detected_s = self._run_round()
             return self._end(job)
