@@ -88,9 +88,8 @@ class NodeMonitor:
         finally:  # a full disk must not silence the alerts
             if self._reviewer is not None:
                 self._review(self._reviewer, is_due)
-        if self._prober is not None and (routes := self._prober.routes(self._baseline.avoided)) != self._routes:
-            write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
-            self._routes = routes
+        if self._prober is not None:
+            self._write_routes(self._prober.routes(self._baseline.avoided))
 
     def close(self) -> None:
         """Stop listening, and withdraw this node's report and routes."""
@@ -115,9 +114,10 @@ class NodeMonitor:
         self._routes: Routes | None = None
         self._news: str | None = None
         self._announced: set[tuple[str, str, str]] | None = None
-        self._baseline = Baseline()
+        self._baseline: Baseline = Baseline()
         self._source: int | None = None
-        self._sampled_s, self._fresh_since_s = -math.inf, math.inf
+        self._sampled_s: float = -math.inf
+        self._fresh_since_s: float = math.inf
 
     def _sample(self) -> None:
         self._sampled_s = self._clock.monotonic()
@@ -176,6 +176,11 @@ class NodeMonitor:
         if _link_faults(prober.links) != _link_faults(self._report.links):
             self._report = replace(self._report, links=prober.links)
             self._publish()
+
+    def _write_routes(self, routes: Routes) -> None:
+        if routes != self._routes:
+            write_json(routes_path(self._directory, self._placement.ranks[0]), routes)
+            self._routes = routes
 
     def _review(self, reviewer: Reviewer, is_due: bool) -> None:
         news = read_json(self._directory / NEWS_FILE, str)
