@@ -74,3 +74,10 @@ def test_I8_survivors_abort_their_collective_when_a_peer_dies_even_after_a_retry
     ]
     records = records_of(tmp_path / "run", kind, root, faults=faults, UNBROKEN_SURVIVORS="stay")
     assert [r["facts"].get("replaced") for r in records if r.get("name") == "recovery"] == [[victim]]
+
+
+def test_flipped_bits_are_found_and_undone(kind: str, root: str, tmp_path: Path) -> None:
+    flips = [("step.backward", 2, "gradients"), ("step.applied", 4, "weights")]
+    faults = [{"at": at, "step": step, "rank": 1, "action": "flip", "target": target} for at, step, target in flips]
+    records = records_of(tmp_path / "run", kind, root, faults=faults, UNBROKEN_VERIFY="100%")
+    assert [r["facts"]["kind"] for r in records if r.get("name") == "corruption"] == ["gradient", "state"]

@@ -12,6 +12,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Replicate
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.utils.data import DataLoader, DistributedSampler
 
 import unbroken
@@ -43,11 +45,14 @@ def build():
     return nn.Sequential(nn.Linear(4, 48), nn.BatchNorm1d(48), nn.Dropout(0.1), nn.Linear(48, 2))
 
 
-def train(folder: Path, steps: int, mesh=(), noise="", manual=False, **options):
+def train(folder: Path, steps: int, mesh=(), tensor_parallel=False, noise="", manual=False, **options):
     model = build()
     if mesh:
         dist.init_process_group("gloo")
         devices = init_device_mesh("cpu", tuple(mesh), mesh_dim_names=("replicate", "shard")[-len(mesh) :])
+        if tensor_parallel:
+            parallelize_module(model[3], devices["shard"], ColwiseParallel(output_layouts=Replicate()))
+            devices = devices["replicate"]
         fully_shard(model[3], mesh=devices)
         fully_shard(model, mesh=devices)
     if noise == "backward":  # stands in for a kernel that adds with atomics

@@ -31,7 +31,7 @@ def flip_bit(stack: TrainingState, target: str, seed: int) -> bool:
 
     def corrupt(gradient: torch.Tensor) -> torch.Tensor:
         hook.remove()
-        return _flip(gradient.to_dense().clone(), draw)
+        return _flip(gradient.to_dense() if gradient.is_sparse else gradient.clone(), draw)
 
     hook = tensor.register_hook(corrupt)  # type: ignore[no-untyped-call]
     return True
