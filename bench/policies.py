@@ -77,7 +77,7 @@ def load(state):
     model.load_state_dict(state["model"])
     optimizer.load_state_dict(state["optimizer"])
 store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-group = ProcessGroupGloo(timeout=timedelta(seconds=5))
+group = ProcessGroupGloo(timeout=timedelta(seconds=2))
 manager = Manager(
     group, load, lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()}, min_replica_size=1, rank=0, world_size=1,
     store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1", replica_id=f"replica{rank}_",

@@ -111,6 +111,37 @@ def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):
 
 
 @pytest.mark.long
+def test_code_between_epochs_runs_once_and_overlapped_gradients_are_kept(tmp_path):
+    reference = train(tmp_path / "reference", 1, mode="epochs").folder
+    kills = [(4, 1, "step.forward", 1), (11, 0, "step.forward", 1)]
+    job = train(tmp_path / "faults", 3, *ASYNC, mode="epochs", kills=kills, more=AWAIT_REPLACEMENT.format(step=8))
+    require_unbroken(job, reference, restarted=[0, 1])
+    assert computed(job, 4) == Counter(range(8))
+
+
+@pytest.mark.slow
+def test_a_frozen_rank_is_replaced(tmp_path, reference):
+    more = "def before(step):\n    if (step, RANK, ATTEMPT) == (9, 1, 0): os.kill(os.getpid(), signal.SIGSTOP)\n"
+    require_unbroken(train(tmp_path, 3, *ASYNC, more=more, hang_timeout="10s"), reference, restarted=[1])
+
+
+@pytest.mark.long
+def test_a_stop_request_is_obeyed_while_a_replacement_starts(tmp_path):
+    more = """
+def before(step):
+    if step == 8 and RANK == 0:
+        wait_for(lambda: len(marks("start")) == 4, 120)
+        os.kill(int(os.environ["UNBROKEN_LAUNCHER_PID"]), signal.SIGTERM)
+        wait_for(lambda: run._session.stop.requested, 120)
+        time.sleep(1.5)
+"""
+    text = "if ATTEMPT: time.sleep(600)\n" + script([(5, 1, "step.forward", 1)], more=more)
+    with launched(tmp_path, text, "--nproc-per-node", "3", *WARM, *ASYNC) as job:
+        job.wait(200)
+    assert (certificate(job).final_step, certificate(job).certified) == (8, True), job.stderr
+
+
+@pytest.mark.long
 def test_hsdp_continues_on_the_complete_replicas(tmp_path):
     reference = train(tmp_path / "reference", 2, mode="hsdp").folder
     kills = [(4, 0, "step.backward", 2), (12, 3, "exchange.scatter", 3)]

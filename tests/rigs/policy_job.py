@@ -17,7 +17,10 @@ KILLS, MODE, OPTIONS = {kills!r}, {mode!r}, {options!r}
 torch.manual_seed(0)
 norm = nn.LayerNorm if MODE == "hsdp" else nn.BatchNorm1d
 model = nn.Sequential(nn.Linear(8, 96), norm(96), nn.Dropout(0.1), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 1))
-data = TensorDataset(torch.randn(512, 8))
+data, loading = TensorDataset(torch.randn(512, 8)), dict()
+if MODE == "epochs":  # with loader workers, and buckets that are sent during backward
+    from unbroken.training.step import reduce
+    data, loading, reduce.BUCKET_BYTES = TensorDataset(data[:128][0]), dict(num_workers=1), 2048
 if MODE == "ddp":
     dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(model)
@@ -31,7 +34,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 ema = nn.Linear(1, 1)
 run = unbroken.Run(
     os.path.join(FOLDER, "run"), model=model, optimizer=optimizer, scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9),
-    data=unbroken.Batches(data, global_batch=32, seed=7), extras=dict(ema=ema), **dict(total_steps=16, units=8) | OPTIONS,
+    data=unbroken.Batches(data, global_batch=32, seed=7, **loading), extras=dict(ema=ema), **dict(total_steps=16, units=8) | OPTIONS,
 )
 def kill_at(place, passes):
     def strike():
@@ -42,7 +45,14 @@ def kill_at(place, passes):
     ports.arm(place, strike)
 def before(step): pass
 {more}
-for batch in run:
+def in_epochs():
+    for epoch in run.epochs():
+        with torch.no_grad():
+            model[5].weight.mul_(0.99)
+        yield from run
+        with torch.no_grad():
+            model[5].bias.add_(0.01)
+for batch in in_epochs() if MODE == "epochs" else run:
     before(batch.step)
     for step, rank, place, count in KILLS:
         if (step, rank) == (batch.step, RANK) and not [m for m in marks("armed") if (m["step"], m["rank"]) == (step, rank)]:

@@ -27,6 +27,7 @@ from unbroken.cluster.devices import Devices
 from unbroken.cluster.forked import ForkedContext, ForkServer, ServerLost, environments_of, started_by
 from unbroken.cluster.membership import MAX_HISTORY
 from unbroken.cluster.orphans import end_strays
+from unbroken.cluster.policy_options import policy_in_force
 from unbroken.cluster.progress import Progress, ProgressMonitor
 from unbroken.cluster.replacement import REAP_TIMEOUT_S, Attempt, WorkerReplacer
 from unbroken.cluster.root_cause import EARLY_MISTAKES, MISTAKES, has_error, is_mistake, root_cause, whole_message
@@ -269,7 +270,8 @@ class ElasticAgent(LocalElasticAgent):
                 self._begin_end(attempt, sig)
             elif sig == signal.SIGINT:
                 self._kill_at_s = now_s
-        if self.end_signal is not None and attempt.has_failed and self._replacing.notice is not None:
+        is_stuck = attempt.has_failed and self._replacing.notice is not None and not policy_in_force().continues
+        if self.end_signal is not None and is_stuck:
             self._kill_at_s = now_s  # ranks waiting for a lost peer cannot finish their step
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = now_s + LOOK_INTERVAL_S

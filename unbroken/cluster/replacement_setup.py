@@ -28,6 +28,7 @@ def begin_setup() -> None:
     if not (policy_in_force().continues and environment(REPLACED_VARIABLE)):
         return
     import torch.distributed as dist
+    from torch.distributed import distributed_c10d as c10d
     from torch.nn.parallel import DistributedDataParallel
 
     _is_active.append(True)
@@ -36,7 +37,7 @@ def begin_setup() -> None:
     _patch(dist, "init_process_group", _with(dist.init_process_group, device_id=None))  # with one, NCCL connects at once
     rendezvous, prefix = importlib.import_module("torch.distributed.rendezvous"), f"replacements/{environment(ATTEMPT_VARIABLE)}"
     create = rendezvous._create_c10d_store  # the store still has the addresses of the lost ranks
-    _patch(rendezvous, "_create_c10d_store", lambda *args, **kwargs: dist.PrefixStore(prefix, create(*args, **kwargs)))
+    _patch(rendezvous, "_create_c10d_store", lambda *args, **kwargs: c10d.PrefixStore(prefix, create(*args, **kwargs)))
     _patch(dist, "barrier", lambda *args, **kwargs: None)
     _patch(DistributedDataParallel, "__init__", _with(DistributedDataParallel.__init__, init_sync=False))
 

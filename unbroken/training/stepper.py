@@ -148,10 +148,11 @@ class Stepper:
         try:
             reduced = self._update.reduce(self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
             must_repeat = self._shadows.must_repeat(self._counters.step + 1, reduced.facts.flags.shadow_sum)
-            action, reason = ("rollback", "") if must_repeat else self._guard.judge(reduced)
+            verdict: tuple[Action, str] = ("rollback", "") if must_repeat else self._guard.judge(reduced)
         except ExchangeFailed as error:
             self._refuse(error)
             return None
+        action, reason = verdict
         if action == "rollback":
             self._outcome = False
             self._put_back()

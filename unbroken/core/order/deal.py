@@ -99,7 +99,8 @@ def donors(reports: Sequence[Report], replica_size: int = 1) -> dict[int, int]:
     Raises:
         ValueError: No rank has a shard of the newest step.
     """
-    newest, found = max(report.step for report in reports), {}
+    newest = max(report.step for report in reports)
+    found: dict[int, int] = {}
     for shard in range(replica_size):
         holders = range(shard, len(reports), replica_size)
         current = [rank for rank in holders if reports[rank].step == newest != NO_STATE]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import torch.distributed as dist
 from msgspec import Struct, structs
+from torch.distributed import distributed_c10d as c10d
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.cluster.control import REPLACED_VARIABLE
@@ -117,7 +117,7 @@ class Async(Policy):
         joined = [rank for rank, one in zip(membership.ranks, reports, strict=True) if one.step == NO_STATE]
         plan = None
         if joined:
-            renew_world(exchange, dist.PrefixStore("world", membership.store))
+            renew_world(exchange, c10d.PrefixStore("world", membership.store))
             assert current[0].identity is not None
             plan = startup.join(current[0].identity) if is_new else startup.reattach()
         owed = Owed(any(member.owed.periodic for member in current), any(member.owed.milestone for member in current))

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from msgspec import Struct, msgpack
+from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.errors import StepLost
 from unbroken.core.ports import Buffer, failpoint
@@ -86,7 +86,7 @@ def receive_state(startup: Startup, store: Any) -> tuple[Counters, Handover]:
 
 
 def _pair(startup: Startup, store: Any, receiver: int, *, rank: int) -> Exchange:
-    pair = Exchange.among(torch.device("cpu"), startup.config.collective_timeout, dist.PrefixStore(f"heal/{receiver}", store), rank, 2)
+    pair = Exchange.among(torch.device("cpu"), startup.config.collective_timeout, c10d.PrefixStore(f"heal/{receiver}", store), rank, 2)
     pair.connect("pair")
     return pair
 

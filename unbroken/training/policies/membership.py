@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-import torch.distributed as dist
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
 from unbroken.cluster.control import Notice
 from unbroken.core.errors import StepLost
@@ -123,7 +123,7 @@ class Membership:
 
     def _count(self, address: Address, key: str, amount: int, size: int, view: View) -> tuple[Any, int]:
         clock, timeout = self._startup.clock, datetime.timedelta(seconds=self._startup.config.collective_timeout)
-        store = dist.PrefixStore(f"unbroken/regroup/{key}", dist.TCPStore(*address, timeout=timeout))
+        store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
         total, began_s = store.add("count", amount), clock.monotonic()
         while total % _ADMIT < size:
             if self.view != view:
