@@ -11,6 +11,7 @@ from tests.e2e.test_policies import ASYNC, AWAIT_REPLACEMENT, reference  # noqa:
 from tests.rigs.launched import MARK
 from tests.rigs.nodes import Cluster
 from tests.rigs.policy_job import script
+from tests.rigs.torture_runs import journal
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 
@@ -46,6 +47,7 @@ def test_a_worker_is_replaced_and_then_the_node_of_rank_0(tmp_path, reference): 
     with cluster_of(tmp_path, text) as cluster:
         nodes = start_in_order(cluster, 4, "3:3", *ASYNC)
         cluster.until(lambda: marks(tmp_path, "halt") and list(tmp_path.glob("run/leaders/*/0*")), "step 11, and the leader's lease")
+        cluster.until(lambda: any(record.get("name") == "continued" for record in journal(tmp_path / "run")), "the join is on disk")
         nodes[0].kill()
         assert [node.wait() for node in nodes[1:]] == [0, 0, 0]
     require_unbroken(tmp_path, reference, {0: 2, 1: 2, 2: 1})

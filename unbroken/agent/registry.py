@@ -153,8 +153,9 @@ class SnapshotRegistry:
         except StoreError as error:
             self._tell(Failed(step=self._current.last_applied, generation=self.generation, text=f"journal: {describe(error)}"))
         self._unsynced += len(records)
-        is_last = any(isinstance(record, EventRecord) and record.name == "closed" for record in records)
-        if self._unsynced >= SYNC_LINES or is_last:
+        # without "continued" on disk, the steps that it takes over from the previous journal would count as lost
+        is_urgent = any(isinstance(record, EventRecord) and record.name in ("closed", "continued") for record in records)
+        if self._unsynced >= SYNC_LINES or is_urgent:
             self._unsynced = 0
             self.persister.sync(self._current)
 
