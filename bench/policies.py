@@ -203,15 +203,15 @@ def survivor_facts(job: Job) -> dict[str, Any]:
 
 
 def pauses(options: argparse.Namespace, scratch: str) -> dict[str, Any]:
-    """Measure fault-free steps in two rounds of opposite order, and inject the kills in the second."""
+    """Measure fault-free steps in rounds of opposite order, and inject the kills in the last."""
     arms, dice, results = options.arms.split(","), random.Random(options.seed), dict[str, Any]()
     steps_s: dict[str, list[float]] = {arm: [] for arm in arms}
-    for number, arm in enumerate([*arms, *reversed(arms)]):
+    for number, arm in enumerate([*reversed(arms), *arms][-options.rounds * len(arms) :]):
         with running(arm, options.replicas, options.samples, scratch) as job:
             first = len(job.marks())
             time.sleep(options.seconds)
             steps_s[arm] += [b.at_s - a.at_s for a, b in pairwise(job.marks()[first:])]
-            if number < len(arms):
+            if number < (options.rounds - 1) * len(arms):
                 continue
             inject(job, options.kills, dice)
         incidents = list(job.incidents())
@@ -279,6 +279,7 @@ def main() -> None:
     parser.add_argument("--samples", type=int, default=16, help="per replica and step")
     parser.add_argument("--kills", type=int)
     parser.add_argument("--seconds", type=float)
+    parser.add_argument("--rounds", type=int, choices=(1, 2), default=2)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     defaults = {"replicas": 3, "kills": 5, "seconds": 5} if options.what == "pauses" else {"replicas": 2, "kills": 10, "seconds": 30}
