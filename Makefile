@@ -10,6 +10,7 @@ STREAMING := mosaicml-streaming brotli catalogue cramjam python-snappy zstd
 # Only their optimizers and schedulers are tested, which do not need torchvision.
 OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
+NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
 SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
@@ -154,8 +155,12 @@ bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of s
 	$(BIN)/python -W ignore -m bench.planner > bench/results/planner.json.new
 	mv bench/results/planner.json.new bench/results/planner.json
 
-bench-recovery: $(STAMP) ## A worker is killed: seconds to the next finished step, against torchrun with DCP.
-	$(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new
+$(NVRX): $(STAMP)
+	rm -rf $@
+	$(INSTALL) --no-deps --target $@ nvidia-resiliency-ext==0.4.1 defusedxml packaging nvidia-ml-py
+
+bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
+	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new
 	mv bench/results/recovery.json.new bench/results/recovery.json
 
 bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and torch's own checkpoints; leave the machine alone meanwhile.

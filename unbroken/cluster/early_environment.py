@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from unbroken.cluster.parking import parking
 from unbroken.core.log import logger
 
 READ_BY_NATIVE_CODE = ("TORCH_", "PYTORCH_", "ATEN_", "C10_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
@@ -58,6 +59,8 @@ def watch(argv: Sequence[str]) -> None:
             builtins.__import__ = original
             changed = {key for key, _ in before.items() ^ os.environ.items()}
             if late := sorted(key for key in changed if key in _read or key.startswith(READ_BY_NATIVE_CODE)):
+                if parking() is not None:  # a new interpreter would not wait
+                    sys.exit(f"the script sets {', '.join(late)} before importing {name}: export it before `unbroken run` instead")
                 if before.get("LOCAL_RANK") == "0":
                     logger.warning(
                         f"the script sets {', '.join(late)} before importing {name}, so workers start without the warm fork server. "

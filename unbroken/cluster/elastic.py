@@ -25,6 +25,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice, WorkerLinks
 from unbroken.cluster.devices import Devices
 from unbroken.cluster.forked import ForkedContext, ForkServer, ServerLost, environments_of, started_by
+from unbroken.cluster.hot_standby import HotStandbys
 from unbroken.cluster.membership import MAX_HISTORY
 from unbroken.cluster.orphans import end_strays
 from unbroken.cluster.policy_options import policy_in_force
@@ -81,6 +82,7 @@ class Surroundings:
     devices: Devices = field(default_factory=Devices)
     links: WorkerLinks | None = None
     standby_holds_context: bool = False
+    hot_standbys: HotStandbys | None = None
 
 
 class ElasticAgent(LocalElasticAgent):
@@ -206,13 +208,15 @@ class ElasticAgent(LocalElasticAgent):
         self.history[-1] = structs.replace(failure, evicted=True)
         self.devices = self.devices.without(failure.place.device)
         os.environ.update(self.devices.environment())
+        if self._around.hot_standbys is not None:
+            self._around.hot_standbys.clear()
         group.workers = self._assign_worker_ranks(group.store, group.group_rank, group.group_world_size, group.spec)
         self._around.say(f"{failure.place} is left out, {group.spec.local_world_size} workers go on")
 
     def _end_strays(self) -> None:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the next attempt."""
-        server = self._around.server
-        for pid in end_strays(self._around.mark, server.pids if server is not None else [], self._around.clock):
+        spared = [pid for pool in (self._around.server, self._around.hot_standbys) if pool is not None for pid in pool.pids]
+        for pid in end_strays(self._around.mark, spared, self._around.clock):
             self._around.say(f"process {pid} of the attempt that failed cannot be killed: it sits in the kernel")
 
     def _succeeded(self, group: WorkerGroup) -> RunResult:
@@ -252,6 +256,16 @@ class ElasticAgent(LocalElasticAgent):
                 self._around.server.learn(self._pcontext, self._around.say)
                 held = environments_of(self._pcontext) if self._around.standby_holds_context else []
                 self._around.server.stand_by(len(attempt.pids), held)
+                self._fill_hot_standbys()
+
+    def _fill_hot_standbys(self) -> None:
+        """Wait until this attempt has completed a step. Its start is more urgent, and a script that opens no run would never park."""
+        pool = self._around.hot_standbys
+        if pool is None or self.end_signal is not None or self._replacing.notice is not None or not pool.is_short():
+            return
+        now = self._around.monitor.progress()
+        if (now.run, now.generation) != (self._before.run, self._before.generation) and (now.applied or 0) > (now.base or 0):
+            pool.fill(environments_of(self._pcontext))
 
     def _nodes_changed(self) -> bool:
         """Return True if this node's workers must stop because of another node."""

@@ -20,7 +20,7 @@ from torch.distributed.elastic.multiprocessing import start_processes
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
 from unbroken.cluster import imports
-from unbroken.cluster.forkserver import Extend, Order, StandBy, Standing, Started
+from unbroken.cluster.forkserver import Extend, Order, Park, StandBy, Standing, Started
 from unbroken.core.os import adopt_orphans, pidfd, wait_any
 from unbroken.core.ports import whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
@@ -76,6 +76,7 @@ class ForkServer:
         self._connection: Connection | None = None
         self._is_ready = False
         self.has_forked = False
+        self.promote: Callable[[Order], int | None] = lambda order: None
         self.standby: tuple[int, ...] = ()
         self.dropped: dict[str, str] = {}
 
@@ -162,10 +163,17 @@ class ForkServer:
     def fork(self, order: Order) -> int:
         """Start one worker as a child of this process and return its pid. Raises ServerLost on failure."""
         self._warm_up()
-        pid = self._start(order)
+        pid = self.promote(order) or self._start(order)
         self.standby = tuple(other for other in self.standby if other != pid)
         self.has_forked = True
         return pid
+
+    def park(self, request: Park) -> tuple[int, Connection]:
+        """Start a hot standby, and return its pid and the connection for its orders. Raises ServerLost on failure."""
+        self._warm_up()
+        ours, theirs = Pipe()
+        with theirs:
+            return self._start(request, theirs), ours
 
     def stand_by(self, count: int, environments: Sequence[dict[str, str]] = ()) -> None:
         """Keep `count` standby processes, best effort. Each costs a fork, 15 to 24 ms with torch imported.
@@ -194,7 +202,7 @@ class ForkServer:
                 self.open()
             self._is_ready = not warmed.spoiled_by
 
-    def _start(self, request: Order | Extend, attached: Connection | None = None) -> int:
+    def _start(self, request: Order | Extend | Park, attached: Connection | None = None) -> int:
         """Have the server fork a process, adopt it, and return its pid."""
         adopt_orphans(True)
         try:
@@ -206,7 +214,7 @@ class ForkServer:
             raise ServerLost(started.error)
         return started.pid
 
-    def _say(self, order: Order | StandBy | Extend, attached: Connection | None = None) -> None:
+    def _say(self, order: Order | StandBy | Extend | Park, attached: Connection | None = None) -> None:
         assert self._connection is not None
         try:
             self._connection.send_bytes(msgspec.json.encode(order))

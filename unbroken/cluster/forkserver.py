@@ -32,6 +32,7 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.cluster import early_environment, imports, script
+from unbroken.cluster.parking import Parking
 from unbroken.cluster.standby import hold, place_of, say
 from unbroken.core.os import die_with_parent, num_threads
 from unbroken.core.ports import SystemClock
@@ -71,6 +72,14 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
     entries: tuple[imports.Import, ...]
     argv: tuple[str, ...]
     per_worker: tuple[str, ...]
+
+
+class Park(Struct, frozen=True, kw_only=True, tag=True):
+    """A request to start a hot standby; see `Parking`. The descriptor on which it gets its orders follows."""
+
+    order: Order
+    unknown: tuple[str, ...]
+    log: str
 
 
 class StandBy(Struct, frozen=True, kw_only=True, tag=True):
@@ -131,7 +140,7 @@ def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
 
     while True:
         try:
-            asked = msgspec.json.decode(connection.recv_bytes(), type=Order | StandBy | Extend)
+            asked = msgspec.json.decode(connection.recv_bytes(), type=Order | StandBy | Extend | Park)
         except EOFError:
             return
         answer: Standing | Started
@@ -142,6 +151,10 @@ def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
             successor = Connection(recv_handle(connection))
             answer = fork_worker(partial(_succeed, leave, asked, successor, on_interrupt))
             successor.close()
+        elif isinstance(asked, Park):
+            orders = Connection(recv_handle(connection))
+            answer = fork_worker(partial(_park, leave, asked, orders, on_interrupt))
+            orders.close()
         else:
             answer = _call(standby, asked) or fork_worker(partial(_work, leave, asked, on_interrupt))
         connection.send_bytes(msgspec.json.encode(answer))
@@ -247,6 +260,22 @@ def _work(leave: Callable[[], None], order: Order, on_interrupt: Any) -> None:
     _become_worker(order, on_interrupt)
 
 
+def _park(leave: Callable[[], None], request: Park, orders: Connection, on_interrupt: Any) -> None:
+    leave()
+    os.set_inheritable(orders.fileno(), False)
+
+    def begin() -> None:
+        Parking(request.unknown, request.log).begin(
+            orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), _take_streams
+        )
+
+    _become_worker(request.order, on_interrupt, begin)
+
+
+def _with_exported(order: Order) -> Order:
+    return msgspec.structs.replace(order, env=order.env | _exported)
+
+
 def _stand_by(leave: Callable[[], None], ours: Connection, orders: Connection, on_interrupt: Any, env: dict[str, str]) -> None:
     """Wait for an order, holding a device context if `env` is given. Exit with the launcher or the server."""
     ours.close()
@@ -290,19 +319,24 @@ def fork_worker(become: Callable[[], None]) -> Started:
     return Started(pid=int(told)) if told else Started(error="the fork failed")
 
 
-def _become_worker(order: Order, on_interrupt: Any) -> None:
-    """Run the order as a newly started `python -m unbroken.cluster.worker` would."""
-    signal.signal(signal.SIGINT, on_interrupt)
-    os.environ.clear()
-    os.environ.update(order.env | _exported)
-    tempfile.tempdir = None  # torch has looked it up in the server's environment
+def _take_streams(order: Order) -> None:
+    """Give this process the output files and the title of a worker."""
     for path, number in ((order.stdout, 1), (order.stderr, 2)):
         if path:
             how = os.O_APPEND if order.appends else os.O_TRUNC
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | how | os.O_CLOEXEC, 0o666)
             os.dup2(fd, number)
             os.close(fd)
-    setproctitle(" ".join([sys.executable, *order.argv]))  # what people and their scripts look for with ps and pgrep
+    setproctitle(" ".join([sys.executable, *order.argv]))  # so that ps and pgrep find the script
+
+
+def _become_worker(order: Order, on_interrupt: Any, before_script: Callable[[], object] = bool) -> None:
+    """Run the order as a newly started `python -m unbroken.cluster.worker` would."""
+    signal.signal(signal.SIGINT, on_interrupt)
+    os.environ.clear()
+    os.environ.update(order.env | _exported)
+    tempfile.tempdir = None  # torch has looked it up in the server's environment
+    _take_streams(order)
     _draw_anew()
     _use_threads(order.env.get("OMP_NUM_THREADS", ""))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
@@ -310,6 +344,7 @@ def _become_worker(order: Order, on_interrupt: Any) -> None:
         early_environment.watch(order.argv)
     if order.import_log:
         imports.record(order.import_log, order.argv)
+    before_script()
     script.main(list(order.argv))
 
 

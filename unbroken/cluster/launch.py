@@ -26,9 +26,10 @@ from unbroken.cluster.control import REPLACED_VARIABLE, SOCKET_VARIABLE, WorkerL
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
-from unbroken.cluster.forked import ForkServer
+from unbroken.cluster.forked import WORKER_COMMAND, ForkServer
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.health.options import HealthOptions, health_options
+from unbroken.cluster.hot_standby import HotStandbys
 from unbroken.cluster.multinode import MultiNodeAgent
 from unbroken.cluster.policy_options import COMPENSATIONS, POLICIES, PolicyOptions, policy_options
 from unbroken.cluster.policy_options import SETTINGS as POLICY_SETTINGS
@@ -72,7 +73,7 @@ class Command(Struct, frozen=True, kw_only=True):
     grace_s: float
     survivors: str
     policy: PolicyOptions
-    standby: str
+    standby: str | int
     health: HealthOptions | None
     wants_json: bool
     log_dir: str | None
@@ -130,8 +131,9 @@ def parser() -> ArgumentParser:
         "--standby",
         default=None,
         type=str.lower,
-        choices=("plain", "context"),
-        help="What the processes that wait for a restart hold: nothing (default), or a context on their device, at the cost of its memory.",
+        metavar="{plain,context,N}",
+        help="What waits for a restart: plain processes (default), ones that hold a device context, or N hot standbys per node, which have "
+        "built the model and hold the newest checkpoint. Each hot standby takes the memory of one more copy of the state.",
     )
     made.add_argument(
         "--steer",
@@ -172,6 +174,9 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         policy = policy_options(settings)
     except ValueError as error:
         made.error(str(error))
+    is_hot = settings["standby"].value not in ("plain", "context", 0)
+    if is_hot and (args.no_python or not modules(settings["preload"].value)):
+        made.error("--standby N forks its workers, so it cannot be used with --no-python or an empty --preload")
     budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
     has_budget = budget is not None
     args.max_restarts = budget if has_budget else Options().max_restarts
@@ -191,8 +196,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         min_workers = local_world_size if least is None else int(least) if least.isdecimal() else 0
         if not 1 <= min_workers <= local_world_size:
             made.error(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
-        if local_world_size > 1:
-            os.environ.setdefault("OMP_NUM_THREADS", "1")
+        if local_world_size > 1 or is_hot:  # workers are only forked if it is set
+            os.environ.setdefault("OMP_NUM_THREADS", "1" if local_world_size > 1 else str(torch.get_num_threads()))
         if least is not None and parse_min_max_nnodes(args.nnodes)[1] > 1:
             made.error("--nproc-per-node: MIN:MAX works on one node")
         named(end_signals)
@@ -231,7 +236,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         learns_imports=settings["preload"].origin == "default",
         devices=devices,
         grace_s=settings["grace_s"].value,
-        survivors="stay" if policy.continues else settings["survivors"].value,
+        survivors="stay" if policy.continues or (is_hot and settings["survivors"].origin == "default") else settings["survivors"].value,
         policy=policy,
         standby=settings["standby"].value,
         health=health_options(settings),
@@ -323,6 +328,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         devices=command.devices,
         links=links,
         standby_holds_context=command.standby == "context",
+        hot_standbys=_hot_standbys(command, server, launch_file, say),
     )
     inbox.install()
     if server is not None:
@@ -342,6 +348,8 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
             server.close()
         if links is not None:
             links.close()
+        if around.hot_standbys is not None:
+            around.hot_standbys.clear()
         agent.get_worker_group().spec.rdzv_handler.shutdown()
         directory = monitor.directory
         committed = monitor.committed() if agent.end_signal is not None or interrupted is not None else None
@@ -372,6 +380,13 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         committed=committed,
         evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
     )
+
+
+def _hot_standbys(command: Command, server: ForkServer | None, launch_file: str, say: Callable[[str], None]) -> HotStandbys | None:
+    if server is None or isinstance(command.standby, str) or not command.standby:
+        return None
+    say(f"--standby {command.standby}: each hot standby takes one more copy of the model and the optimizer state, on a worker's device")
+    return HotStandbys(server, command.standby, command.program[1 + len(WORKER_COMMAND) :], f"{launch_file}.standby", say)
 
 
 def _open_links(command: Command, launch_file: str, say: Callable[[str], None]) -> WorkerLinks | None:

@@ -14,6 +14,7 @@ from torch.distributed.elastic.multiprocessing import LogsSpecs
 from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint
+from unbroken.cluster.hot_standby import PER_ATTEMPT, PER_NODE
 from unbroken.cluster.job_state import JobState, action_for
 from unbroken.cluster.membership import MAX_HISTORY, NODE_LOST
 from unbroken.cluster.rendezvous import Rendezvous
@@ -187,7 +188,25 @@ class MultiNodeAgent(ElasticAgent):
             self._say_once("this node is drained" if node.drain else "this node waits as a spare")
             if self._around.server is not None:
                 self._around.server.stand_by(node.workers, [])
+            if (pool := self._around.hot_standbys) is not None and job.run and not node.drain and pool.is_short():
+                pool.fill(self._likely_environments(job), PER_ATTEMPT + PER_NODE)
         return None
+
+    def _likely_environments(self, job: JobState) -> list[dict[str, str]]:
+        """Return what TorchElastic would give this spare's workers if it replaced a node, as far as that is known."""
+        spec, size = self._worker_group.spec, str(sum(member.workers for member in job.members))
+        common = {
+            "LOCAL_WORLD_SIZE": str(spec.local_world_size),
+            "WORLD_SIZE": size,
+            "ROLE_WORLD_SIZE": size,
+            "GROUP_WORLD_SIZE": str(len(job.members)),
+            "ROLE_NAME": spec.role,
+            "TORCHELASTIC_RUN_ID": spec.rdzv_handler.get_run_id(),
+            "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
+            "TORCHELASTIC_USE_AGENT_STORE": str(spec.rdzv_handler.use_agent_store),
+            "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+        }
+        return [dict(os.environ) | common | {"LOCAL_RANK": str(local)} for local in range(spec.local_world_size)]
 
     def _note_failure(self, job: JobState) -> None:
         node = self._meeting.node
@@ -212,6 +231,8 @@ class MultiNodeAgent(ElasticAgent):
         if (group.group_rank, group.group_world_size) != (index, len(job.members)):
             self._around.say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {world_size}")
             _choose_gloo_interface(job.store[0])
+            if group.group_rank is not None and self._around.hot_standbys is not None:  # they may have read their old ranks
+                self._around.hot_standbys.clear()
         self._replacing.reset(self._enter_round(job))
         self._kept_stores = deque([self._worker_store], maxlen=2)
         group.workers = [Worker(local, rank, rank, world_size, world_size) for local, rank in enumerate(ranks)]

@@ -11,6 +11,8 @@ from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIM
 from unbroken.core.intervals import to_seconds
 from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
 
+MAX_HOT_STANDBYS = 64
+
 GRACE_S = 25.0
 """Slurm and Kubernetes kill everything 30 s after their signal: by then the agent must have written what workers left in memory."""
 
@@ -34,6 +36,14 @@ def _node_timeout(value: Any) -> float:
     if not MIN_NODE_TIMEOUT_S <= (seconds := _seconds(value)) <= MAX_NODE_TIMEOUT_S:
         raise ValueError(f"give {MIN_NODE_TIMEOUT_S:g} to {MAX_NODE_TIMEOUT_S:g} seconds")
     return seconds
+
+
+def _standby(value: Any) -> str | int:
+    if isinstance(value, str) and not value.isdecimal():
+        with suppress(ValueError):
+            return str(one_of(value, {"plain": "", "context": ""}))
+        raise ValueError('give "plain", "context" or a number of hot standbys')
+    return whole(int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS)
 
 
 def _modules(value: Any) -> str:
@@ -64,15 +74,15 @@ LAUNCH = Table(
             name="survivors",
             default="restart",
             accepts='"restart" or "stay"',
-            help="When a worker dies: start all again, or that one alone while the others go back in place.",
+            help="After a failure, restart all workers, or only the lost ones while the others stay. Hot standbys make 'stay' the default.",
             check=lambda value: one_of(value, {"restart": "", "stay": ""}),
         ),
         Setting(
             name="standby",
             default="plain",
-            accepts='"plain" or "context"',
-            help="What the processes that wait for a restart hold: nothing, or a context on their device, some 300 to 600 MB there.",
-            check=lambda value: one_of(value, {"plain": "", "context": ""}),
+            accepts='"plain", "context" or a number',
+            help='What waits for a restart: "plain" processes, ones that hold a device "context", or this many hot standbys per node.',
+            check=_standby,
         ),
         Setting(
             name="node_timeout_s",

@@ -323,8 +323,6 @@ def as_source(data: Any, *, units: int | None = None, rank: int | None = None, w
     `units` is the number of batches per step over all ranks, which foreign loaders require. `rank` and `world_size` default to the
     launcher's.
     """
-    rank = int(environment("RANK", "0")) if rank is None else rank
-    world_size = int(environment("WORLD_SIZE", "1")) if world_size is None else world_size
     if isinstance(data, Batches):
         global_batch = data._sampler._order(1).global_batch
         if units is not None and units > global_batch:
@@ -339,6 +337,8 @@ def as_source(data: Any, *, units: int | None = None, rank: int | None = None, w
         sampler = getattr(data.batch_sampler, "sampler", data.sampler)
         if isinstance(sampler, Sampler):
             return _with_sampler(data, sampler)
+    rank = int(environment("RANK", "0")) if rank is None else rank  # not earlier: this ties a hot standby to one rank
+    world_size = int(environment("WORLD_SIZE", "1")) if world_size is None else world_size
     if hasattr(data, "state_dict") and hasattr(data, "load_state_dict") and hasattr(data, "__iter__"):
         return StatefulLoader(data, units=units, rank=rank, world_size=world_size)
     if isinstance(data, DataLoader):

@@ -102,6 +102,19 @@ def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
         raise ValueError("holds bytes other than 0 and 1 where booleans belong")
 
 
+class Placed(np.ndarray[Any, Any]):
+    """Stored bytes that are in `tensor` already. `read` returns that tensor, and `fill` does not copy into it again."""
+
+    tensor: torch.Tensor
+
+    @classmethod
+    def of(cls, data: memoryview, tensor: torch.Tensor) -> memoryview:
+        """Return a view of `data` that is marked in this way."""
+        placed = np.frombuffer(data, np.uint8).view(cls)
+        placed.tensor = tensor
+        return placed.data
+
+
 def empty_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     """Return an uninitialized CPU tensor, in huge pages if the kernel offers them. Page faults dominate the first write otherwise."""
     out = torch.empty(shape, dtype=dtype, device="cpu")
@@ -117,6 +130,8 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
     With `adopt`, the tensor takes over `data` if that is an exclusive memory mapping. Its storage is then not resizable.
     """
     check(dtype, shape, data)
+    if isinstance(data.obj, Placed) and data.obj.tensor.device == (device or torch.device("cpu")):
+        return data.obj.tensor
     if device is not None and device.type != "cpu":
         return _borrowed(dtype, shape, data).to(device)
     if adopt and isinstance(data.obj, mmap.mmap) and not data.readonly and len(data):
@@ -132,6 +147,8 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
 
     The bytes are copied once, without a temporary in host memory.
     """
+    if isinstance(data.obj, Placed) and type(target) in _PLAIN and data.obj.tensor.is_set_to(target):
+        return
     is_plain = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
     with torch.no_grad():
         if is_plain and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):

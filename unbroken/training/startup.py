@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from torch import nn
 
 from unbroken.cluster.control import LauncherLink, launcher_link
 from unbroken.cluster.exitcode import use_exit_codes
+from unbroken.cluster.parking import parking
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused, SaveFailed, StepLost, UnbrokenError, describe
 from unbroken.core.limits import STAY_S
 from unbroken.core.messages import Failed, Plan, Rules, Status, StatusReply
@@ -35,7 +37,9 @@ from unbroken.training.recovery.attempts import attempt, tell_launcher
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
+from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
+from unbroken.training.recovery.standby import follow_until_promoted
 from unbroken.training.recovery.start_from import take_over
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
@@ -61,7 +65,6 @@ class Startup:
     device: torch.device
     clock: Clock
     moments: dict[str, float] = field(default_factory=dict)
-    launcher: LauncherLink = field(default_factory=launcher_link)
     link: AgentClient = field(init=False)
     exchange: Exchange = field(init=False)
     start: Restorer = field(init=False)
@@ -84,6 +87,11 @@ class Startup:
         self.exchange = Exchange(self.device, self.config.collective_timeout)
         self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock)
 
+    @cached_property
+    def launcher(self) -> LauncherLink:
+        """The connection to the launcher. A hot standby makes it only once it is a worker."""
+        return launcher_link()
+
     def close(self) -> None:
         """Close any connections to the agent and the other ranks."""
         self.watchdog.stop()
@@ -96,8 +104,14 @@ class Startup:
         self.link.leave(error)
         self.exchange.abandon()
 
-    def open(self) -> tuple[Plan, Counters]:
-        """Connect and restore. Returns the plan that succeeded and the restored counters."""
+    def open(self, resident: Resident | None = None) -> tuple[Plan, Counters]:
+        """Connect and restore, into `resident` if given. Returns the plan that succeeded and the restored counters.
+
+        A hot standby waits here until it is needed.
+        """
+        if (parked := parking()) is not None:
+            resident = follow_until_promoted(parked, self.directory, self.config.lineage, self.stack, device=self.device, clock=self.clock)
+            self.moments["process"] = self.clock.monotonic()
         self._owns_world = join_world(self.device, self.config.collective_timeout) or self._owns_world
         use_exit_codes()
         self.exchange = Exchange(self.device, self.config.collective_timeout)
@@ -119,6 +133,7 @@ class Startup:
             lineage=self.config.lineage,
             rules=rules_of(self.config),
             can_stay=self.can_stay,
+            resident=resident,
         )
         if self.config.lineage != MAIN_LINEAGE:
             require = lambda: require_place(self.start.tier, self.directory, self.config.lineage, self.config.replay)  # noqa: E731
@@ -159,7 +174,7 @@ class Startup:
         self.moments["process"] = self.clock.monotonic()
         for name, value in notice.env.items():
             set_environment(name, value)
-        plan, counters = self.open()
+        plan, counters = self.open(Resident.of(self.stack, self.start.counters.step, self.start.generation))
         if plan.source == "fresh":
             raise StepLost("no snapshot of the run is left to go back to")
         self.stack.notes.clear()

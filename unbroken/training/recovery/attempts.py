@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from unbroken.core.hosts import UNDECIDED_SUFFIX, node_timeout_s
 from unbroken.core.limits import REPLY_TIMEOUT_S
-from unbroken.core.ports import Clock, environment, set_environment
+from unbroken.core.ports import Clock, environment
 from unbroken.core.records import MAIN_LINEAGE
 
 MAX_LAUNCH_FILE_BYTES = 1 << 20
@@ -35,11 +35,6 @@ def attempt() -> int:
     """Return the launcher's restart count, or 0 without a launcher."""
     text = environment("TORCHELASTIC_RESTART_COUNT")
     return int(text) if text.isdigit() else 0
-
-
-def set_attempt(number: int) -> None:
-    """Record that this process continues as part of a later attempt."""
-    set_environment("TORCHELASTIC_RESTART_COUNT", str(number))
 
 
 def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> None:

@@ -25,12 +25,24 @@ _USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUN
 def keep_heap(items: Sequence[Item]) -> None:
     """Let the allocator keep as much free memory as the trained state in host memory takes, unless the user has tuned it."""
     trained = [i for i in items if i.piece.kind in ("parameter", "optimizer_state") and not isinstance(i.data, bytes) and i.data.is_cpu]
-    size = sum(item.nbytes for item in trained)
-    if size <= 2 * _MMAP_BYTES or platform.libc_ver()[0] != "glibc" or any(map(environment, _USER_SETTINGS)):
+    if not _keep(sum(item.nbytes for item in trained)):
         return
-    libc = ctypes.CDLL(None)
-    libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
-    libc.mallopt(_M_TRIM_THRESHOLD, min(size, _MAX_INT))
     # Reserve the room for the gradients in huge pages and free it at once, which halves the page faults of the first step.
     reserved = [empty_host(item.piece.shape, DTYPES[item.piece.dtype]) for item in trained if item.piece.kind == "parameter"]
     reserved.clear()
+
+
+def prefault_heap(state_bytes: int, size_bytes: int) -> None:
+    """Take the page faults for `size_bytes` of later allocations now, in a process that has time to spare."""
+    if _keep(state_bytes):
+        touched = [empty_host((_MMAP_BYTES // 2,), DTYPES["uint8"]).zero_() for _ in range(size_bytes // (_MMAP_BYTES // 2))]
+        touched.clear()
+
+
+def _keep(size_bytes: int) -> bool:
+    if size_bytes <= 2 * _MMAP_BYTES or platform.libc_ver()[0] != "glibc" or any(map(environment, _USER_SETTINGS)):
+        return False
+    libc = ctypes.CDLL(None)
+    libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
+    libc.mallopt(_M_TRIM_THRESHOLD, min(size_bytes, _MAX_INT))
+    return True

@@ -22,7 +22,7 @@ from unbroken.store.packs.shards import box_of
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.sources import Loaded, Shares, is_loaders
 
-_COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
+COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
 
 
 def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
@@ -64,7 +64,7 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
     loaded = Loaded({}, own=True, root=root)  # the agent computed the root from bytes with the same checksums
     for one in staged:
         pointer = one.piece.pointer
-        if root and one.piece.kind in _COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
+        if root and one.piece.kind in COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
             loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
         else:
             loaded.pieces[pointer] = _verified(one)

@@ -31,6 +31,7 @@ from unbroken.training.recovery.memory import check_copied, mismatched, require_
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.once import Once
 from unbroken.training.recovery.rank_reader import RankReader
+from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders
 from unbroken.training.step.anomalies import Watch
 from unbroken.training.step.exchange import Exchange
@@ -96,6 +97,7 @@ class Restorer:
     rules: Rules = field(default_factory=Rules)
     from_copy: bool = True
     can_stay: Callable[[], bool] = bool
+    resident: Resident | None = None
     counters: Counters = field(default_factory=Counters)
     differences: tuple[str, ...] = ()
     moments: dict[str, float] = field(default_factory=dict)
@@ -143,7 +145,7 @@ class Restorer:
 
         `adopt` checks the run's stored options before any state is changed.
         """
-        is_modified = False
+        is_modified = self.resident is not None and self.resident.commit is not None
         while plan.source != "fresh":
             loaded, faults = self._read_together(link, plan, self.nodes.locate(link, plan))
             if not faults:
@@ -239,7 +241,8 @@ class Restorer:
         rank, stack, loaded = self.exchange.rank, self.stack, None
         wants = stack.wants if stack.is_staged else None
         try:
-            loaded = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants).read(plan, memory)
+            reader = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants)
+            loaded = self.resident.read(reader, plan, memory) if self.resident else reader.read(plan, memory)
             if not self.rules.allow_nonfinite:
                 require_sound(loaded, plan, rank)
             return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
@@ -255,7 +258,10 @@ class Restorer:
 
         def put_back() -> _Found:
             adopt(plan)
-            self.stack.restore(loaded.pieces, own_streams=loaded.own)
+            resident, self.resident = self.resident, None
+            if (kept := resident.restore(self.stack, plan, loaded) if resident else None) is None:
+                self.stack.restore(loaded.pieces, own_streams=loaded.own)
+            loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in (kept or ())}
             self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
             found = loaded.loaders or [loaded.pieces] * loaded.own
             self.loader_state = {k: v for pieces in found if "/loader" in pieces for k, v in rebuild(pieces, "/loader").items()}
@@ -264,6 +270,7 @@ class Restorer:
                 self.stack.streams.start_anew(plan.generation, self.exchange.rank)
             try:
                 self._verified = check_copied(loaded, self.stack.collect({}, {}, {})) if loaded.unverified else set()
+                self._verified |= kept or set()
             except Damaged as error:
                 return _Found(path=error.path, reason=error.reason)
             return _Found()

@@ -1,0 +1,48 @@
+"""What a hot standby does in `Run(...)` until it is promoted: it follows the run's checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+
+import torch
+
+from unbroken.cluster.parking import Parking
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.ports import Clock
+from unbroken.state.training_state import TrainingState
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.recovery.heap import prefault_heap
+from unbroken.training.recovery.resident import Resident
+
+POLL_S = 0.5
+PAUSE_FACTOR = 3
+"""After each look, pause for this many times its duration, so that following takes at most a quarter of a core and of the storage."""
+
+
+def follow_until_promoted(
+    parking: Parking, directory: str, lineage: str, stack: TrainingState, *, device: torch.device, clock: Clock
+) -> Resident:
+    """Load each new checkpoint into this process's tensors, and return them when the process has become a worker."""
+    resident, done, pause_s = Resident.of(stack), None, 0.0
+    while not parking.is_promoted.wait(pause_s):
+        began_s = clock.monotonic()
+        with contextlib.suppress(UnbrokenError, OSError):  # for example, it was pruned meanwhile; the restore reads what is missing
+            tier = tier_at(directory)
+            newest = max(Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None)
+            if newest is not None and newest != done:
+                resident.follow(tier, newest, device, parking.is_promoted.is_set)
+                done = newest
+                if device.type == "cpu" and not parking.is_promoted.is_set():  # for the gradients and their buckets
+                    trained_bytes = sum(one.nbytes for one in stack.parameters().values() if one.requires_grad)
+                    prefault_heap(sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes)
+                parking.report(f"with the state of step {newest.step}", _device_memory(device))
+        pause_s = max(POLL_S, PAUSE_FACTOR * (clock.monotonic() - began_s))
+    return resident
+
+
+def _device_memory(device: torch.device) -> str:
+    with contextlib.suppress(AttributeError, RuntimeError):  # not every device type counts its memory
+        if device.type != "cpu":
+            return f", and {torch.get_device_module(device).memory_reserved(device) / 1e6:,.0f} MB on {device} besides its context"
+    return ""
