@@ -142,7 +142,7 @@ bench-ettr: $(STAMP) ## 50 live faults beside torchrun with DCP, and the predict
 $(VENV)/torchft: $(STAMP)
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ torchft==0.2.0
-	$(INSTALL) --target $@ opentelemetry-sdk==1.37.0 opentelemetry-exporter-otlp-proto-http==1.37.0
+	$(INSTALL) --target $@ opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	touch $@
 
 bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 8 minutes.
