@@ -62,7 +62,7 @@ def test_survivors_keep_their_gradients_and_the_replacement_joins(tmp_path, refe
 @pytest.mark.parametrize(
     ("ranks", "flags", "kills"),
     [
-        (2, ASYNC, [(4, 1, "exchange.scatter", 1), (12, 0, "exchange.gather", 2)]),
+        pytest.param(2, ASYNC, [(4, 1, "exchange.scatter", 1), (12, 0, "exchange.gather", 2)], marks=pytest.mark.slow),
         (4, ASYNC, [(4, 1, "exchange.gather", 2), (4, 2, "exchange.gather", 2), (12, 0, "exchange.gather", 4)]),
         (3, SHADOW, [(4, 1, "exchange.scatter", 1), (12, 2, "exchange.gather", 3)]),
         pytest.param(3, ASYNC, [(4, 2, "exchange.scatter", 2), (12, 0, "step.optimizer", 1)], marks=pytest.mark.slow),
@@ -110,7 +110,7 @@ def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):
     require_unbroken(job, reference, restarted=[1])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_code_between_epochs_runs_once_and_overlapped_gradients_are_kept(tmp_path):
     reference = train(tmp_path / "reference", 1, mode="epochs").folder
     kills = [(4, 1, "step.forward", 1), (11, 0, "step.forward", 1)]
@@ -125,7 +125,7 @@ def test_a_frozen_rank_is_replaced(tmp_path, reference):
     require_unbroken(train(tmp_path, 3, *ASYNC, more=more, hang_timeout="10s"), reference, restarted=[1])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_stop_request_is_obeyed_while_a_replacement_starts(tmp_path):
     more = """
 def before(step):

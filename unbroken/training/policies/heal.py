@@ -16,7 +16,7 @@ from msgspec import Struct, msgpack
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.errors import StepLost
-from unbroken.core.ports import Buffer, failpoint
+from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
@@ -69,7 +69,6 @@ def receive_state(startup: Startup, store: Any) -> tuple[Counters, Handover]:
     pair = _pair(startup, store, startup.exchange.rank, rank=1)
     raw = _receive(pair, pair.share(0, int)[0])
     header = msgpack.decode(raw, type=_Header)
-    failpoint("heal.receive")
     pieces: dict[str, tuple[Piece, Buffer]] = {piece.pointer: (piece, data) for piece, data in header.small}
     pieces |= {piece.pointer: (piece, _receive(pair, size)) for piece, size in header.large}
     of_header, *sent = map(bytes.fromhex, pair.share([], list[str])[0])
