@@ -191,7 +191,7 @@ def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(tmp_path: Pa
 
 
 class Exports(TrainerCallback, ExportableState):
-    """Its state is no JSON."""
+    """Its state is not valid JSON."""
 
     def state(self) -> dict[str, Any]:
         return {"args": {}, "attributes": {"seen": {1, 2}}}

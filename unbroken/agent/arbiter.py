@@ -25,16 +25,16 @@ class RetryArbiter:
         return self._refusals.deadline_s is not None
 
     def refuse(self, message: m.Refuse) -> None:
-        """A worker has applied nothing of an attempt."""
+        """Record that a worker's attempt failed before it applied anything."""
         members = {*self._server.ranks, *self._followers.ranks}
         self._pass_on(self._refusals.refuse(message, members, self._registry.world_size, self._clock.monotonic()))
 
     def applied(self, generation: int, step: int) -> None:
-        """A worker has applied a step."""
+        """Record that a worker has applied a step."""
         self._pass_on(self._refusals.applied(generation, step))
 
     def left(self, rank: int, why: str) -> None:
-        """A worker has gone, or an error ends it."""
+        """Record that a worker has disconnected or is exiting with an error."""
         self._pass_on(self._refusals.left(rank, why))
 
     def expire(self) -> None:
@@ -42,7 +42,7 @@ class RetryArbiter:
         self._pass_on(self._refusals.expire(self._clock.monotonic()))
 
     def opened(self) -> None:
-        """A new generation begins."""
+        """Reset for a new generation."""
         self._refusals.opened()
 
     def _pass_on(self, decision: Decision | None) -> None:

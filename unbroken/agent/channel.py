@@ -159,7 +159,7 @@ def decode(raw: bytes) -> Message:
     try:
         return _decoder.decode(raw)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Damaged("channel", f"a packet of {len(raw)} bytes is no message: {error}") from error
+        raise Damaged("channel", f"a packet of {len(raw)} bytes is not a valid message: {error}") from error
 
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)

@@ -125,7 +125,7 @@ class RunFolder:
 
     @property
     def repository(self) -> Repository:
-        """The run's repository; there is one from the first `opened` on."""
+        """The run's repository. It exists after the first call of `opened`."""
         assert self._repository is not None, "no run has been opened"
         return self._repository
 
@@ -135,7 +135,7 @@ class RunFolder:
         return self._repository is not None
 
     def changed(self) -> bool:
-        """True if the run opened here has been removed, replaced or put back to an earlier copy meanwhile; it is forgotten then."""
+        """Return True, and forget the run, if it was removed, replaced or reverted to an earlier copy since it was opened."""
         if self._repository is None or (self._read_facts() == self._facts_raw and self._repository.is_there() and not self.is_taken_over):
             return False
         self._news.append("the folder was removed, replaced or put back to an earlier copy: what memory held of it is forgotten")
@@ -177,7 +177,7 @@ class RunFolder:
         choice, reason = self._choose(request, memory, witnessed, {})
         if not exists:
             self.take_lease()
-            if self._open():  # somebody made a run here before we had the lease
+            if self._open():  # another process created the run before we had the lease
                 choice, reason = self._choose(request, memory, witnessed, {})
         last_step = self._last_step_on_disk() if last_applied is None else last_applied
         plan = self._plan(request, choice, reason, last_step)

@@ -111,7 +111,7 @@ class Copier:
         yield_to_others()
         while True:
             with self._turn:
-                if self._error:  # a dead tier is left alone for a while, however many checkpoints come meanwhile
+                if self._error:  # back off from a failing tier, even if more checkpoints arrive
                     self._turn.wait_for(lambda: self._ending, self._pause_s)
                 else:
                     self._turn.wait_for(lambda: self._woken or self._ending, IDLE_WAIT_S)
@@ -175,7 +175,7 @@ class Copier:
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
         text = describe(error)[:MAX_REASON_CHARS]
-        self._ends = None  # what was read there may be what is wrong
+        self._ends = None  # the cached state of the destination may have caused the error
         if isinstance(error, Refused):
             self._is_refused, self._error = True, text
             self._tell("copy_refused", text)

@@ -16,7 +16,7 @@ Attempt = tuple[int, int, int]
 
 
 class Decision(NamedTuple):
-    """A verdict on `attempt` of `step`, the ranks it goes to, and why each rank refused."""
+    """The verdict on `attempt` of `step`, the ranks that receive it, and each rank's reason for failing."""
 
     verdict: Verdict
     step: int
@@ -42,7 +42,7 @@ class RetryVotes:
         return self._deadline_s if self._open is not None else None
 
     def refuse(self, message: Refuse, members: Collection[int], world_size: int, now_s: float) -> Decision | None:
-        """A member applied nothing of an attempt. `members` are the ranks connected now."""
+        """Record that a rank's attempt failed before it applied anything. `members` are the currently connected ranks."""
         attempt = (message.generation, message.step, message.attempt)
         denied = self._denied[1] if self._open is None and self._denied is not None and self._denied[0] == attempt else ""
         if self._open is None:
@@ -62,14 +62,14 @@ class RetryVotes:
         return self._decide(True, message.attempt + 1, f"all {world_size} ranks refused attempt {message.attempt} of step {message.step}")
 
     def applied(self, generation: int, step: int) -> Decision | None:
-        """A member has applied `step`."""
+        """Record that a rank has applied `step`."""
         self._applied = max(self._applied, (generation, step))
         if self._open is not None and (generation, step) >= self._open[:2]:
             return self._deny(f"step {step} was applied elsewhere")
         return None
 
     def left(self, rank: int, why: str = "") -> Decision | None:
-        """A member is gone, or on its way out because of an error."""
+        """Record that a rank has disconnected or is exiting with an error."""
         if why:
             self._why_gone[rank] = why
         return self._deny(self._gone(rank)) if self._open is not None else None
@@ -81,7 +81,7 @@ class RetryVotes:
         return self._deny(f"not all ranks answered within {VERDICT_TIMEOUT_S:.0f} s")
 
     def opened(self) -> None:
-        """A new generation begins: nothing of the old one counts."""
+        """Discard all votes, because a new generation begins."""
         self._open, self._denied, self._applied = None, None, (-1, -1)
         self._why_gone.clear()
 

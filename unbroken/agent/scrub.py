@@ -129,5 +129,5 @@ class Scrub:
 
 def _drop_from_cache(tier: Tier, pack: str) -> None:
     if isinstance(tier, DiskTier):
-        with contextlib.suppress(OSError, StoreError):  # safe: then what is read may come from the cache
+        with contextlib.suppress(OSError, StoreError):  # the read may then come from the page cache
             tier.forget(pack)

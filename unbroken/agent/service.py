@@ -130,7 +130,7 @@ class NodeAgent(ABC):
         except (OSError, Refused) as error:
             # Safe: existing clients are still served, and the next turn retries.
             if not self._is_lost:
-                say(f"the socket is gone and cannot be made anew: {error}")
+                say(f"the socket is gone and cannot be created again: {error}")
             self._is_lost = True
 
     def _patience_s(self) -> float:

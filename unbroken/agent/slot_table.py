@@ -125,7 +125,7 @@ class SlotTable:
         return [rank for rank in range(world_size) if (generation, step, rank, world_size) not in stamps]
 
     def hold(self, cut: MemoryCut) -> bool:
-        """Keep a cut from being overwritten; False if some rank has begun to overwrite it already."""
+        """Pin a cut's slots. Returns False if a rank has already begun to overwrite one."""
         taken: list[Slot] = []
         for slot in self._named(cut.slots):
             if not slot.hold(cut.generation, cut.step):
@@ -136,7 +136,7 @@ class SlotTable:
         return True
 
     def release(self, cut: MemoryCut) -> None:
-        """End `hold`."""
+        """Unpin a cut's slots."""
         for source in cut.slots:
             if source.slot in self._entries:
                 self._entries[source.slot].slot.release()

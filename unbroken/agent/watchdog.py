@@ -32,7 +32,7 @@ MAX_LOADERS = 8
 """Limit on the child processes whose stacks are collected when a rank hangs waiting for data."""
 
 WAKE_S = 0.01
-"""A rank that was stopped is woken up to write its stacks; when it has written nothing more for so long, it is done."""
+"""A stopped rank is resumed to dump its stacks. The dump counts as finished after this long without output."""
 
 MAX_SAID_BYTES = 3000
 """Limit on the stack text written to a rank's stderr. It fits in one pipe write."""
@@ -80,7 +80,7 @@ class EventSink(Protocol):
 
 
 class Watchdog:
-    """Used by the event loop alone. An alarm is in the journal, in a file and in `facts` before anything is ended."""
+    """Detects hangs. Only the event loop uses it. An alarm is recorded in the journal, a file and `facts` before any process is killed."""
 
     def __init__(self, journal: EventSink, folder: RunFolder, clock: Clock) -> None:
         self.facts: dict[str, Any] = {}
@@ -100,7 +100,7 @@ class Watchdog:
 
     @property
     def patience_s(self) -> float:
-        """How long the event loop may wait before the next look."""
+        """How long the event loop may sleep before the next check."""
         if not self._watched:
             return HEARTBEAT_S
         shortest = min((w.timeout_s for w in self._watched.values() if w.timeout_s is not None), default=HEARTBEAT_S * 4)
@@ -121,7 +121,7 @@ class Watchdog:
         client.send(Answer(), [page.fd])
 
     def left(self, rank: int) -> None:
-        """A rank has gone."""
+        """Stop watching a rank that has disconnected."""
         gone = self._watched.pop(rank, None)
         self._idle.pop(rank, None)
         if gone is not None:
@@ -211,7 +211,7 @@ class Watchdog:
         yield from self._end(alarm, self._report(alarm))
 
     def _until_written(self, ranks: Sequence[int]) -> Generator[float, None, None]:
-        """Until these have written their stacks, as far as they do in DUMP_WAIT_S: on a busy host a process is not woken at once."""
+        """Wait up to DUMP_WAIT_S for these ranks to dump their stacks. On a busy host, they may not be scheduled at once."""
         before = [""]
         for _ in range(round(DUMP_WAIT_S / WAKE_S)):
             yield WAKE_S

@@ -144,7 +144,7 @@ def _require_base(source: Repository, base: CommitEntry) -> None:
     """Check that the base is still in the parent's log, now that garbage collection can see the branch entry."""
     source.refresh()
     require_lineage(source.log)
-    if base not in source.visible():  # this very one: what has been stored anew meanwhile is in other files
+    if base not in source.visible():  # compare the whole entry: a recommitted step is in other files
         raise NoCheckpoint(f"the checkpoint of step {base.step} was removed while it was branched from: choose another step")
 
 

@@ -60,7 +60,7 @@ def compact(tier: DiskTier, lineage: str, *, dry_run: bool, clock: Clock, nonces
         before = sum(sizes(tier))
         generation = begin(repository, verified_newest(repository), writer, clock, nonces)
         failpoint("compact.opened")
-        repository.collect(ALL, writer=writer, clock=clock)  # what no commit names, left by whoever was cut off here before
+        repository.collect(ALL, writer=writer, clock=clock)  # remove files left by an interrupted writer
         plan = survey(tier, repository.log)
         try:
             compactor = Compactor(tier, repository.log, repository.holds, generation, writer=writer, clock=clock, nonces=nonces)

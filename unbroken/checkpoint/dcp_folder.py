@@ -135,7 +135,7 @@ class Shared:
     def _open(self) -> CheckpointWriter:
         self.take_from_agent()
         if self._saving is not None and not (self._saving.is_held and self._saving.repository.is_there()):
-            self.leave()  # the folder was taken over, removed, or put back to an earlier copy: what is known of it is of no use
+            self.leave()  # the folder was taken over, removed or reverted, so the cached state is stale
         if self._saving is None:
             self._saving = CheckpointWriter.open(self.tier, SystemClock(), SystemNonces(), self._lineage, kind="dcp")
         self._saving.check()

@@ -87,7 +87,7 @@ def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
     for name in sorted(shared, key=lambda name: _place(ours[name])):
         mine, other = ours[name], theirs[name]
         if mine.stored.piece.dtype in _CONTAINERS and name[0] in moved:
-            continue  # told by its children that came or went
+            continue  # reported through its added or removed children
         difference = _difference(a[0], mine, b[0], other)
         if difference.num_differing or not difference.num_elements:  # in format 3, equal tensors on two meshes have different digests
             found[name] = difference

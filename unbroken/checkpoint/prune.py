@@ -88,7 +88,7 @@ def rules_of(repository: Repository, keep: Keep | None) -> Keep:
 @contextmanager
 def writing(tier: DiskTier, lineage: str, clock: Clock) -> Iterator[Writer]:
     """Hold the lineage's lease. Raise Fenced if there is a writer, even a Store in this process, whose lease could be taken over."""
-    Repository.open(tier, lineage)  # what is no run of ours must not get so much as a lock file
+    Repository.open(tier, lineage)  # check first, so that no lock file is created in a foreign folder
     with leased(tier, lineage, clock) as writer:
         yield writer
 

@@ -57,7 +57,7 @@ def quantise(tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock
         before = sum(sizes(tier))
         generation = begin(repository, verified_newest(repository), writer, clock, nonces)
         failpoint("quantise.opened")
-        repository.collect(ALL, writer=writer, clock=clock)  # what no commit names, left by whoever was cut off here before
+        repository.collect(ALL, writer=writer, clock=clock)  # remove files left by an interrupted writer
         fates = choose(repository.log.state, rules, OtherLineages(tier, lineage).bases())
         quantiser = Quantiser(tier, repository.log, repository.holds, generation, rules=rules, writer=writer, clock=clock, nonces=nonces)
         made: list[CommitEntry] = []

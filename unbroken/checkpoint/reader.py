@@ -38,7 +38,7 @@ _MAX_LISTED = 20
 
 
 def logical(stored: StoredPiece) -> bool:
-    """What makes up the state: restored pieces that are the same on every rank."""
+    """Return True for a piece of the shared state, which is restored and equal on all ranks."""
     return stored.rank is None and stored.piece.role == "restored"
 
 
@@ -99,9 +99,9 @@ def read_through(repository: Repository, commit: CommitEntry) -> None:
 
 
 class OnDemand(Mapping[str, tuple[Piece, Buffer]]):
-    """The state of a commit by pointer, as `read_commit` gives it, but large pieces are read, and verified, each time they are asked for.
+    """A commit's pieces by pointer, like `read_commit`, except that large pieces are read and verified on each access.
 
-    Memory: the small pieces and one large one, so that a state can be loaded that fits into memory once.
+    It holds the small pieces and one large one, so a state that fits in memory only once can be loaded.
     """
 
     def __init__(self, state: StoredState, wanted: Wanted = logical, held: Sequence[str] = ()) -> None:
@@ -139,7 +139,7 @@ def _listed(commits: tuple[CommitEntry, ...]) -> str:
 
 
 def commit_of(repository: Repository, step: int, *, lossy: bool = False) -> CommitEntry:
-    """The visible commit of exactly this step; NoCheckpoint lists those there are. Refused for a quantised one, unless `lossy`."""
+    """Return the visible commit of this step. Raises NoCheckpoint if there is none, and Refused for a quantised one unless `lossy`."""
     commits = repository.visible(lossy=True)
     for commit in commits:
         if commit.step == step:

@@ -89,7 +89,7 @@ def remove_lineage(tier: DiskTier, name: str, *, dry_run: bool, clock: Clock, no
             require_no_children(tier, name)
             _withdraw(tier, name, writer, clock, nonces)
             failpoint("remove.withdrawn")
-            require_no_children(tier, name)  # one that was begun meanwhile has not seen the withdrawal, and is seen here
+            require_no_children(tier, name)  # check again for a branch that was created before the withdrawal
             only_of(tier, name)  # raises where what others need is not known: while the lineage can still be looked at
             mark(tier, name, writer)
         count = _Count(tier)

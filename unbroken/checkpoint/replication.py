@@ -194,7 +194,7 @@ class Copies:
             self.notes.append(f"old checkpoints in {self.url} could not be removed ({describe(error)}); the next copy tries again")
 
     def _failed(self, saving: CheckpointWriter, error: Exception) -> None:
-        self._ends = None  # what was read there may be what is wrong
+        self._ends = None  # the cached state of the destination may have caused the error
         last = saving.last
         step = last.step if last is not None else 0
         failure = save_failed(step, error, f"step {step} is durable in {self.directory}, but was not copied to {self.url}")
@@ -222,7 +222,7 @@ class Copies:
 
         try:
             return self._in_turn(work, COPY_WAIT_S)
-        except (OSError, UnbrokenError) as failure:  # safe: the damage itself is raised then, and this stands beside it
+        except (OSError, UnbrokenError) as failure:  # the corruption is raised, with this error attached
             error.add_note(f"nor could it be repaired from {self.url}: {describe(failure)}")
             return False
 

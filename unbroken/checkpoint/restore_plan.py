@@ -73,7 +73,7 @@ class MemoryCut(Struct, frozen=True, kw_only=True):
 
 
 class Choice(Struct, frozen=True, kw_only=True):
-    """What to load: nothing, a memory cut, or a commit. `notes` must be shown to a person."""
+    """The state to load: nothing, a memory cut or a commit. `notes` must be shown to the user."""
 
     source: Source
     step: int = 0

@@ -86,7 +86,7 @@ class Surroundings:
 
 
 class ElasticAgent(LocalElasticAgent):
-    """Runs the workers of one node until all have ended by themselves or the rule says stop."""
+    """Runs one node's workers until they all finish or the restart policy stops the job."""
 
     def __init__(self, spec: WorkerSpec, logs_specs: LogsSpecs, around: Surroundings, log_line_prefix_template: str | None = None) -> None:
         super().__init__(spec, logs_specs, log_line_prefix_template=log_line_prefix_template)
@@ -108,7 +108,7 @@ class ElasticAgent(LocalElasticAgent):
         return exit_code(self.history, self.end_signal, self._around.options)
 
     def _invoke_run(self, role: str = DEFAULT_ROLE) -> RunResult:
-        """Start, wait, decide, start again. Every end of every attempt passes through here."""
+        """Start the workers, wait for them, and apply the restart policy until the job ends."""
         group = self._worker_group
         self._initialize_workers(group)
         while True:
@@ -277,7 +277,7 @@ class ElasticAgent(LocalElasticAgent):
         return min(LOOK_INTERVAL_S, max(0.001, self._kill_at_s - self._around.clock.monotonic()))
 
     def _obey_signals(self, attempt: Attempt) -> None:
-        """Pass the first signal on and start the grace; a second interrupt from the keyboard, or the end of the grace, kills."""
+        """Forward the first signal and start the grace period. A second Ctrl-C, or the end of that period, kills the workers."""
         now_s = self._around.clock.monotonic()
         for sig in self._around.inbox.take():
             if self.end_signal is None:
@@ -406,7 +406,10 @@ class ElasticAgent(LocalElasticAgent):
         group.master_port = int(group.store.get(STORE_KEY))
 
     def _kill_and_reap(self) -> None:
-        """End the attempt's processes and all they started. Groups are killed before their leaders are reaped: a pid is ours until then."""
+        """Kill the attempt's processes and their descendants.
+
+        Each group is killed before its leader is reaped, so its id cannot be reused.
+        """
         attempt = self._attempt
         if attempt is not None:
             for pid in attempt.pids.values():

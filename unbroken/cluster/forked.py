@@ -26,13 +26,13 @@ from unbroken.core.ports import whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
 
 WARM_UP_TIMEOUT_S = 120.0
-"""Importing torch takes 2 s, and minutes on a cold network file system; then workers are started one by one as before."""
+"""Importing torch can take minutes on a cold network file system. After this timeout, workers start without the fork server."""
 
 ORDER_TIMEOUT_S = 30.0
 """One fork takes milliseconds."""
 
 END_TIMEOUT_S = 30.0
-"""A killed server that does not die in this time is left behind."""
+"""How long to wait for a killed server to exit before abandoning it."""
 
 MAX_SUCCESSORS = 16
 """A script that keeps importing new libraries stops being followed after this many servers."""
@@ -46,7 +46,7 @@ WORKER_COMMAND = ("-u", "-m", "unbroken.cluster.worker")
 
 
 class ServerLost(RuntimeError):
-    """The fork server does not answer any more."""
+    """The fork server has stopped responding."""
 
 
 class _Successor(NamedTuple):
@@ -81,7 +81,7 @@ class ForkServer:
         self.dropped: dict[str, str] = {}
 
     def open(self) -> None:
-        """Start the server; it warms up on its own."""
+        """Start the server. It imports its modules in the background."""
         ours, theirs = Pipe()
         command = [sys.executable, "-u", "-c", SERVER_CODE, str(theirs.fileno()), *self._modules]
         environment = dict(whole_environment()) | ONE_THREAD | {"SPT_NOENV": "1"}
@@ -247,7 +247,7 @@ class ForkedProcess:
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        """The exit code once it has ended, signals as negative numbers; reaps it."""
+        """Reap the process and return its exit code (negative for a signal), or None if it is running."""
         if self.returncode is None:
             found, status = os.waitpid(self.pid, os.WNOHANG)
             if found:
@@ -260,7 +260,7 @@ class ForkedProcess:
             os.kill(self.pid, signal.SIGKILL)
 
     def wait(self, timeout: float) -> int:
-        """The exit code; subprocess.TimeoutExpired when it has not ended in time."""
+        """Wait for the exit code. Raises subprocess.TimeoutExpired after `timeout`."""
         if self.poll() is None:
             fd = pidfd(self.pid)
             try:
@@ -274,7 +274,7 @@ class ForkedProcess:
 
 
 class ForkedWorker:
-    """What TorchElastic asks of a `SubprocessHandler`."""
+    """A forked worker with the interface of TorchElastic's `SubprocessHandler`."""
 
     def __init__(self, process: ForkedProcess) -> None:
         self.proc = process

@@ -128,7 +128,7 @@ def main(argv: list[str]) -> None:
 
 def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
     gc.collect()
-    gc.freeze()  # what is here already is never garbage: a collection in a worker must not touch, and so copy, all of it
+    gc.freeze()  # otherwise a collection in a worker would touch, and therefore copy, all inherited pages
     standby: list[Waiting] = []
 
     def leave() -> None:

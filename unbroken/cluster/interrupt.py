@@ -61,7 +61,7 @@ class Interrupt:
     def _give_back(self) -> bool:
         if self._is_held and threading.current_thread() is threading.main_thread():
             self._is_held = False
-            if signal.getsignal(signal.SIGINT) == self._arrive:  # else somebody, a debugger, has put another one over it
+            if signal.getsignal(signal.SIGINT) == self._arrive:  # otherwise a debugger or similar has replaced it
                 signal.signal(signal.SIGINT, signal.default_int_handler)
         came, self._has_come = self._has_come, False
         return came

@@ -48,12 +48,12 @@ LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 """Names the file in which workers record their run folder. The unique path also identifies this launch's processes."""
 
 FAILURES_FILE = "failures.json"
-"""What failed, in the folder of the logs, whether or not workers' output was kept there."""
+"""The list of failures in the log folder. It is written even if the workers' output is not kept there."""
 
 _LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows")
 
 HARMLESS_SIGNAL = "SIGURG"
-"""TorchElastic insists on taking over at least one signal; it gets one that nobody sends."""
+"""TorchElastic must handle at least one signal, so it gets one that is never sent."""
 
 
 class Command(Struct, frozen=True, kw_only=True):
@@ -121,7 +121,7 @@ def parser() -> ArgumentParser:
         default=None,
         type=str.lower,
         choices=("restart", "stay"),
-        help="When a worker dies: start all again (default), or that one alone while the others go back to the last snapshot in place.",
+        help="When a worker dies, restart all workers (default), or only that one while the others roll back in place.",
     )
     helps = {setting.name: setting.help for setting in POLICY_SETTINGS}
     made.add_argument("--policy", type=str.lower, choices=POLICIES, help=helps["policy"])
@@ -252,13 +252,13 @@ def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
 
 
 def _split_range(workers: str) -> tuple[str | None, str]:
-    """MIN (None where it was not given) and MAX of --nproc-per-node."""
+    """Return MIN (None if it was not given) and MAX of --nproc-per-node."""
     least, colon, most = workers.partition(":")
     return (least, most) if colon else (None, workers)
 
 
 def _devices(max_nodes: int, num_workers: int, *, is_elastic: bool) -> Devices:
-    """The workers' devices. torch is only asked for accelerators where it matters: it may have to load a driver."""
+    """Return the workers' devices. torch is queried only when necessary, because it may have to load a driver."""
     if max_nodes > 1:
         return Devices()
     accelerator = torch.accelerator.current_accelerator() if is_elastic else None
@@ -459,7 +459,7 @@ def _worker_spec(config: LaunchConfig, program: tuple[str, ...], handler: Rendez
 
 
 def _write_failures(outcome: Outcome, folder: str, say: Callable[[str], None]) -> None:
-    """Leave all failures beside the logs of this launch. A full disk must not hide them: they are printed as well."""
+    """Write all failures beside this launch's logs. They are also printed, in case the disk is full."""
     try:
         os.makedirs(folder, exist_ok=True)
         with open(os.path.join(folder, FAILURES_FILE), "wb") as file:

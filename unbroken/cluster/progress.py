@@ -23,7 +23,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
 MAX_LAUNCH_FILE_BYTES = 1 << 20
-"""The workers write one line per Run; a longer file is not ours."""
+"""Size limit of the launch file, in which the workers write one line per run."""
 
 ANSWER_TIMEOUT_S = 1.0
 """Short, because waiting delays a restart. Without a reply, only the restart budget applies."""
@@ -68,7 +68,7 @@ class ProgressMonitor:
 
     @property
     def directory(self) -> str | None:
-        """The folder the workers named last."""
+        """The run folder that the workers opened last."""
         told = last_told(self._launch_file)
         return told[0] if told is not None else None
 
@@ -85,7 +85,7 @@ class ProgressMonitor:
             self.close()
 
     def progress(self) -> Progress:
-        """How far the run has come."""
+        """Query the run's progress."""
         try:
             channel = self._reach()
             if channel is None:
@@ -183,7 +183,7 @@ def _answer(channel: Channel, kind: type[Kind]) -> Kind:
 
 
 def _receive(channel: Channel, timeout_s: float) -> Message:
-    """One message; descriptors that came with it are none of our business."""
+    """Receive one message, and close any descriptors that came with it."""
     message, fds = channel.receive(timeout_s)
     for fd in fds:
         os.close(fd)

@@ -18,7 +18,7 @@ from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock
 
 REAP_TIMEOUT_S = 30
-"""A killed worker that does not die in this time sits in the kernel (dead disk, wedged device); it is given up with a message."""
+"""A killed worker that survives this long is blocked in the kernel by a dead disk or device, and is abandoned with a message."""
 
 
 @dataclass
@@ -50,13 +50,13 @@ class Attempt:
         return any(code for local, code in self.codes.items() if local not in self.vacant)
 
     def note_ended(self) -> None:
-        """Take down the exit codes of those that have ended since; they are not reaped. Does not wait."""
+        """Record the exit codes of workers that have exited, without waiting or reaping them."""
         for local, pid in self.pids.items():
             if local not in self.codes and (code := peek_exit(pid)) is not None:
                 self.codes[local] = code
 
     def wait_until_dead(self, locals_: Collection[int], clock: Clock) -> bool:
-        """Wait for those that were killed; False when one is still there after REAP_TIMEOUT_S."""
+        """Wait for killed workers to exit. Returns False if one is still alive after REAP_TIMEOUT_S."""
         living = {self.fds[local] for local in locals_}
         deadline_s = clock.monotonic() + REAP_TIMEOUT_S
         while living and (left_s := deadline_s - clock.monotonic()) > 0:
@@ -64,7 +64,7 @@ class Attempt:
         return not living
 
     def replace(self, local: int, pid: int) -> None:
-        """Another process has taken the place of one that is dead."""
+        """Record the process that replaces a dead worker."""
         os.close(self.fds[local])
         self.pids[local], self.fds[local] = pid, pidfd(pid)
         self.codes.pop(local, None)

@@ -6,25 +6,25 @@ import itertools
 from collections.abc import Sequence
 
 LEAF_BYTES = 1 << 20
-"""Merkle leaf over a piece's logical bytes: small enough to name a fault, large enough that hashes are 0.003 % of data."""
+"""Size of a Merkle leaf: small enough to locate corruption, and large enough that hashes are 0.003 % of the data."""
 
 CHUNK_BYTES = 4 << 20
 """Unit of storage and of deduplication. A whole number of leaves; 100 B of metadata per chunk stays far below 0.1 %."""
 
 PACK_BYTES = 256 << 20
-"""A pack is closed at this size: one fsync per pack, bounded loss when a pack is condemned."""
+"""A pack is closed at this size. It costs one fsync, and bounds the loss from one corrupt file."""
 
 MAX_CHAIN = 64
 """Longest delta chain accepted when reading. Written chains are much shorter."""
 
 SMALL_PIECE_BYTES = 64 << 10
-"""Pieces up to this size share a chunk: hundreds of scalars must not become hundreds of chunks."""
+"""Pieces up to this size share a chunk, so that hundreds of scalars do not become hundreds of chunks."""
 
 MAX_JSON_BYTES = 256 << 20
 """A manifest, log entry or run.json larger than this is refused before it is read."""
 
 MAX_PIECES = 1 << 20
-"""Pieces in one manifest. A lying header must not make us allocate."""
+"""Pieces in one manifest. Bounds the allocation that a corrupt header can cause."""
 
 MAX_POINTER_CHARS = 4096
 """Length of one JSON pointer, and of a path inside the run folder."""
@@ -33,7 +33,7 @@ MAX_COUNT = 10**17
 """Largest counter value: its successor must fit 18 digits in a file name and 64 bits in a header."""
 
 MAX_DEPTH = 64
-"""Nesting of containers in a state; beyond it the state is refused by name."""
+"""Nesting depth of containers in a state."""
 
 MAX_MESSAGE_BYTES = 128 << 10
 """One message between trainer and agent. Bulk data never travels there, only descriptors and numbers."""
@@ -48,7 +48,7 @@ KEEP_NEWEST = 3
 """Checkpoints kept besides milestones."""
 
 NUM_SLOTS = 2
-"""Memory slots per rank: one being written while the other stays READY (I4)."""
+"""Memory slots per rank. One is written while the other stays READY (I4)."""
 
 MILESTONE_WAIT_S = 30.0
 """How long a rank with no free slot keeps a milestone's slot while the agent does not respond."""
@@ -93,7 +93,7 @@ EXIT_TIMEOUT_S = 30.0
 """A rank that ends without close() waits this long for the others' last snapshots."""
 
 COLLECTIVE_TIMEOUT_S = 600.0
-"""A collective that makes no progress for this long has failed: rank 0 may evaluate while the others wait for it."""
+"""A collective fails after this long without progress. It is generous because rank 0 may evaluate while the others wait."""
 
 MAX_ATTEMPTS = 3
 """In-place attempts at a step before the processes are restarted."""
@@ -102,25 +102,25 @@ MAX_UNITS = 1 << 20
 """Units of a step. Every rank receives 65 bytes for each."""
 
 MAX_THREADS = 1024
-"""Intra-op threads of a rank; OpenMP ends the process where it cannot start as many as it is told."""
+"""Intra-op threads per rank. OpenMP aborts the process if it cannot start all requested threads."""
 
 MAX_GLOBAL_BATCH = 1 << 24
-"""Samples of a step: 128 MB of ids, far above any batch that still trains."""
+"""Samples per step. Their ids take 128 MB."""
 
 MAX_SKIPPED = 1 << 24
-"""Samples of one data set that a run may skip: 128 MB for the list and as much for its places; beyond, a subset is the better tool."""
+"""Samples of one dataset that a run may skip. The list and its positions take 128 MB each. For more, use a subset."""
 
 MAX_DATASETS = 256
 """Data sets in one mixture: all of them stand in the run metadata, which travel as one message."""
 
 MAX_SHARES = 1 << 30
-"""Sum of a mixture's whole-numbered weights: products with the samples of a step stay inside int64."""
+"""Sum of a mixture's integer weights. Its product with the batch size must fit in int64."""
 
 MAX_WEIGHT = 1 << 32
 """Weight of one unit, in tokens."""
 
 MAX_EPOCHS_PER_STEP = 1024
-"""How often one step may read the whole data set: each epoch costs a permutation, and stored facts must not make us spin."""
+"""Epochs that one step may span. Each costs a permutation, so corrupt metadata could otherwise cause an endless loop."""
 
 MAX_DESCRIPTION_CHARS = 4000
 """Length of an error description, which must fit messages and journal lines."""
@@ -147,7 +147,7 @@ HANG_PATIENCE = 4.0
 """Timeout multiplier for a step that was reported as hung. A slow step then passes, and a real hang stops the job."""
 
 MIN_STEP_TIMES = 5
-"""Steps timed before their median means anything."""
+"""Steps to time before their median is used."""
 
 FIRST_STEPS = 2
 """Warm-up steps after each start, which compile, allocate and fill caches."""
@@ -159,7 +159,7 @@ EVAL_TIMEOUT_S = 86400.0
 """Timeout of one `with run.eval()` block, whose length is unknown."""
 
 MIN_HANG_TIMEOUT_S = 1.0
-"""The smallest `hang_timeout`: below it ordinary steps on a busy machine would be called hanging."""
+"""The smallest `hang_timeout`. A lower one would report ordinary steps on a busy machine as hangs."""
 
 LOOK_GAP = 2.0
 """A gap between watchdog checks counts as at most this many intervals, because the agent or host was suspended."""
@@ -171,10 +171,10 @@ END_WAIT_S = 2.0
 """Ranks get this long to end with HANG_EXIT_CODE after an alarm, then they are killed."""
 
 PULSE_BYTES = 256 << 10
-"""One rank's page: 4 KiB of numbers, the rest for its stacks and those of its loader's processes, some 5 KiB each."""
+"""Size of a rank's heartbeat page: 4 KiB of counters, then stack dumps of the rank and its loader workers, about 5 KiB each."""
 
 MAX_HANG_FILES = 16
-"""Files with stacks in a run folder; the oldest go first."""
+"""Stack dumps to keep in a run folder. The oldest are deleted first."""
 
 LADDER: tuple[tuple[str, float], ...] = (
     ("heartbeat", HEARTBEAT_S),
@@ -226,10 +226,10 @@ MAX_ONCE_KEY_CHARS = 200
 """Length of a `run.once` key."""
 
 MAX_ONCE_KEYS = 4096
-"""Keys of `run.once`: they are a piece of every checkpoint, and a key per step would grow it without end."""
+"""Keys of `run.once`. Every checkpoint stores them, so a key per step would grow it without bound."""
 
 LOG_CLOSE_S = 15.0
-"""Closing a run waits this long for its sinks: they must be done before a launcher's grace period (30 s) is over."""
+"""How long closing a run waits for its metric sinks. It must be shorter than the launcher's grace period."""
 MAX_SETTINGS_KEY_DOTS = 16
 """Dots in one key of unbroken.toml. The memory that `tomllib` needs is quadratic in their number."""
 

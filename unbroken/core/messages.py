@@ -97,7 +97,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
 
 
 class SlotSource(Struct, frozen=True, kw_only=True):
-    """A READY slot: the rank that froze it and its number among that rank's slots."""
+    """A READY slot, identified by the rank that wrote it and its index among that rank's slots."""
 
     rank: int
     slot: int
@@ -130,7 +130,7 @@ class Wait(Struct, frozen=True, kw_only=True, tag="wait"):
 
 
 class Bad(Struct, frozen=True, kw_only=True, tag="bad"):
-    """Rank 0: the planned source did not verify; condemn `objects` and plan again. `is_unreadable`: plan again only."""
+    """From rank 0: the planned source failed verification. Condemn `objects`, unless `is_unreadable`, and plan again."""
 
     step: int
     stored_generation: int
@@ -175,13 +175,13 @@ class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
 
 
 class OldSlots(Struct, frozen=True, kw_only=True, tag="old_slots"):
-    """This rank wants to read the named slots (descriptors follow in a `Slots`, same order)."""
+    """Request these slots for reading. The reply is a `Slots` in the same order."""
 
     slots: tuple[SlotSource, ...]
 
 
 class Slots(Struct, frozen=True, kw_only=True, tag="slots"):
-    """Descriptors of memory slots travel beside this message, `sizes` in the same order."""
+    """Carries the file descriptors of memory slots as ancillary data. `sizes` has the same order."""
 
     sizes: tuple[int, ...]
 
@@ -197,7 +197,7 @@ class Watch(Struct, frozen=True, kw_only=True, tag="watch"):
 
 
 class Watched(Struct, frozen=True, kw_only=True, tag="watched"):
-    """The descriptor of the rank's page travels beside this message."""
+    """Carries the file descriptor of the rank's heartbeat page as ancillary data."""
 
 
 class Ready(Struct, frozen=True, kw_only=True, tag="ready"):
@@ -273,7 +273,7 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
 
 
 class DamageFound(Struct, frozen=True, kw_only=True, tag="damage_found"):
-    """Something that stored checkpoints need is damaged; training goes on."""
+    """An object that stored checkpoints need is corrupt. Training continues."""
 
     text: str
 
@@ -292,7 +292,7 @@ class StatusReply(Struct, frozen=True, kw_only=True, tag="status_reply"):
 
 
 class Note(Struct, frozen=True, kw_only=True, tag="note"):
-    """Launcher or trainer: an event with moments on the monotonic clock, to be merged into the journal of the next generation."""
+    """From the launcher or a trainer: an event with monotonic timestamps, for the journal of the next generation."""
 
     name: str
     at: dict[str, float]
@@ -308,7 +308,7 @@ class Error(Struct, frozen=True, kw_only=True, tag="error"):
 
 
 class Bye(Struct, frozen=True, kw_only=True, tag="bye"):
-    """This client ends on purpose."""
+    """This client is disconnecting cleanly."""
 
 
 class Listen(Struct, frozen=True, kw_only=True, tag="listen"):

@@ -83,7 +83,10 @@ class Table:
 
 @dataclass(frozen=True, kw_only=True)
 class Found:
-    """A setting as it stands: `given` as it was written, `value` as it is used, `origin` "argument", "default", a variable or file:line."""
+    """A resolved setting.
+
+    `given` is the raw value and `value` the parsed one. `origin` is "argument", "default", a variable or file:line.
+    """
 
     setting: Setting
     given: Any
@@ -105,7 +108,7 @@ class SettingsFile:
     content: Mapping[str, Any]
 
     def place(self, section: str, key: str = "") -> str:
-        """file:line of a key, or of the section's head; the file alone where that is written in another way."""
+        """Return file:line of a key or of its section header, or only the file if the line cannot be found."""
         inside = ""
         for number, line in enumerate(self.text.splitlines(), 1):
             if head := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
@@ -116,7 +119,7 @@ class SettingsFile:
 
 
 def find_file() -> str | None:
-    """The file that UNBROKEN_CONFIG names; else unbroken.toml in the working directory or its nearest parent within the repository."""
+    """Return the file that UNBROKEN_CONFIG names, or unbroken.toml in the working directory or its nearest parent within the repository."""
     named = environment(FILE_VARIABLE)
     if named:
         return os.path.abspath(named)
@@ -136,7 +139,7 @@ def find_file() -> str | None:
 
 
 def read_file(path: str | None) -> SettingsFile | None:
-    """Parse a settings file, None for none; ValueError names file, line and remedy."""
+    """Parse a settings file, if there is one. Raises ValueError with the file, the line and the fix."""
     if path is None:
         return None
     try:
@@ -170,7 +173,7 @@ def _check_key_depth(path: str, text: str) -> None:
 
 
 def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) -> dict[str, Found]:
-    """Every setting of a table with its value and origin. `given`: explicit arguments. ValueError or TypeError names what is wrong."""
+    """Resolve every setting of a table, with explicit arguments in `given`. Raises ValueError or TypeError for a bad value."""
     _require_known(table, given)
     section = _section(table, file)
     found = {}
@@ -194,7 +197,7 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
 
 
 def check(table: Table, given: Mapping[str, Any]) -> dict[str, Any]:
-    """The values of explicit arguments and defaults alone."""
+    """Validate explicit arguments and fill in defaults, ignoring the environment and the settings file."""
     _require_known(table, given)
     values = {}
     for setting in table.settings:
@@ -255,7 +258,7 @@ def _checked(setting: Setting, given: Any, origin: str, head: str) -> Found:
     except TypeError as error:
         if origin == "argument":
             raise
-        raise ValueError(f"{head}: {error}") from None  # nobody has passed an argument: a text or a file is wrong, and it has to be named
+        raise ValueError(f"{head}: {error}") from None  # the value came from a variable or a file, so name it
 
 
 def _nearest(name: str, known: Any) -> str:

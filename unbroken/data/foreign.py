@@ -184,7 +184,7 @@ def _check_sampler(sampler: Any, rank: int, world_size: int) -> None:
                 f"the DistributedSampler is for rank {sampler.rank} of {sampler.num_replicas}, this process is rank {rank} of {world_size}"
             )
     else:
-        random = " (shuffle=True), a random order that is drawn anew at each start" if type(sampler) is RandomSampler else ""
+        random = " (shuffle=True), a random order that changes at each start" if type(sampler) is RandomSampler else ""
         raise refuse(f"the loader's order comes from {type(sampler).__name__}{random}")
 
 

@@ -55,7 +55,7 @@ def _own(loader: Any) -> Any:
     """Copy a loader to give it a private position. Streams derived from one Hugging Face stream share their row counters."""
     try:
         return copy.deepcopy(loader)
-    except TypeError:  # an open file: nothing that could be shared between what was opened twice
+    except TypeError:  # an open file, which two stripes cannot share
         return loader
 
 
@@ -84,7 +84,7 @@ class StripedSource:
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
         """Open the stripes of `block`. Raises TypeError for one that cannot report its position."""
-        assert units == self._given.units, "the birth facts name the stripes"
+        assert units == self._given.units, "the run's metadata fixes the stripes"
         self.close()
         self._stripes = {unit: self._open(unit) for unit in block}
 
@@ -115,7 +115,7 @@ class StripedSource:
         while stripes:
             for stripe in stripes:
                 unit = next(stripe, None)
-                if unit is None:  # sought or closed meanwhile
+                if unit is None:  # after a concurrent seek or close
                     return
                 yield unit
 

@@ -63,7 +63,7 @@ class Chooser:
         return Choice(None if found is None else _key(found.commit), tuple(self._passed))
 
     def get(self, key: Key) -> DcpState:
-        """The checkpoint that all ranks take."""
+        """Return the checkpoint that all ranks agreed on."""
         for commit in self._repository.visible(lossy=self._lossy):
             if _key(commit) == key:
                 return self._open(commit)
@@ -88,7 +88,7 @@ class Chooser:
 
 
 def agreed(choices: Sequence[Choice]) -> Choice:
-    """What all ranks take. NoCheckpoint with all reasons where one of them can take nothing."""
+    """Return the checkpoint that all ranks can load. Raises NoCheckpoint, with all reasons, if a rank can load none."""
     passed = {(bad.step, bad.generation, bad.reason): bad for choice in choices for bad in choice.passed_over}
     told = tuple(passed[name] for name in sorted(passed, key=lambda name: (-name[0], str(name))))
     if any(choice.key is None for choice in choices):
@@ -97,7 +97,7 @@ def agreed(choices: Sequence[Choice]) -> Choice:
 
 
 def region_of(item: ReadItem) -> Box:
-    """What a planner's item wants, in coordinates of the whole tensor."""
+    """Return the box that a planner's item requests, in the full tensor's coordinates."""
     base = item.storage_index.offset or (0,) * len(item.lengths)
     return Box(tuple(a + b for a, b in zip(base, item.storage_offsets, strict=True)), tuple(item.lengths))
 

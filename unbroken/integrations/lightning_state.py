@@ -228,14 +228,14 @@ class RankPart:
         ]
 
     def _metrics(self) -> Iterator[tuple[str, Any]]:
-        """Metrics of torchmetrics in the module: their sums are in no state_dict."""
+        """Yield the module's torchmetrics objects, whose sums are not in any state_dict."""
         return ((name, one) for name, one in self._module.named_modules() if hasattr(one, "_defaults") and hasattr(one, "_update_count"))
 
 
 class OwnModels:
-    """Models that callbacks keep beside the one that is trained, such as averages of its weights, as an object with a state.
+    """The state of models that callbacks keep beside the trained one, such as weight averages.
 
-    Some are made in `on_train_start`, after the state has been loaded: `begin` fills them. Later ones are told of and not kept.
+    Some are created in `on_train_start`, after the state is loaded, so `begin` fills them. Models created later are reported and not saved.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -246,9 +246,9 @@ class OwnModels:
         self._told: set[str] = set()
 
     def begin(self, *, is_mid: bool) -> None:
-        """The first pass begins, and hooks have made their models. LayoutMismatch where those are not the ones of the checkpoint.
+        """Fill the models that hooks have created, before the first pass. Raises LayoutMismatch if they differ from the checkpoint's.
 
-        is_mid: what the hooks have changed is put back.
+        With `is_mid`, the hooks' changes are undone.
         """
         before, self._models, self._is_training = self._models, self._find(), True
         if self._saved is None:
@@ -296,7 +296,7 @@ class OwnModels:
 
 
 def _how(result: Any) -> dict[str, Any]:
-    """With what arguments a metric was logged."""
+    """Return the arguments with which a metric was logged."""
     meta, sync = result.meta, result.meta.sync
     (reduction,) = (name for name, function in _REDUCTIONS.items() if function is meta.reduce_fx)
     synced = {"reduce_fx": reduction, "sync_dist": sync.should, "rank_zero_only": sync.rank_zero_only}
@@ -321,7 +321,7 @@ def _moved(value: Any, device: torch.device) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """As it can be stored: tensors as they are, numbers as those of Python."""
+    """Convert numbers to Python types for storing. Tensors are unchanged."""
     if isinstance(value, dict):
         return {str(key): _plain(one) for key, one in value.items()}
     if isinstance(value, list):

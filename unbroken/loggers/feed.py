@@ -115,7 +115,7 @@ class Feed:
                 if ending:
                     self._close()
                 self.failure = ""
-            except Exception as error:  # noqa: BLE001  any library's error; training goes on, and it is told to the user
+            except Exception as error:  # noqa: BLE001  a sink's error is reported and must not stop training
                 self.failure = describe(error)
                 self._rows = None
                 with contextlib.suppress(Exception):  # safe: the error before it is the one that matters

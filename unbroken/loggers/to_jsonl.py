@@ -134,4 +134,4 @@ def _step_of(line: bytes, path: str) -> int:
 
 
 def _foreign(path: str, reason: str) -> Damaged:
-    return Damaged(path, f"{reason}: move the file away, and all rows are written anew from the journals")
+    return Damaged(path, f"{reason}: move the file away, and all rows are written again from the journals")

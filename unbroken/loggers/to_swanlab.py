@@ -42,7 +42,7 @@ class SwanLab:
             log_dir=folder,
             settings=settings,
         )
-        return held  # online SwanLab asks its server what is there, and passes over that itself
+        return held  # online, SwanLab skips the steps that its server already has
 
     def write(self, rows: Sequence[Row]) -> None:
         for row in rows:

@@ -258,7 +258,7 @@ class _Split:
         while name in self.tensors or name == "__metadata__":  # reserved by the format
             name += "_"
         stored = torch.view_as_real(value) if value.dtype is torch.complex128 else value  # the one dtype that the format has not
-        # what is in two places (tied weights) has its bytes under both names: each can be loaded by itself
+        # store tied weights under both names, so that each can be loaded alone
         self.tensors[name] = stored.clone() if id(value) in self._seen or stored is not value else stored
         self._seen.add(id(value))
         told: dict[str, Any] = {"$tensor": name, "file": self._file}

@@ -58,7 +58,7 @@ class Builder:
             raise Damaged(pointer, f"stands for {other[:80]!r}, which is not there")
         found, data = self.node(other)
         if found.dtype not in tensors.DTYPES:
-            raise Damaged(pointer, f"stands for {other[:80]!r}, which is no tensor")
+            raise Damaged(pointer, f"stands for {other[:80]!r}, which is not a tensor")
         return other, found, data
 
     def tokens(self, pointer: str) -> list[str]:
@@ -67,7 +67,7 @@ class Builder:
         try:
             names = msgspec.json.decode(data, type=list[str])
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Damaged(pointer or "/", f"is no list of keys ({piece.dtype[:40]})") from error
+            raise Damaged(pointer or "/", f"is not a list of keys ({piece.dtype[:40]})") from error
         if len(set(names)) != len(names):
             raise Damaged(pointer or "/", "lists a key twice")
         return names
@@ -88,7 +88,7 @@ class Builder:
             else:
                 num, limit = msgspec.json.decode(data, type=tuple[int, int | None])
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Damaged(pointer or "/", "is no length of a list") from error
+            raise Damaged(pointer or "/", "is not a valid list length") from error
         if not 0 <= num < max(len(self._pieces), 1) or (limit is not None and not num <= limit < 1 << 62):
             raise Damaged(pointer or "/", f"claims {num} items, more than there are pieces")
         return num, limit

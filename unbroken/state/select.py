@@ -52,7 +52,7 @@ def _nested(builder: Builder, pieces: Pieces, top: str) -> dict[Any, Any]:
         for name in outer:
             place = place.setdefault(_key(name, pointer), {})
             if not isinstance(place, dict):
-                raise Damaged(pointer, "lies beneath a value that is no container")
+                raise Damaged(pointer, "is nested under a value that is not a container")
         place[_key(last, pointer)] = builder.build(pointer)
     return out
 

@@ -194,7 +194,7 @@ def decode(dtype: str, data: memoryview) -> Any:
         try:
             return torch.Size(msgspec.json.decode(data, type=list[int]))
         except (msgspec.MsgspecError, RuntimeError, OverflowError) as error:
-            raise ValueError("is no list of sizes") from error
+            raise ValueError("is not a list of sizes") from error
     text = bytes(data).decode("ascii", "replace")
     if dtype == "torch.device":
         try:

@@ -74,7 +74,7 @@ def ahead(items: Iterator[T], depth: int = 2) -> Iterator[T]:
         yield from _until_ended(waiting, thread)
     finally:
         is_over.set()
-        thread.join(STOP_S)  # a daemon thread: one that hangs in a read holds nobody up, and what it makes is not used
+        thread.join(STOP_S)  # a daemon thread, so a hung read blocks nothing and its result is discarded
 
 
 def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Iterator[T]:

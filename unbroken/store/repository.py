@@ -382,7 +382,7 @@ class Repository:
 
     def _encoder(self, encoding: Encoding, base: CommitEntry | None, remembered: Remembered | None, node: int) -> Encoder:
         if base is not None:
-            with suppress(Damaged):  # safe: then this one is stored whole; who reads that one is told
+            with suppress(Damaged):  # store it in full; a reader of the base gets the error
                 manifests = [load_manifest(self.tier, ref, base) for ref in manifests_of(base, node)]
                 if (condemned_objects(self.log.state) | self._condemned_elsewhere()).isdisjoint(pack_ends(manifests)):
                     return Encoder(encoding, self.tier, key_of(base), manifests, remembered)

@@ -23,7 +23,7 @@ GRADES = {
     "equal-world-size": "this loader keeps its own order, which depends on the number of ranks; unbroken.Batches does not",
     "order-only": "the order of samples is kept, random augmentation is not; wrap the data set as unbroken.keyed(dataset)",
 }
-"""What a grade of the data means to the user."""
+"""The explanation of each data grade."""
 
 
 def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
@@ -92,7 +92,7 @@ def report_disk(room: Capacity, config: RunConfig, state_bytes: int) -> None:
 
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:
-    """Where copies go, how often, and what they take there at most."""
+    """Describe the backups' destination, interval and maximum size."""
     often = "every checkpoint, as far as it keeps up" if config.copy_every is None else str(config.copy_every).replace("snapshot", "copy")
     each, total = mebibytes(slot_bytes), mebibytes(slot_bytes * (config.copy_keep + 1))
     return (

@@ -62,13 +62,13 @@ class SnapshotSchedule:
         self.due = interval.due(step + 1, 0.0, 0.0)
 
     def step_done(self) -> None:
-        """A step has been applied; the length of the longest recent one is kept."""
+        """Record an applied step, and track the longest recent step time."""
         now = self._clock.monotonic()
         self._step_s = max(now - self._done_s, 0.9 * self._step_s)
         self._done_s = now
 
     def saved(self) -> None:
-        """A snapshot has been taken."""
+        """Record that a snapshot was taken."""
         self._saved_s = self._clock.monotonic()
         self.is_behind, self.is_overdue = self.is_overdue, False
 
@@ -82,7 +82,7 @@ class SnapshotSchedule:
         return has_room and (due or self.is_overdue) and not self.due
 
     def due_after(self, step: int) -> bool:
-        """Will a snapshot be due at the boundary of `step`, two steps after the one applied last?"""
+        """Return True if a snapshot will be due at the boundary of `step`, two steps after the last applied one."""
         now_s = self._clock.monotonic()
         saved_s = now_s + self._step_s if self.due else self._saved_s  # the coming boundary's snapshot has not been taken yet
         return self.interval.due(step, now_s + 2 * self._step_s - saved_s, self._step_s)
@@ -267,18 +267,18 @@ class Checkpointer:
         return stop
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Metrics of the step just completed. RuntimeError when it has been saved without them."""
+        """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
         if self._saved_step == self._counters.step:
             raise RuntimeError(f"step {self._counters.step} has been saved already: call run.log() before run.save()")
         self.reporter.add(self._counters.step, metrics)
 
     @property
     def must_wait(self) -> bool:
-        """Will the coming boundary wait until its snapshot is durable?"""
+        """True if the next boundary waits until its snapshot is durable."""
         return self._wanted is not None and self._wanted[1]
 
     def want(self, milestone: bool, wait: bool) -> None:
-        """Save at the coming boundary."""
+        """Request a save at the next boundary."""
         before = self._wanted or (False, False)
         self._wanted = (milestone or before[0], wait or before[1])
 
@@ -313,11 +313,11 @@ class Checkpointer:
         try:
             if self._snapshot(milestone=False, wait_s=LEAVE_WAIT_S if is_alone else SLOT_WAIT_S):
                 self._startup.phase()
-        except (UnbrokenError, OSError) as error:  # safe to go on: an older snapshot is there
+        except (UnbrokenError, OSError) as error:  # training continues, because an older snapshot exists
             warnings.warn(f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4)
 
     def note(self, name: str, *, step: int, is_last: bool = False, **facts: str) -> None:
-        """Journal an event. `is_last`: all ranks end at this boundary, and see to it that its snapshot becomes durable."""
+        """Journal an event. With `is_last`, all ranks exit at this boundary after making its snapshot durable."""
         self._journal.event(name, step, **facts)
         if is_last and self._look_again(self._startup.config.is_milestone(step), wait=True):
             self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
@@ -388,7 +388,7 @@ class Checkpointer:
             self._saved_step, self._unconfirmed = -1, None
 
     def _snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False) -> bool:
-        """True if this step is in memory, or durable, now."""
+        """Take a snapshot. Returns True if this step is now in memory or durable."""
         self._settle(wait=True)
         if self._saved_step == self._counters.step and not milestone:
             return True

@@ -34,9 +34,9 @@ class ManualStepper(Stepper):
 
     @contextmanager
     def update(self, stop: Callable[[], bool]) -> Iterator[OwnUpdate]:
-        """The block in which the loop reduces and applies; `close_update` follows it.
+        """Enter the block in which the loop reduces and applies gradients itself. Call `close_update` afterwards.
 
-        RuntimeError outside a batch, twice for one, and where gradients were not reduced.
+        Raises RuntimeError outside a batch, on a second use for one batch, or if the gradients were not reduced.
         """
         try:
             self._open()
@@ -52,7 +52,7 @@ class ManualStepper(Stepper):
             raise
 
     def close_update(self, now_s: Callable[[], float]) -> Applied:
-        """The loop has applied its update: commit it. `now_s` is asked when it is done."""
+        """Commit the update that the loop has applied. `now_s` is called afterwards, for the step's timestamp."""
         assert self._reduced is not None
         applied = self._update.finish(self._reduced, self._update.optimizers.have_run)
         return self._done(applied, self._reduced, "apply", now_s)
@@ -65,7 +65,7 @@ class ManualStepper(Stepper):
         self._update.own("with a closure")
 
     def _reduce_pass(self, stop: bool) -> float:
-        """Reduce one pass over the batch into `.grad`; the mean loss, NaN without one."""
+        """Reduce one pass over the batch into `.grad`. Returns the mean loss, or NaN if there is none."""
         self._streams.leave()
         if not self.is_own:
             raise RuntimeError("update.reduce() belongs into its block: with run.update() as update")

@@ -191,7 +191,7 @@ class Run:
         self._end()
 
     def __iter__(self) -> Iterator[Batch]:
-        """Yield the batch of the next step until the data or `total_steps` end; asking for the next one is the step's boundary."""
+        """Yield one batch per step until the data or `total_steps` ends. Asking for the next batch is the step boundary."""
         self._prepare()
         self._looping = True
         self._session.stop.underway()
@@ -290,7 +290,7 @@ class Run:
             )
 
     def _require_unchanged(self) -> None:
-        """RuntimeError where parameters were written between Run() and the loop: at a resume that would undo what was restored."""
+        """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
         versions, self._versions = self._versions, None
         if versions is not None and versions != self._stack.versions():
             changed = self._session.startup.changed_parameters()
@@ -526,7 +526,7 @@ class Run:
 
 
 def _extras(given: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The user's own dict, so that plain values in it are saved as they are then, and put back where the script reads them."""
+    """Return the user's own dict, so that its plain values are saved as they change and restored where the script reads them."""
     if given is not None and not isinstance(given, Mapping):
         raise TypeError(f"extras= got a {type(given).__name__}: pass a dict of names and objects, such as extras={{'ema': ema}}")
     return given if isinstance(given, dict) else dict(given or {})

@@ -56,7 +56,7 @@ _openings: Counter[int] = Counter()
 
 @dataclass
 class Startup:
-    """One start of a run. After `open`, the live objects hold the state of `plan.step` and the generation stands in the log."""
+    """One start of a run. After `open`, the live objects hold the state of `plan.step` and the log has the new generation."""
 
     directory: str
     config: RunConfig
@@ -271,12 +271,12 @@ class Startup:
         require_own_run(self.start.tier, self.run_id)
 
     def pieces(self, counters: Counters) -> list[Item]:
-        """Every restored piece as it stands now."""
+        """Return the current value of every piece that a resume restores."""
         where = {"step": counters.step, "consumed_samples": counters.samples, "seed": self.stack.streams.seed}
         return [*self.stack.collect(where, counters.as_dict(), self.source.state()), *self.done.pieces()]
 
     def once(self, key: str) -> bool:
-        """True on rank 0 when the run has not done this yet."""
+        """Return True on rank 0 if the run has not used this key before."""
         check_key(key)
         return self.exchange.rank == 0 and self.done.first(key) and self.config.replay is None  # replays repeat no side effects
 
@@ -295,12 +295,12 @@ class Startup:
         return self.link.ask(Status(), StatusReply)[0].phase
 
     def changed_parameters(self) -> list[str]:
-        """Names of the parameters that are not what the generation was opened with. Cost: a pass over all parameters."""
+        """Return the names of the parameters that changed since the generation opened. Reads all parameters."""
         items = [i for i in self.pieces(self.start.counters) if i.piece.kind in ("parameter", "frozen")]
         return [p.removeprefix("/model/parameters/") for p in sorted(self.start.changed(items))]
 
     def latest_moments(self) -> dict[str, float]:
-        """When each phase of the start ended on the last rank; all ranks call it."""
+        """Return when each start-up phase ended on the slowest rank. Call on all ranks."""
         offset_s = 0.0
         if self.exchange.world_size > 1 and self.start.nodes.followers:
             # each host has its own monotonic clock: convert to rank 0's, as read right after a barrier
@@ -421,7 +421,7 @@ def require_own_run(tier: Tier, run_id: str) -> None:
 
 
 def require_sound_parts(stack: TrainingState, exchange: Exchange, config: RunConfig, is_followed: bool) -> None:
-    """TypeError for what cannot be stored, Refused or ValueError for what cannot be reduced."""
+    """Raise TypeError for state that cannot be stored, and Refused or ValueError for gradients that cannot be reduced."""
     if stack.is_staged and not is_followed:
         raise Refused("unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with fully_shard(), or use unbroken.follow")
     if stack.is_sharded and not is_followed:
@@ -458,7 +458,7 @@ def rules_of(config: RunConfig) -> Rules:
 
 
 def device_of(models: Mapping[str, nn.Module]) -> torch.device:
-    """Where the parameters are; TypeError for what is no module, ValueError when there are none."""
+    """Return the parameters' device. Raises TypeError if a model is not a module, and ValueError if there are no parameters."""
     for model in models.values():
         if not isinstance(model, nn.Module):
             raise TypeError(f"model= got {model!r:.100}: pass a torch.nn.Module (compiling a compiled model gives a plain function)")
@@ -468,7 +468,7 @@ def device_of(models: Mapping[str, nn.Module]) -> torch.device:
 
 
 def refuse_sync_batch_norm(models: Mapping[str, nn.Module]) -> None:
-    """Refused, because such a model cannot be exact over world sizes."""
+    """Raise Refused for SyncBatchNorm, whose results depend on the world size."""
     for model in models.values():
         for name, module in model.named_modules():
             if isinstance(module, nn.SyncBatchNorm):
@@ -479,7 +479,7 @@ def refuse_sync_batch_norm(models: Mapping[str, nn.Module]) -> None:
 
 
 def refuse_metric_schedulers(schedulers: Mapping[str, Any]) -> None:
-    """TypeError for a scheduler that only the user's loop can step."""
+    """Raise TypeError for a scheduler that needs a metric, because only the user's loop can step it."""
     for scheduler in schedulers.values():
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise TypeError(

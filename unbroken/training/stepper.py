@@ -42,7 +42,7 @@ from unbroken.training.step.update import Applied, Finished, Update, check_clip,
 
 
 class Stepper:
-    """One step at a time, on this rank. All ranks call the same things in the same order."""
+    """Runs one step at a time on this rank. All ranks call the same methods in the same order."""
 
     def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
         startup, counters, checkpointer = session.startup, session.counters, session.checkpointer
@@ -92,39 +92,39 @@ class Stepper:
 
     @property
     def gradient_bytes(self) -> int:
-        """Memory for gradients set aside."""
+        """The memory used by gradient buffers."""
         return self._update.reduction.buffers_bytes + (self._sharded.added_bytes if self._sharded else 0)
 
     @property
     def was_applied(self) -> bool:
-        """Has the step begun last been applied?"""
+        """True if the most recent step was applied."""
         return bool(self._outcome)
 
     @property
     def was_refused(self) -> bool:
-        """Has the step begun last been refused, so that its units come again?"""
+        """True if the most recent step failed and its units will be yielded again."""
         return self._outcome is False
 
     def has_data(self) -> bool:
-        """False when the data have ended."""
+        """Return False when the data has ended."""
         self._heartbeat.begin(self._counters.step + 1)
         self._cursor.block = self._to_compute(self._counters.step + 1)
         self._heartbeat.mark(Phase.DATA, next(iter(self._cursor.block), 0))
         return self._cursor.has_step()
 
     def begin(self) -> Batch:
-        """The next step's units, or once more those of a step that was refused."""
+        """Return the units of the next step, or of the failed step that is being retried."""
         self._enter()
         self._heartbeat.mark(Phase.UNIT, next(iter(self._cursor.block), 0))
         return self._batch
 
     def end(self) -> None:
-        """The loop asks for the next batch. RuntimeError when it has not called run.step()."""
+        """Raise RuntimeError if the loop asks for the next batch without having called run.step()."""
         if self.is_inside and self._outcome is None:
             raise RuntimeError("the loop asked for the next batch without run.step() or run.update(); one of them belongs to each batch")
 
     def give_up(self) -> None:
-        """Return to the last boundary: buffers, gradients, extras, the rank's own streams, the place in the data."""
+        """Roll buffers, gradients, extras, RNG state and the data position back to the last boundary."""
         self._streams.leave()
         if self.is_inside:
             self.is_inside, self._outcome = False, None
@@ -136,7 +136,7 @@ class Stepper:
             self._cursor.repeat(self._counters.step + 1)
 
     def step(self, stop: bool, clip_grad_norm: float | None, now_s: Callable[[], float]) -> Applied | None:
-        """Reduce and apply; None when a collective failed and all is as at the step's beginning. `now_s` is asked when it is done."""
+        """Reduce and apply the gradients. Returns None if the step failed and was rolled back. `now_s` gives its timestamp."""
         self._streams.leave()
         if self._outcome is not None:
             raise RuntimeError("run.step() was called twice for one batch")
@@ -208,7 +208,7 @@ class Stepper:
 
     @property
     def was_skipped(self) -> bool:
-        """Was the step committed last not applied, because of an anomaly?"""
+        """True if the last committed step was skipped because of an anomaly."""
         return self._was_skipped
 
     def leave(self) -> tuple[Report, Finished | None]:
@@ -233,7 +233,7 @@ class Stepper:
         self._streams.mark()
 
     def close(self) -> None:
-        """Leave the user's objects as they were found."""
+        """Remove our hooks from the user's objects."""
         self._update.close()
         for hook in self._lr_hooks:
             hook.remove()

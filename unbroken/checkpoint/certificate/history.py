@@ -294,7 +294,7 @@ class _Reader:
             attempt.skipped[record.step] = record.reason or ""
         clock = record.clock
         if len(clock) != 1 or clock[0] != (generation.number, record.step, generation.world_size):
-            self._problem(f"{self._path} line {number}: the ranks' clock {clock} is no cut of all ranks at step {record.step}")
+            self._problem(f"{self._path} line {number}: the ranks' clock {clock} is not a cut of all ranks at step {record.step}")
         if record.step <= attempt.end and self._expected is not None:
             wanted = self._expected(record.step)
             if record.units not in (tuple(wanted), fold_digests(wanted)):

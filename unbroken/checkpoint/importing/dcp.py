@@ -90,7 +90,7 @@ class _Reader:
         return out
 
     def _damaged(self, reason: str) -> Damaged:
-        return Damaged(self._path, f"are no metadata of DCP: {reason}")
+        return Damaged(self._path, f"is not valid DCP metadata: {reason}")
 
     def _fields(self, value: Any, name: str) -> dict[str, Any]:
         """The fields of a record of DCP."""
@@ -101,14 +101,14 @@ class _Reader:
 
     def _table(self, value: Any, what: str) -> list[tuple[Any, Any]]:
         if not isinstance(value, Table) or len(value.pairs) > MAX_PIECES:
-            raise self._damaged(f"{what} is no table, or one of more than {MAX_PIECES} entries")
+            raise self._damaged(f"{what} is not a dict, or has more than {MAX_PIECES} entries")
         return value.pairs
 
     def _sizes_of(self, value: Any) -> tuple[int, ...]:
         args = value.args if isinstance(value, Made) and value.name == "torch.Size" else None
         numbers = args[0] if isinstance(args, tuple) and args else ()
         if args is None or not isinstance(numbers, tuple | list) or any(type(n) is not int or not 0 <= n < 1 << 62 for n in numbers):
-            raise self._damaged("a shape that is none")
+            raise self._damaged("an invalid shape")
         return tuple(numbers)
 
     def _index(self, pairs: list[tuple[Any, Any]]) -> dict[str, dict[tuple[int, ...] | None, _Place]]:
@@ -200,7 +200,7 @@ class _Reader:
         for key, following in zip(keys, [*keys[1:], None], strict=True):
             is_list, is_last = type(key) is int, following is None
             if not isinstance(here, list if is_list else dict):
-                raise self._damaged(f"{name!r} lies beneath a value that is no container")
+                raise self._damaged(f"{name!r} is nested under a value that is not a container")
             if is_list and not 0 <= key <= len(self._kinds):
                 raise self._damaged(f"{name!r} is number {key} of a list")
             if isinstance(here, list):

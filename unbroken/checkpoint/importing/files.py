@@ -33,7 +33,7 @@ def size_of(path: str) -> int:
     except (OSError, ValueError) as error:
         raise Refused(f"{path[:200]!r}: cannot be read ({error})") from None
     if not stat.S_ISREG(found.st_mode):
-        raise Refused(f"{path}: is no regular file, and nothing else is opened")
+        raise Refused(f"{path}: is not a regular file")
     return found.st_size
 
 
@@ -42,7 +42,7 @@ def member(folder: str, name: Any, *, named_by: str) -> str:
     parts = name.split("/") if isinstance(name, str) else []
     bad = not parts or len(name) > _MAX_NAME_CHARS or "\0" in name or "\\" in name or any(part in ("", ".", "..") for part in parts)
     if bad:
-        raise Refused(f"{named_by}: names {str(name)[:200]!r}, which is no file inside {folder}: nothing outside of it is read")
+        raise Refused(f"{named_by}: names {str(name)[:200]!r}, which is not a file inside {folder}; files outside it are not read")
     path, home = os.path.join(folder, name), os.path.realpath(folder)
     real = os.path.realpath(path)
     if os.path.commonpath([home, real]) != home:
@@ -63,4 +63,4 @@ def read_json(path: str) -> Any:
     try:
         return msgspec.json.decode(read_bytes(path))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Damaged(path, f"is no JSON ({error})") from error
+        raise Damaged(path, f"is not valid JSON ({error})") from error

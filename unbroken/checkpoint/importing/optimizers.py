@@ -41,9 +41,9 @@ def fitted(
     groups, state = saved.get("param_groups"), saved.get("state", {})
     live = optimizer.param_groups
     if not isinstance(groups, list) or not all(isinstance(g, Mapping) and isinstance(g.get("params"), list | tuple) for g in groups):
-        raise Unfit(["its param_groups are no list of groups with params"])
+        raise Unfit(["its param_groups are not a list of groups with params"])
     if not isinstance(state, Mapping):
-        raise Unfit(["its state is no dict"])
+        raise Unfit(["its state is not a dict"])
     sizes, here = [len(group["params"]) for group in groups], [len(group["params"]) for group in live]
     if sizes != here:
         raise Unfit([f"groups of {sizes} parameters in the source, of {here} live"])
@@ -57,7 +57,7 @@ def fitted(
         known.add(key)
         if key in state:
             out_state[numbers[id(parameter)]] = _checked(state[key], parameter, names[id(parameter)], wrong)
-    wrong += [f"state for {key!r}, which is no parameter of a group" for key in list(state)[:20] if key not in known]
+    wrong += [f"state for {key!r}, which is not a parameter of any group" for key in list(state)[:20] if key not in known]
     is_builtin = type(optimizer).__module__.startswith("torch.")
     out_groups = [
         _options(number, group, kept, notes, wrong, is_builtin=is_builtin)
@@ -121,7 +121,7 @@ def _checked(values: Any, parameter: torch.Tensor, name: str, wrong: list[str]) 
     Any other tensor of the parameter's rank must have its shape, or size 1 in factored dimensions.
     """
     if not isinstance(values, Mapping) or not all(isinstance(key, str) for key in values):
-        wrong.append(f"{name}: its state is no dict")
+        wrong.append(f"{name}: its state is not a dict")
         return {}
     for key, value in values.items():
         if not _is_fit(key, value, parameter):

@@ -149,7 +149,7 @@ class _Machine:
             case "BUILD":
                 state, target = self._pop(), self._top()
                 if not isinstance(target, Made):
-                    raise self._damaged("BUILD of something that is no object")
+                    raise self._damaged("BUILD of something that is not an object")
                 target.state = state if target.state is None else (target.state, state)
             case "BINPERSID":
                 stack.append(Elsewhere(self._pop()))
@@ -157,7 +157,7 @@ class _Machine:
                 raise self._damaged(f"holds the opcode {name}, which data do not need")
 
     def _damaged(self, reason: str) -> Damaged:
-        return Damaged(self._path, f"is no sound pickle: {reason}")
+        return Damaged(self._path, f"is not a valid pickle: {reason}")
 
     def _top(self) -> Any:
         if not self.stack or self.stack[-1] is _MARK:
@@ -182,13 +182,13 @@ class _Machine:
     def _extend(self, values: list[Any]) -> None:
         target = self._top()
         if not isinstance(target, list | Made):
-            raise self._damaged("items for something that is no list")
+            raise self._damaged("items for something that is not a list")
         (target if isinstance(target, list) else target.items).extend(values)
 
     def _set(self, pairs: list[tuple[Any, Any]]) -> None:
         target = self._top()
         if not isinstance(target, Table | Made):
-            raise self._damaged("keys for something that is no dict")
+            raise self._damaged("keys for something that is not a dict")
         target.pairs.extend(pairs)
 
 
@@ -211,9 +211,9 @@ def describe_pickle(data: bytes, path: str) -> Any:
             else:
                 machine.step(opcode.name, argument)
     except (ValueError, KeyError, IndexError, UnicodeDecodeError, OverflowError, AttributeError, TypeError) as error:
-        raise Damaged(path, f"is no sound pickle: {error}") from error
+        raise Damaged(path, f"is not a valid pickle: {error}") from error
     if not is_whole or len(machine.stack) != 1 or machine.stack[0] is _MARK:
-        raise Damaged(path, "is no sound pickle: it does not end as one")
+        raise Damaged(path, "is not a valid pickle: it has no valid end")
     _require_small(machine.stack[0], path)
     return machine.stack[0]
 
@@ -260,7 +260,7 @@ def _require_small(value: Any, path: str) -> None:
         if id(one) in known:
             return known[id(one)]
         if id(one) in open_now or depth > _MAX_DEPTH:
-            raise Damaged(path, f"is no sound pickle: it holds itself, or is nested more than {_MAX_DEPTH} deep")
+            raise Damaged(path, f"is not a valid pickle: it holds itself, or is nested more than {_MAX_DEPTH} deep")
         open_now.add(id(one))
         if isinstance(one, Table):  # drop references to an enclosing object, such as the parent of an OmegaConf node
             one.pairs = [(key, None if isinstance(child, Made) and id(child) in open_now else child) for key, child in one.pairs]

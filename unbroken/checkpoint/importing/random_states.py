@@ -33,9 +33,9 @@ def _python(value: Any) -> dict[str, Any]:
         and isinstance(value[1], tuple | list)
     )
     if not is_one or len(value[1]) != _PYTHON_WORDS or not all(type(w) is int and 0 <= w < 1 << 32 for w in value[1]):
-        raise ValueError("python: is no state of random.Random")
+        raise ValueError("python: is not a state of random.Random")
     if value[1][-1] > _NUMPY_WORDS or not (value[2] is None or type(value[2]) is float):
-        raise ValueError("python: is no state of random.Random")
+        raise ValueError("python: is not a state of random.Random")
     return {"version": 3, "words": np.array(value[1], dtype=np.uint32), "gauss": value[2]}
 
 
@@ -48,9 +48,9 @@ def _numpy(value: Any) -> dict[str, Any]:
         and isinstance(value[1], np.ndarray)
     )
     if not is_one or value[1].shape != (_NUMPY_WORDS,) or value[1].dtype != np.uint32 or type(value[2]) is not int:
-        raise ValueError("numpy: is no state of its legacy generator")
+        raise ValueError("numpy: is not a state of its legacy generator")
     if not 0 <= value[2] <= _NUMPY_WORDS or type(value[3]) is not int or value[3] not in (0, 1) or not isinstance(value[4], float):
-        raise ValueError("numpy: is no state of its legacy generator")
+        raise ValueError("numpy: is not a state of its legacy generator")
     return {
         "name": "MT19937",
         "keys": value[1].astype(np.uint32),
@@ -65,11 +65,11 @@ def _torch(value: Any) -> torch.Tensor:
     try:
         torch.Generator().set_state(state)
     except (RuntimeError, TypeError) as error:
-        raise ValueError(f"cpu: is no state of a generator ({error})") from error
+        raise ValueError(f"cpu: is not a generator state ({error})") from error
     return state
 
 
 def _bytes(value: Any) -> torch.Tensor:
     if not isinstance(value, torch.Tensor) or value.dtype is not torch.uint8 or value.dim() != 1:
-        raise ValueError("a generator's state is no vector of bytes")
+        raise ValueError("a generator's state is not a vector of bytes")
     return value.clone()

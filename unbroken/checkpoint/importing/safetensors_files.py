@@ -38,12 +38,12 @@ def read_safetensors(path: str) -> dict[str, torch.Tensor]:
     with open(path, "rb") as file:
         head = file.read(8)
     if len(head) < 8 or struct.unpack("<Q", head)[0] > min(size - 8, _MAX_HEADER_BYTES):
-        raise Damaged(path, f"is no safetensors file, or cut short: its header is longer than its {size} bytes")
+        raise Damaged(path, f"is truncated or not a safetensors file: its header is longer than its {size} bytes")
     try:
         with safe_open(path, framework="pt", device="cpu") as opened:
             return {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118  (it is no dict)
     except (SafetensorError, ValueError, RuntimeError, OverflowError, KeyError, TypeError) as error:
-        raise Damaged(path, f"is no sound safetensors file ({str(error)[:200]})") from error
+        raise Damaged(path, f"is not a valid safetensors file ({str(error)[:200]})") from error
 
 
 def read_shards(folder: str, index: str = INDEX) -> dict[str, torch.Tensor]:

@@ -53,7 +53,9 @@ def read_torch_file(path: str, *, pass_over: bool = False) -> Any:
     size = size_of(path)
     with open(path, "rb") as file:
         if file.read(4) != MAGIC:
-            raise Refused(f"{path}: is no zip file as torch.save writes since 1.6; re-save it, where you trust it:\n{_resaving(path, [])}")
+            raise Refused(
+                f"{path}: is not in the zip format of torch 1.6 and later. If you trust it, save it again:\n{_resaving(path, [])}"
+            )
         # Map the file that is open, even if its name has been replaced since.
         content = torch.UntypedStorage.from_file(f"/proc/self/fd/{file.fileno()}", False, size)
         return _read(file, content, path, pass_over=pass_over)

@@ -54,7 +54,7 @@ def decode(codec: int, stored: Buffer, size_bytes: int, base: Buffer | None = No
     if dtype is None:
         raise ValueError("quantised data with an invalid dtype")
     if size_bytes % ITEM_BYTES[dtype]:
-        raise ValueError(f"{size_bytes} bytes are no whole number of {dtype}")
+        raise ValueError(f"{size_bytes} bytes are not a whole number of {dtype}")
     if (domain_in(view[1:]) in DIFFERENCES) != (codec == QUANTISED_DIFFERENCE):
         raise ValueError(f"codec {codec} of quantised numbers of domain {domain_in(view[1:])}")
     return restore(view[1:], dtype, size_bytes, base)

@@ -181,7 +181,7 @@ def _width(dtype: str, size_bytes: int) -> int:
     if dtype not in DTYPES:
         raise ValueError(f"{dtype} is not quantised: {', '.join(sorted(DTYPES))} are")
     if size_bytes % ITEM_BYTES[dtype]:
-        raise ValueError(f"{size_bytes} bytes are no whole number of {dtype}")
+        raise ValueError(f"{size_bytes} bytes are not a whole number of {dtype}")
     return ITEM_BYTES[dtype]
 
 

@@ -119,7 +119,7 @@ def _parts(data: Mapping[str, Any], skips: Mapping[str, Skips]) -> list[Part] | 
     elif isinstance(datasets, Mapping) and datasets and all(isinstance(record, Mapping) for record in datasets.values()) and all(datasets):
         records = dict(datasets)
     else:
-        raise Damaged(_WHERE, "options.data.datasets is no record of records")
+        raise Damaged(_WHERE, "options.data.datasets is not a record of records")
     parts = []
     for name, record in sorted(records.items()):
         listed = _listed(record, f"data.datasets.{name}" if name else "data", skips)

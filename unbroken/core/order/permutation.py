@@ -54,7 +54,7 @@ class Permutation:
         right = bits // 2
         self._right_bits = np.uint64(right)
         self._masks = (np.uint64((1 << (bits - right)) - 1), np.uint64((1 << right) - 1))
-        rounds = _ROUNDS if bits > _SMALL_BITS else _ROUNDS_SMALL  # with one-bit halves most rounds are affine: more of them mend it
+        rounds = _ROUNDS if bits > _SMALL_BITS else _ROUNDS_SMALL  # with one-bit halves most rounds are affine, so more are needed
         keys = key_bytes("permutation", check_seed(seed), epoch, length=8 * rounds)
         self._keys = tuple(np.frombuffer(keys, dtype="<u8").astype(np.uint64))
 

@@ -130,7 +130,7 @@ class Catalog:
         for commit in visible(state, lossy=lossy):
             try:
                 chunks = [chunk for ref in manifests_of(commit, node) for chunk in self._table(commit, ref)]
-            except Damaged:  # safe: its chunks are only written anew; whoever reads this commit gets the error
+            except Damaged:  # its chunks are written again, and a reader of this commit gets the error
                 continue
             for chunk in chunks:
                 there = result.get(chunk.ref.id)

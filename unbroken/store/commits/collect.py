@@ -131,7 +131,7 @@ class Collector:
         manifests = sorted(self._candidates(paths.MANIFESTS, rubbish, older) - needed - named)
         try:
             needed |= self._needed_packs(state)
-        except Damaged:  # safe: nothing is lost by keeping packs; the damaged commit is reported by whoever reads or verifies it
+        except Damaged:  # keep the packs; a read or `verify` reports the corrupt commit
             return manifests, None
         return manifests, sorted(self._candidates(paths.PACKS, rubbish, older) - needed)
 

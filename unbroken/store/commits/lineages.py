@@ -158,7 +158,7 @@ class OtherLineages:
             if name == self._lineage:
                 continue
             log = self._logs.get(name)
-            if log is None or log.damage or not log.is_there():  # damage may be made up for, and a lineage removed and made anew
+            if log is None or log.damage or not log.is_there():  # the log may have been repaired, or the lineage recreated
                 log = self._logs[name] = Log.open(self._tier, name)
             else:
                 log.refresh()

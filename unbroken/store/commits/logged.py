@@ -69,7 +69,7 @@ class _Reading:
         self._metric = metric
 
     def go_on(self) -> None:
-        with suppress(Damaged):  # safe: what lies beyond is not known, so that its checkpoints stay; `verify` names the damage
+        with suppress(Damaged):  # later values stay unknown, which keeps their checkpoints; `verify` reports it
             for line in self._tail.read():
                 self.num_lines += 1
                 self._take(line.record)

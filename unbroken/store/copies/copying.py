@@ -68,7 +68,7 @@ class Cadence:
             return commit.step // self.steps > last.step // self.steps
         try:
             age_s = (datetime.fromisoformat(commit.time) - datetime.fromisoformat(last.time)).total_seconds()
-        except ValueError:  # an older writer told no time
+        except ValueError:  # older versions recorded no time
             return True
         return self.seconds is None or not 0 <= age_s < self.seconds
 
@@ -291,11 +291,11 @@ class Carrier:
         try:
             for _ in read_journal(self.source.tier, self.source.lineage, generation.number, generation.nonce):
                 pass
-        except Damaged as error:  # told, not refused: the state does not depend on it, and `verify` finds it here as well as there
+        except Damaged as error:  # only warn: the state does not depend on it, and `verify` reports it at both sites
             self.notes.append(f"{error.path} is damaged in {name_of(self.source.tier)}: {error.reason}")
 
     def _create(self, path: str, parts: Iterable[Buffer]) -> None:
-        with suppress(FileExistsError):  # names are never used twice: whoever else made it has made the same
+        with suppress(FileExistsError):  # names are unique, so an existing object has the same contents
             size = self.there.tier.create(path, parts)
             with self._counting:
                 self.sent_bytes += size

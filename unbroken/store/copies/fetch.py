@@ -87,7 +87,7 @@ def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], Non
     work = Repair(tier_at(folder.directory), tier_at(url, RETRY_S), folder.lineage, folder.writer, folder.clock)
     try:
         is_whole = work.mend(commit)
-    except (OSError, UnbrokenError) as error:  # safe: it is passed over and condemned then, and this is said
+    except (OSError, UnbrokenError) as error:  # the checkpoint is then skipped, condemned and reported
         return Found(lacking=f"step {commit.step} could not be repaired from {url}: {describe(error)}")
     if not is_whole:
         why = next((f"{fault.path}: {fault.why}" for fault in work.faults.values() if fault.why), "")

@@ -60,7 +60,7 @@ def check_base(state: LogState, base: Base, basis: int, seen: tuple[CommitEntry,
         branch = branch_of(state)
         if branch is not None and not now and (base.step, base.root) == (branch.step, branch.state_root):
             return
-        text = "this lineage has been begun meanwhile"
+        text = "another process has started this lineage"
     elif base.source == "disk":
         if (base.step, base.root) in {(c.step, c.state_root) for c in now}:
             return

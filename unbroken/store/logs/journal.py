@@ -148,7 +148,7 @@ class JournalTail:
                 raise Damaged(self._path, f"line {self._number} does not continue the chain")
             record = _decode_record(line.record)
         except BROKEN_INPUT as e:
-            raise Damaged(self._path, f"line {self._number} is no journal line ({e})") from e
+            raise Damaged(self._path, f"line {self._number} is not a journal line ({e})") from e
         self._chain = chain
         return JournalLine(chain=chain, record=record)
 

@@ -40,7 +40,7 @@ def is_full_due(commits: Sequence[CommitEntry], step: int, now: str, every_steps
         return True
     try:
         age_s = (datetime.fromisoformat(now) - datetime.fromisoformat(last.time)).total_seconds()
-    except ValueError:  # an older writer told no time
+    except ValueError:  # older versions recorded no time
         return every_s is not None
     return every_s is not None and age_s >= every_s
 
@@ -197,7 +197,7 @@ class _Base:
         target = self._room.take("base", self.located.ref.raw_bytes)
         try:
             self._chunks.into(self.number, target)
-        except (Damaged, StoreError, FileNotFoundError):  # safe: it is stored whole; who reads the old one is told
+        except (Damaged, StoreError, FileNotFoundError):  # store it in full; a reader of the base gets the error
             return None
         self._read = target
         return target

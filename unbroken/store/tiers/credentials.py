@@ -129,7 +129,7 @@ class _Provider:
         failed = ""
         try:
             found = dict(self._ask())
-        except Exception as error:  # noqa: BLE001 - a user's code may raise anything, and its words may hold a secret: only the kind is told
+        except Exception as error:  # noqa: BLE001 - report only the type, because the message may contain a secret
             failed = type(error).__name__
         if failed:
             raise RuntimeError(f"the provider of credentials raised {failed}")

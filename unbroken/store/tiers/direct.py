@@ -130,7 +130,7 @@ def past_cache(fd: int) -> Iterator[ReadInto]:
             return 0
         if _is_cached(fd, offset, whole):
             return 0
-        with contextlib.suppress(OSError):  # safe: what is not read here is read as usual, which says what is wrong
+        with contextlib.suppress(OSError):  # fall back to a normal read, which reports the error
             return os.preadv(direct, [view[:whole]], offset)
         return 0
 

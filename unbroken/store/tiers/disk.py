@@ -127,7 +127,7 @@ class DiskTier:
         """Remove the temporary files of this host's exited processes. Those of other hosts may still be in use, and stay."""
         removed = []
         for path in self.temporaries():
-            with suppress(OSError):  # safe to go on: a temporary that stays is never listed, the next sweep meets it again
+            with suppress(OSError):  # a leftover temporary file is never listed, and the next sweep retries
                 os.unlink(os.path.join(self.root, path))
                 removed.append(path)
         return sorted(removed)
@@ -271,7 +271,7 @@ def _append_whole(fd: int, data: Buffer) -> None:
         failpoint("store.append.before_fsync")
         os.fsync(fd)
     except OSError:
-        if len(data):  # else nothing here is ours to take back: the file's writer may have added to it meanwhile
+        if len(data):  # otherwise do not truncate: the file's writer may have appended since
             with suppress(OSError):  # the first error is the one to report
                 os.ftruncate(fd, before)
         raise

@@ -231,7 +231,7 @@ class ObjectTier:
     def _delete_parts(self, path: str) -> None:
         self._sizes.pop(path, None)
         numbers = {n for n, _ in self._listed_parts(path)}
-        with suppress(Permanent):  # a missing part is what a broken-off delete leaves, or damage: the others go all the same
+        with suppress(Permanent):  # an interrupted delete leaves a part missing; delete the others anyway
             numbers |= set(range(len(self._part_sizes(path))))
         for n in sorted(numbers, reverse=True):
             self._bucket.delete(_part(path, n))

@@ -43,7 +43,7 @@ def _again(tier: Tier, path: str) -> list[str]:
     try:
         tier.create(path, [b"later"])
     except FileExistsError:
-        return [] if tier.read(path) == b"first" else ["put-if-absent says that an object is there, and replaces it all the same"]
+        return [] if tier.read(path) == b"first" else ["put-if-absent says that an object is there, but replaces it anyway"]
     return ["put-if-absent does not hold: a second create of one name succeeds, so two writers would overwrite each other"]
 
 

@@ -43,7 +43,7 @@ MAX_DIFFERENCES = 64
 MAX_DIFFERENCE_CHARS = 300
 MAX_REASON_CHARS = 4000
 MAX_OBJECTS = 16
-"""Named in one report of damage; what is not named is met again, or found by `verify`."""
+"""Corrupt objects to list in one report. A later read or `verify` finds the rest."""
 
 
 class _Found(Struct, frozen=True):
@@ -59,7 +59,7 @@ class _Found(Struct, frozen=True):
 
 @dataclass
 class Counters:
-    """What a run has counted, and what its rules about anomalies remember; part of the state root."""
+    """A run's counters and the history that its anomaly rules keep. They are part of the state root."""
 
     step: int = 0
     samples: int = 0
@@ -69,7 +69,7 @@ class Counters:
     resizes: list[list[int]] = field(default_factory=list)  # [step, units after it] under `batch_scaling`
 
     def as_dict(self) -> dict[str, Any]:
-        """By name."""
+        """Return the fields by name."""
         counted: dict[str, Any] = {"step": self.step, "samples": self.samples, "applied": self.applied, "skipped": self.skipped}
         if resizes := [resize for resize in self.resizes if resize[0] < self.step]:  # a resumed step keeps its state root
             counted["resizes"] = resizes
@@ -78,7 +78,7 @@ class Counters:
 
     @classmethod
     def restored(cls, kept: dict[str, Any]) -> Counters:
-        """From what `as_dict` gave."""
+        """Rebuild the object from the result of `as_dict`."""
         return cls(**kept | {"watch": Watch.restored(kept.get("watch", {}))})
 
 
@@ -123,7 +123,7 @@ class Restorer:
         return self.nodes.connect(self.nodes.hello(stays=self.can_stay()))
 
     def plan(self, link: AgentClient, at_most: int | None = None, *, from_followers: bool = True) -> Plan:
-        """Rank 0 asks where to start, at step `at_most` or before; all learn the answer, or its refusal."""
+        """Ask the agent, from rank 0, for a restore plan at step `at_most` or earlier. All ranks get the plan or its error."""
         restarts, elsewhere = must_find(self.directory, attempt(), opened_so_far())
         question = Begin(
             world_size=self.exchange.world_size,
@@ -197,7 +197,7 @@ class Restorer:
         return plan
 
     def compare(self, stored: Pieces, items: list[Item]) -> None:
-        """Note the compared facts that are not what they were, the first of them by name; all ranks' differences are joined."""
+        """Record which environment values differ from the stored ones, naming the first few. The differences of all ranks are merged."""
         live = {i.piece.pointer: i for i in items if i.piece.role == "compared"}
         own = [p for p, (piece, _) in stored.items() if piece.role == "compared"]
         found = []
@@ -345,7 +345,7 @@ _CONTAINER = object()
 
 
 def _short(name: str, before: Any, now: Any) -> str:
-    """Both values in full where they fit, else the beginning of each."""
+    """Format both values, shortened if they are too long."""
     name = name[: MAX_DIFFERENCE_CHARS // 2]
     room = (MAX_DIFFERENCE_CHARS - len(name) - len(" -> ")) // 2
     return name + " -> ".join(text if len(text) <= room else text[: room - 1] + "…" for text in (f"{before}", f"{now}"))

@@ -28,7 +28,7 @@ _MAX_UNUSED_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class Taken:
-    """One snapshot: seconds of copying, and seconds that training waited in all."""
+    """A snapshot's copy time, and the total time that training stalled."""
 
     step: int
     capture_s: float
@@ -85,7 +85,7 @@ class Snapshots:
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
 
     def has_room(self) -> bool:
-        """Could a snapshot start now? Looks only; `pick` would claim a slot."""
+        """Return True if a snapshot could start now, without claiming a slot."""
         ready = sum(slot.is_ready for slot in self._slots)
         free = (slot for slot in self._slots if not slot.held and not (slot.is_ready and (ready == 1 or self._is_awaited(slot))))
         return not self._slots or next(free, None) is not None

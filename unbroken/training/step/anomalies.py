@@ -156,7 +156,7 @@ class Watch:
         self.streak = 0
         if spike is None:
             self.losses = []
-        elif math.isfinite(loss):  # unknown where a plain loop does not tell it
+        elif math.isfinite(loss):  # a plain loop may not report it
             self.losses = [*self.losses, loss][-spike.window :]
 
     def entered(self, window: Window) -> None:

@@ -33,11 +33,11 @@ DIRECT_RANKS = 16
 """Up to this many CPU ranks use point-to-point sends. Gloo's all-gather makes two extra copies and takes 5 times the CPU time."""
 
 _times_named: Counter[str] = Counter()
-"""How often this process has connected under a name: a second Run of one script must not meet the addresses of the first."""
+"""Connections per group name in this process, so that a script's second run does not read the first one's addresses."""
 
 
 class ExchangeFailed(RuntimeError):
-    """A collective did not complete on this rank. It proves nothing about what others saw."""
+    """A collective did not complete on this rank. It may have completed on others."""
 
 
 class Exchange:
@@ -73,7 +73,7 @@ class Exchange:
         return copy.copy(self)
 
     def part(self, members: list[int]) -> Exchange:
-        """An exchange among some ranks, this one included, in this order; it is connected and abandoned with this one."""
+        """Return an exchange among `members`, which must include this rank. It connects and is abandoned together with this one."""
         if len(members) == self.world_size:
             return self
         which = f"of {'-'.join(map(str, members))}"
@@ -207,9 +207,9 @@ class Exchange:
             self.confirm()
 
     def share(self, value: Any, as_type: Any) -> list[Any]:
-        """Every rank's JSON-able `value`, in rank order. For start and recovery, not for the step path.
+        """Gather a JSON-serialisable value from every rank, in rank order. Use it for start-up and recovery, not in each step.
 
-        Gradients of a step that the loop has left may still be on their way meanwhile.
+        It is safe while gradients of an abandoned step are still in flight.
         """
         data = msgspec.json.encode(value)
         if self.world_size == 1:
@@ -258,9 +258,9 @@ class Exchange:
 
 
 def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> bool:
-    """Initialise torch.distributed when the launcher says that there are several ranks and nobody has yet; True if we did.
+    """Initialise torch.distributed if there are several ranks and the script has not done so. Returns True if this call did.
 
-    Raises ExchangeFailed when the members cannot find each other in time.
+    Raises ExchangeFailed if the ranks do not meet in time.
     """
     if int(environment("WORLD_SIZE", "1")) == 1 or dist.is_initialized():
         return False

@@ -75,7 +75,7 @@ class RingUpdate(Update):
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
         """Gather the ranks' results, and broadcast rank 0's buffers as DDP would at the next forward."""
-        losses = ["" if u.loss is None else bits(u.loss.item()) for u in self.collected]  # a plain loop need not tell us its loss
+        losses = ["" if u.loss is None else bits(u.loss.item()) for u in self.collected]  # a plain loop may not report its loss
         units = tuple(UnitFacts(u.unit, u.digest, u.weight, loss, u.samples) for u, loss in zip(self.collected, losses, strict=True))
         waiting()
         facts = share_facts(self._exchange, RankFacts(units=units, flags=self._with_norm(flags)), len(units))

@@ -1,7 +1,7 @@
-"""One step as a transaction: units in, one reduced gradient, the update applied by all ranks or by none.
+"""One step as a transaction: the units' gradients are reduced, and the update is applied by all ranks or by none.
 
-begin -> unit (load buffers of the step's beginning; forward and backward by the user; set the gradient aside) ... -> reduce -> apply.
-Nothing of the state changes before `reduce` has returned, so that a refused attempt is undone by putting the buffers back.
+The order is `begin`, then each unit (reset the buffers, run the user's forward and backward, store the gradient), `reduce` and `apply`.
+Only buffers change before `reduce` returns, so restoring them undoes a failed attempt.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from unbroken.training.step.reduce import HeldSums, OrderedReduction, Reduced
 
 @dataclass(frozen=True)
 class Applied:
-    """What a step did: `loss` is the weighted mean over its units in unit order; NaN where the script did not tell it.
+    """The result of a step. `loss` is the weighted mean over its units in unit order, or NaN if the script did not report it.
 
-    `status` "skipped": weights untouched, after an overflow of the scaler, or because of an anomaly, which `reason` names.
+    `status` is "skipped" if the weights were not updated, after a scaler overflow or because of the anomaly in `reason`.
     """
 
     loss: float
@@ -49,7 +49,7 @@ class Applied:
 
 
 NO_LOSS = "7ff8000000000000"
-"""In the journal: bits of the NaN that stands for a loss which the loop did not tell."""
+"""The bits of the NaN that the journal stores when the loop did not report a loss."""
 
 _NAN = "7ff8000000000001"
 
@@ -63,7 +63,7 @@ def loss_bits(loss: float | None) -> str:
 
 @dataclass(frozen=True)
 class _Unit:
-    """One unit set aside: its facts, loss (float64, on the device), which buffers it wrote, and its integer buffers' values."""
+    """A finished unit: its metadata, its float64 loss on the device, the buffers that it wrote, and its integer buffers' values."""
 
     unit: int
     digest: str
@@ -189,7 +189,7 @@ class Update:
             self._refresh_layout()
 
     def close(self) -> None:
-        """Leave the user's objects as they were found. Idempotent."""
+        """Remove our hooks from the user's objects. Idempotent."""
         while self._undone:
             self._undone.pop()()
         self.optimizers.close()
@@ -205,7 +205,7 @@ class Update:
         model.broadcast_buffers = False
 
     def begin(self) -> None:
-        """Start an attempt: remember the buffers as they stand, forget gradients of the user's own. Cost: a copy of the buffers."""
+        """Start an attempt: copy the buffers, and discard any gradients that the user left."""
         if self._epochs not in (None, self._scheduler_epochs()):
             raise RuntimeError(
                 "a scheduler was stepped by the loop, which run.step() does: leave scheduler.step() out, or pass "
@@ -217,7 +217,7 @@ class Update:
         self.begin_pass()
 
     def begin_pass(self) -> None:
-        """Forget the units set aside; those to come start from the buffers as they stand now. Cost: a copy of the buffers."""
+        """Discard the finished units, and copy the buffers as the starting point of the next ones."""
         self._turn += 1
         self._early.was_late = False
         self.reduction.reset()
@@ -228,21 +228,21 @@ class Update:
         self._buffers.remember()
 
     def undo(self) -> None:
-        """Give up the attempt: buffers, gradients and collected units are as they were at its beginning."""
+        """Roll buffers, gradients and finished units back to the start of the attempt."""
         self._buffers.undo()
         self.begin()
 
     def start_unit(self) -> None:
-        """Every unit starts from the buffers of the step's beginning, and without gradients."""
+        """Reset the buffers to the start of the step, and clear the gradients."""
         self._buffers.rewind()
         self._refresh_layout_once()
         self._clear_gradients()
 
     def backward(self, loss: torch.Tensor, weight: int, samples: int | None = None, *, last_unit: int | None = None) -> None:
-        """Backward of a unit's mean loss, scaled to its share of a full step: the sum over units is the gradient then, undivided.
+        """Run backward on a unit's mean loss, scaled to its share of a full step, so that the sum over units needs no division.
 
-        samples: in the unit (default: its weight). last_unit: the unit's number if it is this rank's last one, so that gradients may
-        leave as soon as they are made.
+        `samples` defaults to `weight`. `last_unit` is the unit's number if it is this rank's last, whose gradients may be sent as soon as
+        they are computed.
         """
         share = self._share(weight, samples)
         loss = scaled(self._stack.parts.scaler, loss if share == 1.0 else loss * share)
@@ -318,15 +318,15 @@ class Update:
         changed: Sequence[torch.Tensor] = (),
         integers: Sequence[torch.Tensor] | None = None,
     ) -> None:
-        """Remember a unit's facts until the collective phase; nothing is read from the device yet."""
+        """Record a unit's metadata for the collective phase, without reading from the device."""
         samples = weight if samples is None else samples
         told = None if loss is None else loss.detach().double()
         (self.collected if self._is_own(unit) else self._mirrored).append(_Unit(unit, digest, weight, samples, told, changed, integers))
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
-        """The collective phase. Raises ExchangeFailed; the state is then still that of the step's beginning.
+        """Run the collectives. If they raise ExchangeFailed, the state is still that of the step's start.
 
-        `waiting` is called when all that is this rank's own is done, the device's work included: from here on it waits for others.
+        `waiting` is called once this rank's own work, including the device's, is done and it only waits for others.
         """
         replaced = self._buffers.undo()
         can_keep = not (replaced or self._lazy.pending or self._turn or self._stack.is_sharded)
@@ -375,7 +375,7 @@ class Update:
         return msgspec.structs.replace(flags, bad_norm=True) if self.has_bad_norm() else flags
 
     def _read_facts(self) -> list[tuple[float | None, list[bool]]]:
-        """Of each unit its loss and which buffers it wrote; one copy from the device, which waits for the step's forward passes."""
+        """Return each unit's loss and the buffers that it wrote. One copy from the device, which waits for the step's forward passes."""
         told = [[*(() if u.loss is None else [u.loss.reshape(())]), *u.changed] for u in self.collected]
         unread = self.optimizers.unread
         flat = [value for unit in told for value in unit] + ([] if unread is None else [unread])

@@ -66,7 +66,7 @@ def test_which_tag_is_meant(copied: Path) -> None:
     with pytest.raises(NoCheckpoint, match="there is no 'global_step7'; there are global_step2, global_step3"):
         open_source(copied, step=7)
     (copied / "latest").write_text("../elsewhere")
-    with pytest.raises(Refused, match="nothing outside of it is read"):
+    with pytest.raises(Refused, match="files outside it are not read"):
         open_source(copied)
 
 

@@ -120,7 +120,7 @@ def test_what_is_no_checkpoint_is_refused_with_what_would_be(tmp_path: Path) -> 
     with pytest.raises(Refused, match="checkpoint-5: is of no known format, or was never finished"):
         open_source(tmp_path / "o")
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(Refused, match="no regular file"):
+    with pytest.raises(Refused, match="not a regular file"):
         open_source(tmp_path / "pipe")
 
 

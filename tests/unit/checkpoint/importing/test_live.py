@@ -227,8 +227,8 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
         (lambda s: s["param_groups"][0].update(momentum=0.9), "an option 'momentum', which the live optimizer does not know"),
         (lambda s: s["param_groups"][0].update(lr="fast"), "lr is 'fast' in the source, 0.1 live: not of one kind"),
         (lambda s: s["param_groups"][0].update(params=[0, 0, 1, 2]), "parameters without a number or name, or one twice"),
-        (lambda s: s["state"].update({0: 5}), "0.weight: its state is no dict"),
-        (lambda s: s.update(state=[]), "its state is no dict"),
+        (lambda s: s["state"].update({0: 5}), "0.weight: its state is not a dict"),
+        (lambda s: s.update(state=[]), "its state is not a dict"),
         (lambda s: s["state"][1].update(exp_avg="x"), "0.bias: exp_avg is 'x' in the source, the parameter [8]"),
         (lambda s: s["state"][1].update(exp_avg_sq=torch.zeros(8).long()), "0.bias: exp_avg_sq is int64[8] in the source"),
         (lambda s: s["state"][0].update(exp_avg=torch.zeros(8)), "0.weight: exp_avg is float32[8] in the source, the parameter [8, 4]"),
@@ -241,7 +241,7 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
             lambda s: s["param_groups"][0].update(params=["a", "b", "c", "d"]),
             "has ['a', 'b', 'c', 'd'] in the source where the live one has",
         ),
-        (lambda s: s.update(param_groups=[5]), "its param_groups are no list"),
+        (lambda s: s.update(param_groups=[5]), "its param_groups are not a list"),
     ],
 )
 def test_optimizer_state_that_does_not_fit_is_refused_in_words(tmp_path: Path, change: Any, words: str) -> None:

@@ -86,7 +86,7 @@ def test_B39_few_bytes_that_unfold_into_very_much_are_refused() -> None:
     ],
 )
 def test_B04_no_sound_pickle_is_damaged_with_its_name(data: bytes) -> None:
-    with pytest.raises(Damaged, match=r"^name: .*(no sound pickle|opcode)"):
+    with pytest.raises(Damaged, match=r"^name: .*(not a valid pickle|opcode)"):
         describe_pickle(data, "name")
 
 

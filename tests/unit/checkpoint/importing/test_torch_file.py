@@ -268,7 +268,7 @@ def test_what_is_no_file(tmp_path: Path) -> None:
         read_torch_file(str(tmp_path / "gone.pt"))
     os.mkfifo(tmp_path / "pipe.pt")
     for path in (tmp_path / "pipe.pt", tmp_path, Path("/dev/zero")):
-        with pytest.raises(Refused, match="is no regular file"):
+        with pytest.raises(Refused, match="is not a regular file"):
             read_torch_file(str(path))
 
 

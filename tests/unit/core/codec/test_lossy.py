@@ -59,7 +59,7 @@ def test_a_difference_is_read_with_its_base_only() -> None:
         (QUANTISED, 0, 0, 12_000, "invalid dtype"),
         (QUANTISED, 0, 9, 12_000, "invalid dtype"),
         (QUANTISED, 0, 4, 12_000, "3000 elements"),
-        (QUANTISED, 0, 3, 12_001, "no whole number of float32"),
+        (QUANTISED, 0, 3, 12_001, "not a whole number of float32"),
         (QUANTISED, 2, 1, 12_000, "codec 4 of quantised numbers of domain difference"),
         (QUANTISED_DIFFERENCE, 0, 3, 12_000, "codec 5 of quantised numbers of domain plain"),
         (QUANTISED, 1, 7, 12_000, "no scheme 7"),

@@ -229,7 +229,7 @@ def test_what_does_not_fit_is_refused() -> None:
     difference = quantise(bytes(4000), "float32", "int8", "difference", bytes(4000)).data
     with pytest.raises(ValueError, match="int64 is not quantised: bfloat16, float16, float32, float64 are"):
         quantise(bytes(80), "int64", "int8")
-    with pytest.raises(ValueError, match="7 bytes are no whole number of float32"):
+    with pytest.raises(ValueError, match="7 bytes are not a whole number of float32"):
         restore(stored, "float32", 7)
     with pytest.raises(ValueError, match="300 elements, 1 of them exact, expected 600"):
         restore(stored, "float16", size)
