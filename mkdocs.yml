@@ -16,6 +16,7 @@ nav:
   - Reference: [api.md, cli.md, configuration.md, format.md]
   - architecture.md
   - benchmarks.md
+  - comparison.md
   - CONTRIBUTING.md
 not_in_nav: examples/
 exclude_docs: |
