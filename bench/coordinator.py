@@ -12,6 +12,7 @@ import json
 import multiprocessing
 import os
 import resource
+import sys
 import tempfile
 import threading
 import time
@@ -22,7 +23,7 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from tests.rigs.fake_trainer import FakeRank, run_folder, status, until
+from tests.rigs.fake_trainer import FakeRank, open_run, run_folder, status, until
 from tests.rigs.nodes import free_port
 from unbroken.agent.memory_source import MemorySource
 from unbroken.agent.network import FollowerSocket
@@ -42,7 +43,6 @@ from unbroken.core.ownership import ShardMap
 from unbroken.core.ports import SystemClock
 from unbroken.core.restart_policy import Options
 from unbroken.core.snapshot import NodeSnapshot
-from unbroken.store.tiers.disk import DiskTier
 
 STEPS_PER_S, WINDOW_S, CHECKPOINTS, TIMEOUT_S = 10, 3, 3, 200
 
@@ -65,7 +65,7 @@ class LightAgents:
         invitation = self.first.ask(m.Listen(host="localhost"), m.Join)
         connect = lambda rank: stack.enter_context(contextlib.closing(FollowerSocket(directory, invitation, str(rank), SystemClock())))  # noqa: E731
         self._sockets = {rank: connect(rank) for rank in range(1, size)}
-        self._secret, self._tier = self._sockets[1].secret, DiskTier(directory)
+        self._secret = self._sockets[1].secret
         self._server = stack.enter_context(
             contextlib.closing(SnapshotServer("localhost", self._secret, lambda _, rank: self._sources[rank]))
         )
@@ -76,6 +76,7 @@ class LightAgents:
         self.first.open(plan)
         self.first.generation = plan.generation
         self.first.need_slots()
+        self._writer = NodeWriter.of(open_run(directory))  # shared, so that this process reads each log entry only once
 
     def train(self, seconds: float) -> None:
         """Journal steps without taking a snapshot."""
@@ -121,7 +122,7 @@ class LightAgents:
     def _run(self, task: Task, fingerprints: dict[str, str]) -> Report:
         state = node_state(self._sources[task.node])
         if not isinstance(task.request, Prepare):
-            return Report(receipt=NodeWriter(self._tier, "main").write(task.request.ticket, task.node, state))
+            return Report(receipt=self._writer.write(task.request.ticket, task.node, state))
         with peer_sources(self._secret, task.id, task.parts[:1]) as (coordinator,):
             coordinator.layout(self._sources[task.node].layout())
         return Report(holdings=state.holdings(), fingerprints=fingerprints)
@@ -183,11 +184,14 @@ def main() -> None:
     """Print the result for each size as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 1000])
-    sizes = parser.parse_args().nodes
+    parser.add_argument(
+        "--only", choices=["leader", "coordinator"], help="the leader's part runs a thread for each node, and needs an idle machine"
+    )
+    args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.environ[NODE_TIMEOUT_VARIABLE] = str(TIMEOUT_S)  # one process plays all nodes in turn
-    results: dict[int, dict[str, float]] = {}
-    for size in sizes:
+    results: dict[int, dict[str, float]] = {size: {} for size in args.nodes}
+    for size in args.nodes if args.only != "coordinator" else ():
         node = NodeState(id="first", host="localhost", workers=8, index=0, config={"--rdzv-id": "bench"}, store_port=1)
         rules = Rules(min_nodes=size, max_nodes=size, timeouts=Timeouts(TIMEOUT_S))
         endpoint = Endpoint(host="127.0.0.1", port=free_port(), rules=rules, is_host=True, connect_timeout_s=TIMEOUT_S, node=node)
@@ -196,8 +200,9 @@ def main() -> None:
         until(lambda pid=leader.pid: len(psutil.Process(pid).net_connections()) > 2, "the leader listens")
         results[size] = measure_leader(endpoint, leader.pid)
         leader.kill()
-    for size in sizes:
+    for size in args.nodes if args.only != "leader" else ():
         results[size] |= measure_coordinator(size)
+        print(size, results[size], file=sys.stderr, flush=True)
     print(json.dumps({size: {name: round(value, 4) for name, value in found.items()} for size, found in results.items()}, indent=1))
 
 

@@ -116,17 +116,21 @@ def _settled(process: psutil.Process) -> list[psutil.Process]:
     return found
 
 
-def soak(folder: Path, count: int, seed: int) -> dict[str, object]:
+def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, object]:
     """Run the soak, and return its result. `problems` is empty if it passed."""
     run, began_s = folder / "run", time.monotonic()
     kinds = random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=count - len(LAST_FAULTS))
     env = {"TORTURE_SLEEP": "0.05", "TORTURE_INTERVAL": "2 steps"}
     with Cluster(folder, [ROOT / SCRIPT, run, 10**6], workers=1, env=env) as cluster:
         job = Soak(cluster, run, seed)
-        first = job.nodes[0]
+        first, early = job.nodes[0], {}
         for number, kind in enumerate(kinds):
-            if number == len(kinds) // 4:
+            progress = max(number / len(kinds), (time.monotonic() - began_s) / limit_s)
+            if progress >= 0.25 and not early:
                 early = job.usage(first)
+            if progress >= 1:
+                del kinds[number:]
+                break
             print(f"{time.monotonic() - began_s:4.0f} s  fault {number + 1}: {kind}", file=sys.stderr, flush=True)
             job.inject(kind)
         late = job.usage(first)
@@ -166,9 +170,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seconds", type=float, default=float("inf"), help="go to the last faults after this time")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr):
-        result = soak(Path(folder), args.faults, args.seed)
+        result = soak(Path(folder), args.faults, args.seed, args.seconds)
     print(json.dumps(result, indent=1))
     sys.exit(bool(result["problems"]))
 
