@@ -11,9 +11,9 @@ from pathlib import Path
 from tests.rigs.tiny_run import loss_of, open_run
 
 if __name__ == "__main__":
-    folder, rank = Path(sys.argv[1]).parent, os.environ["RANK"]
-    (folder / f"rank{rank}.pid").write_text(str(os.getpid()))
     run = open_run(sys.argv[1], units=4, lose_at_most=os.environ.get("MONITORED_INTERVAL", "100000 steps"), total_steps=100_000)
+    folder, rank = Path(sys.argv[1]).parent, os.environ["RANK"]  # after the run is open, so that a spare's hot standby gets that far
+    (folder / f"rank{rank}.pid").write_text(str(os.getpid()))
     for batch in run:
         for micro in batch:
             time.sleep(0.15 if rank in sys.argv[2:] else float(os.environ.get("MONITORED_UNIT_S", "0.005")))
