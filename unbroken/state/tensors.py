@@ -11,7 +11,7 @@ import math
 import mmap
 import sys
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeGuard
 
 import msgspec
 import numpy as np
@@ -29,6 +29,11 @@ _HUGE_PAGE_BYTES = 2 << 20
 _libc = ctypes.CDLL(None)
 
 View = tuple[Any, ...]
+
+
+def is_plain(value: object) -> TypeGuard[torch.Tensor]:
+    """Return True for a tensor or parameter that is not of a subclass such as DTensor."""
+    return type(value) in _PLAIN
 
 
 def name_of(dtype: torch.dtype) -> str:
@@ -149,9 +154,9 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
     """
     if isinstance(data.obj, Placed) and type(target) in _PLAIN and data.obj.tensor.is_set_to(target):
         return
-    is_plain = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
+    is_direct = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
     with torch.no_grad():
-        if is_plain and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):
+        if is_direct and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):
             host_bytes(target)[:] = data
             torch.autograd.graph.increment_version(target)
         else:

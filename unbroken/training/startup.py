@@ -39,9 +39,9 @@ from unbroken.training.recovery.once import Once, check_key
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items
-from unbroken.training.recovery.standby import follow_until_promoted
 from unbroken.training.recovery.start_from import take_over
 from unbroken.training.recovery.watchdog_client import WatchdogClient
+from unbroken.training.standby import follow_until_promoted
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.exchange import Exchange, is_world_untouched, join_world, leave_world
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets

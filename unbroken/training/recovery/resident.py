@@ -7,10 +7,11 @@ afterwards, like any restored state (I3).
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
-import torch
 from msgspec import structs
 
 from unbroken.core.errors import Damaged
@@ -27,6 +28,9 @@ from unbroken.store.packs.stored_state import StoredState
 from unbroken.training.recovery.memory import COPIED_FIRST, mismatched
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.sources import InMemory, Loaded
+
+if TYPE_CHECKING:
+    import torch
 
 
 @dataclass
@@ -48,8 +52,7 @@ class Resident:
     def of(cls, stack: TrainingState, step: int = -1, generation: int = -1) -> Resident:
         """Collect the live tensors. Those of a sharded or pipelined model are left to the ordinary restore."""
         items: Iterable[Item] = () if stack.is_sharded or stack.is_staged else stack.collect({}, {}, {})
-        plain = [item for item in items if type(item.data) in (torch.Tensor, torch.nn.Parameter) and _is_large(item.piece)]
-        found = {item.piece.pointer: item.data.detach() for item in plain if isinstance(item.data, torch.Tensor)}
+        found = {item.piece.pointer: item.data.detach() for item in items if tensors.is_plain(item.data) and _is_large(item.piece)}
         return cls({pointer: tensor for pointer, tensor in found.items() if tensor.is_contiguous()}, step, generation)
 
     def follow(self, tier: Tier, commit: CommitEntry, device: torch.device, is_cancelled: Callable[[], bool]) -> None:
@@ -108,4 +111,4 @@ class Resident:
 
 def _is_large(piece: Piece) -> bool:
     is_float = piece.kind in COPIED_FIRST and piece.dtype in tensors.DTYPES and "float" in piece.dtype
-    return is_float and torch.Size(piece.shape).numel() * tensors.DTYPES[piece.dtype].itemsize >= LARGE_BYTES
+    return is_float and math.prod(piece.shape) * tensors.DTYPES[piece.dtype].itemsize >= LARGE_BYTES
