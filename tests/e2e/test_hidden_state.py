@@ -434,11 +434,18 @@ def test_a_run_that_is_done_says_so(tmp_path: Path, capsys: pytest.CaptureFixtur
 
 def test_I13_an_option_changed_in_mid_run_is_a_difference_at_the_next_start(tmp_path: Path) -> None:
     def more(parts: Parts, run: unbroken.Run) -> None:
-        parts["model"].body[2].p = 0.4
+        parts["model"].body[1].eps = 0.5
 
     life(tmp_path / "run", 2, lambda: {"model": Tiny()}, after=more)
-    with pytest.warns(unbroken.EnvironmentChanged, match=r"Dropout\(p=0.4.*Dropout\(p=0.1"):
+    with pytest.warns(unbroken.EnvironmentChanged, match=r"eps=0.5.*eps=1e-05"):
         life(tmp_path / "run", 3, lambda: {"model": Tiny()})
+
+
+def test_I13_a_dropout_rate_changed_in_mid_run_is_restored(tmp_path: Path) -> None:
+    def more(parts: Parts, run: unbroken.Run) -> None:
+        parts["model"].body[2].p += 0.1
+
+    resumes(tmp_path, lambda: {"model": Tiny()}, after=more)
 
 
 def test_I13_another_class_of_optimizer_is_a_difference(tmp_path: Path) -> None:
