@@ -291,7 +291,7 @@ def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(tmp
         ("cpu", torch.zeros(3, dtype=torch.uint8)),
     ):
         torch.save(state | {part: value}, folder / "rng_state.pth")
-        with pytest.raises(LayoutMismatch, match=f"random state of rank 0: {part}: is no state"):
+        with pytest.raises(LayoutMismatch, match=f"random state of rank 0: {part}: is not a .*state"):
             start(folder, stack_of(*fresh()))
 
 

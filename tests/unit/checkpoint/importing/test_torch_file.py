@@ -125,7 +125,7 @@ def test_B19_what_is_no_plain_data_is_refused_by_name(tmp_path: Path, value: Any
 
 def test_a_file_of_an_older_torch_and_a_torchscript_are_refused_with_the_remedy(tmp_path: Path) -> None:
     torch.save({"a": torch.ones(2)}, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
-    with pytest.raises(Refused, match=r"since 1\.6(.|\n)*torch\.save\("):
+    with pytest.raises(Refused, match=r"torch 1\.6(.|\n)*torch\.save\("):
         read_torch_file(str(tmp_path / "old.pt"))
     script = torch_zip(tmp_path / "script.pt", b"\x80\x02}.", {"a/constants.pkl": b"\x80\x02)."})
     with pytest.raises(Refused, match="TorchScript"):
