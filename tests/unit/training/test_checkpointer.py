@@ -6,6 +6,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -56,6 +57,7 @@ class Half:
         self.startup = Startup("run", resolve(interval, "auto", {"log_to": None}), stack, data, CPU, SystemClock(), {"align": 1.0})
         self.startup._sheet = self.startup._fact_sheet(Plan(generation=2, step=step, source=source))  # type: ignore[arg-type]
         self.startup.exchange, self.startup.link = Exchange(CPU), self.agent.link
+        self.startup.start = SimpleNamespace(nodes=SimpleNamespace(groups=[(0,)]))  # type: ignore[assignment]
         self.startup.reattach = self._reattach  # type: ignore[method-assign]
         self.second: AgentEnd | None = None
         self.plan = Plan(generation=2, step=step, source=source)  # type: ignore[arg-type]

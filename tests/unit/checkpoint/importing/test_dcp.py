@@ -148,7 +148,7 @@ def test_B39_files_outside_the_folder_are_not_read(folder: Path, name: str) -> N
             info.relative_path = name
 
     change(folder, act)
-    with pytest.raises(Refused, match="files outside it"):
+    with pytest.raises(Refused, match=r"files outside it|outside of the folder"):
         read_dcp(str(folder))
 
 

@@ -85,7 +85,7 @@ def test_B39_an_index_that_names_files_outside_is_refused(tmp_path: Path, name: 
     save_file({"a": torch.zeros(1)}, tmp_path / "outside.safetensors")
     os.symlink("../outside.safetensors", folder / "link.safetensors")
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": name}}))
-    with pytest.raises((Refused, NoCheckpoint), match=r"files outside it|no such file"):
+    with pytest.raises((Refused, NoCheckpoint), match=r"files outside it|outside of the folder|no such file"):
         read_shards(str(folder))
 
 
