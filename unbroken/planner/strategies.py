@@ -91,7 +91,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
 
 def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots | None:
     """Snapshot at the best interval for the stall alone, and write rarely, because snapshots are skipped during a write."""
-    if strategy.name == "full" or scenario.interval_s:
+    if strategy.name in ("full", *NEED_REPLICAS) or scenario.interval_s:  # async and shadow do not resume from snapshots
         return None
     steps = max(1, round(best_interval_s(scenario.failures_per_s, scenario.stall_s) / scenario.step_s))
     lose_at_most_s = min(_MAX_LOSS_S, _SNAPSHOTS_PER_WRITE * strategy.interval_s)

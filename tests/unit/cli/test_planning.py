@@ -41,7 +41,10 @@ def test_the_recommended_command_line_is_accepted(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_variant_with_memory_snapshots_is_accepted_and_writes_less(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = ask("plan --gpus 16384 --set step_s=2 --set stall_s=0.1 --set write_s=100")
+    question = "plan --gpus 16384 --set step_s=2 --set stall_s=0.1 --set write_s=100"
+    with_replicas = ask(question)
+    assert (with_replicas["recommended"], with_replicas["memory_snapshots"]) == ("async", None)
+    plan = ask(f"{question} --set replicas=1")
     for variable in shlex.split(plan["memory_snapshots"]["command"].split(" unbroken run ")[0]):
         monkeypatch.setenv(*variable.split("="))
     config = configure(None, None, {})
