@@ -16,7 +16,7 @@ from unbroken.core.records import MAIN_LINEAGE
 def command(
     directory: DirArgument,
     *,
-    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a page with a timeline.")] = None,
+    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a page with the loss curve and a timeline.")] = None,
     price: planning.PriceOption = None,
     budget: planning.BudgetOption = None,
     total_steps: planning.TotalStepsOption = None,
@@ -28,27 +28,24 @@ def command(
     DIR is a run folder, or the --log-dir of a script that only uses the launcher.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.planner import pages
-        from unbroken.planner.budget import cost_of
-        from unbroken.planner.launches import ledger_of, read_launches
-        from unbroken.planner.ledger import read_ledger
-        from unbroken.store.paths import RUN
+        from unbroken.checkpoint.reference import chosen_lineage
+        from unbroken.planner import summaries
+        from unbroken.web.reports import report_page
+        from unbroken.web.watcher import Options, read_history
 
         per_hour, limit = planning.price_and_budget(price, budget)
-        if not Path(directory, RUN).expanduser().exists() and (launches := read_launches(directory)):
-            ledger = ledger_of(launches)
-        else:
-            with planning.opened(directory, lineage) as repository:
-                ledger = read_ledger(repository)
-        cost = None if per_hour is None else cost_of(ledger, per_hour, limit, total_steps)
+        folder, lineage = chosen_lineage(directory, lineage)
+        options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps)
+        history = read_history(folder, options, with_metrics=html is not None)
+        ledger, cost = history.ledger, history.cost
         if html is not None:
-            html.write_text(pages.report_page(directory, ledger, cost), encoding="utf-8", errors="replace")
+            html.write_text(report_page(directory, history), encoding="utf-8")
             say(f"wrote {html}")
         if as_json:
             print_json({name: value for name, value in asdict(ledger).items() if name != "timeline"} | {"cost": cost})
             return
         console().print(styled(ledger.summary(), "bold"))
-        planning.print_rows(pages.cause_rows(ledger, cost))
-        planning.print_rows(pages.incident_rows(ledger))
-        if lines := [*(pages.cost_lines(cost) if cost else []), *ledger.notes]:
+        planning.print_rows(summaries.cause_rows(ledger, cost))
+        planning.print_rows(summaries.incident_rows(ledger))
+        if lines := [*(summaries.cost_lines(cost) if cost else []), *ledger.notes]:
             console().print("", *lines, sep="\n")

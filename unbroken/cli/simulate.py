@@ -94,8 +94,9 @@ def _sweep(
     html: Path,
     as_json: bool,
 ) -> None:
-    from unbroken.planner.pages import sweep_page, sweep_rows
     from unbroken.planner.policies import NEED_REPLICAS, POLICIES
+    from unbroken.planner.summaries import sweep_rows
+    from unbroken.web.reports import sweep_page
 
     has_replicas = all(scenario.replicas > 1 for scenario in scenarios.values())
     policies = [policy.lower()] if policy else [one for one in POLICIES if has_replicas or one not in NEED_REPLICAS]
@@ -121,7 +122,7 @@ def _print_trace(trace: TraceSummary) -> None:
 
 
 def _print_result(result: Simulation) -> None:
-    from unbroken.planner.pages import policy_label
+    from unbroken.planner.summaries import policy_label
 
     out, (low, high) = console(), result.ci95
     interval = f" (95% interval {low:.2%} to {high:.2%}, {result.replications} replications)" if result.replications > 1 else ""

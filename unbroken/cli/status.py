@@ -85,7 +85,7 @@ def _cost(repository: Repository, price: Money, budget: Money | None, total_step
 
 
 def _print_cost(cost: Cost) -> None:
-    from unbroken.planner.pages import cost_lines
+    from unbroken.planner.summaries import cost_lines
 
     console().print("", *(styled(line, "bold red") if line.startswith("Warning") else line for line in cost_lines(cost)), sep="\n")
 

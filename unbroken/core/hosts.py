@@ -20,6 +20,8 @@ NODE_TIMEOUT_VARIABLE = "UNBROKEN_NODE_TIMEOUT_S"
 TLS_VARIABLE = "UNBROKEN_PEER_TLS"
 """Names the folder with the certificates for transfers between nodes."""
 
+DASHBOARD_TOKEN_VARIABLE = "UNBROKEN_DASHBOARD_TOKEN"
+
 UNDECIDED_SUFFIX = ".undecided"
 """While the launch file with this suffix exists, it is not known whether this Slurm task is a job of its own."""
 
@@ -73,6 +75,14 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def dashboard_token(host: str) -> str | None:
+    """Return the token of a dashboard that listens on `host`. Raises ValueError if there is none and the address is not loopback."""
+    token = environment(DASHBOARD_TOKEN_VARIABLE)
+    if not token and not is_loopback(host):
+        raise ValueError(f"a dashboard on {host!r} can be reached from other hosts: set {DASHBOARD_TOKEN_VARIABLE} to a long random text")
+    return token or None
 
 
 def own_addresses(host: str) -> list[str]:

@@ -10,7 +10,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.vector_clock import ClockEntry
 from unbroken.planner.status import read_status
 from unbroken.planner.timeline import to_unix
-from unbroken.store.logs.lease import read_lease
+from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import name_of
 
@@ -26,10 +26,15 @@ def read_clocks(repository: Repository) -> dict[str, list[ClockEntry]]:
     if status.generation is not None:
         clocks["journal"].append(ClockEntry(0, status.ranks - 1, status.generation, status.step))
     if lease is not None and status.state != "dead":
-        with contextlib.suppress(msgspec.ValidationError):
-            live = msgspec.convert(lease.status.get("clocks", {}), dict[str, list[ClockEntry]])
-            clocks |= {name: live.get(name, []) for name in ("memory", "peer")}
+        clocks |= {name: memory_clock(lease, name) for name in ("memory", "peer")}
     for commit in repository.visible(lossy=True)[-1:]:
         sizes = (one.world_size for one in repository.log.state.generations if one.number == commit.generation)
         clocks["checkpoint"] += [ClockEntry(0, size - 1, commit.generation, commit.step) for size in sizes]
     return clocks
+
+
+def memory_clock(lease: LeaseRecord, tier: str) -> list[ClockEntry]:
+    """Return the positions of the snapshots in "memory" or on a "peer", as the coordinator last published them."""
+    with contextlib.suppress(msgspec.ValidationError):
+        return msgspec.convert(lease.status.get("clocks", {}), dict[str, list[ClockEntry]]).get(tier, [])
+    return []

@@ -19,6 +19,7 @@ from unbroken.core.os import current_pid, process_age_s
 from unbroken.core.ports import Clock
 from unbroken.core.records import EventRecord, Generation
 from unbroken.planner.ledger import Ledger, account
+from unbroken.planner.status import State, Status
 from unbroken.planner.timeline import Attempt, to_unix
 
 FOLDER = "launches"
@@ -118,6 +119,20 @@ def read_launches(log_dir: str) -> list[Launch]:
 def ledger_of(launches: Iterable[Launch]) -> Ledger:
     """Account for consecutive launches. All time in which workers ran counts as productive."""
     return account([attempt for launch in launches for attempt in _attempts(launch)], [UPPER_BOUND], per_step=False)
+
+
+def launch_status(launch: Launch, now_s: float) -> Status:
+    """Return the state of a launch that started workers, at the Unix time `now_s`."""
+    last = launch.rounds[-1]
+    state: State
+    if launch.exit_code is None:
+        is_live = now_s - last.ended_s < 3 * SAVE_INTERVAL_S
+        state, detail = ("running", f"start {len(launch.rounds)}") if is_live else ("dead", "its launcher no longer reports")
+    elif launch.signal or launch.exit_code == 0:
+        state, detail = "stopped", f"stopped by {launch.signal}" if launch.signal else "the script ended"
+    else:
+        state, detail = "dead", f"its launcher ended with exit code {launch.exit_code}"
+    return Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes)
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:

@@ -17,7 +17,7 @@ from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
-from unbroken.planner.timeline import Attempt, has_steps, read_attempts, to_utc
+from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, to_utc
 from unbroken.store.repository import Repository
 
 CAUSES = {
@@ -102,7 +102,14 @@ def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
     Raises:
         NoCheckpoint: If no training is recorded in that period.
     """
-    attempts, notes = read_attempts(repository, since_s)
+    reader = AttemptReader(repository, since_s)
+    reader.read()
+    return ledger_from(repository, reader)
+
+
+def ledger_from(repository: Repository, reader: AttemptReader) -> Ledger:
+    """Account for what a reader has read so far. Raises NoCheckpoint if that includes no training."""
+    attempts, notes = reader.attempts(), reader.notes()
     if not attempts:
         raise NoCheckpoint(" ".join(["No training is recorded here yet.", *notes]))
     return account(attempts, notes, per_step=has_steps(repository))
@@ -304,7 +311,9 @@ def _end_s(attempt: Attempt) -> float:
 
 
 def _by_step(seconds: Mapping[int, float], steps: NDArray[np.int64]) -> NDArray[np.float64]:
-    return np.fromiter((seconds.get(step, 0.0) for step in steps.tolist()), float, len(steps))
+    found, wanted = np.zeros(len(steps)), np.isin(steps, list(seconds))
+    found[wanted] = [seconds[step] for step in steps[wanted].tolist()]
+    return found
 
 
 def _local_median(values: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -56,7 +56,9 @@ class _Progress(Struct):
     hosts: list[str] = []
 
 
-def read_status(repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None = None) -> Status:
+def read_status(
+    repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None = None, attempt: Attempt | None = None
+) -> Status:
     """Combine the commit log, the newest journal and the writer's lease.
 
     Args:
@@ -64,14 +66,16 @@ def read_status(repository: Repository, lease: LeaseRecord | None, now_s: float,
         lease: The lease's record, or None if it is free.
         now_s: Unix time. A writer on another host counts as alive until its lease expires.
         total_steps: Overrides the length that the run recorded.
+        attempt: The newest generation's journal, if the caller has already read it.
     """
     generation, is_live = newest_generation(repository.log.state), lease is not None and _is_live(lease, now_s)
     if generation is None:
         return Status(state="running" if is_live else "stopped", detail="nothing has been recorded yet", step=0)
-    attempt = Attempt(generation)
-    head, tail = read_ends(repository.tier, repository.lineage, generation.number)
-    for record in [*(record for record in head if not isinstance(record, StepRecord)), *tail]:
-        attempt.add(record)
+    if attempt is None:
+        attempt = Attempt(generation)
+        head, tail = read_ends(repository.tier, repository.lineage, generation.number)
+        for record in [*(record for record in head if not isinstance(record, StepRecord)), *tail]:
+            attempt.add(record)
     progress = _progress(lease, generation.number)
     durable = max((commit.step for commit in repository.visible()), default=None)
     step = max(attempt.last_step, progress.last_applied or 0, durable or 0)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import copy
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from msgspec import structs
@@ -21,7 +22,7 @@ from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
 from unbroken.store import paths
-from unbroken.store.logs.journal import read_journal
+from unbroken.store.logs.journal import JournalTail
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_bounded, unseal
 
@@ -103,8 +104,8 @@ def has_steps(repository: Repository) -> bool:
     return "units" in repository.facts.options
 
 
-def entries_of(repository: Repository, generation: int) -> Iterator[LogEntry]:
-    """Yield the readable log entries from the one that opened a generation to the next such entry. Finds the first by bisection."""
+def entries_of(repository: Repository, generation: int, first: int | None = None) -> Iterator[LogEntry]:
+    """Yield a generation's readable log entries, from number `first` or from the one that opened it, which is found by bisection."""
 
     def entries_from(first: int) -> Iterator[tuple[int, LogEntry]]:
         for number in range(first, repository.log.head + 1):
@@ -113,7 +114,8 @@ def entries_of(repository: Repository, generation: int) -> Iterator[LogEntry]:
                 entry = unseal("log", read_bounded(repository.tier, path), LogEntry, path)
                 yield max((one.number for one in entry.lineage), default=-1), entry
 
-    first = bisect.bisect_left(range(repository.log.head + 1), generation, key=lambda n: next(entries_from(n), (generation,))[0])
+    if first is None:
+        first = bisect.bisect_left(range(repository.log.head + 1), generation, key=lambda n: next(entries_from(n), (generation,))[0])
     for newest, entry in entries_from(first):
         if newest != generation:
             return
@@ -122,37 +124,113 @@ def entries_of(repository: Repository, generation: int) -> Iterator[LogEntry]:
 
 def read_attempts(repository: Repository, since_s: float = 0.0) -> tuple[list[Attempt], list[str]]:
     """Read the generations opened from Unix time `since_s` on. Also returns a note for everything that could not be read."""
-    attempts: list[Attempt] = []
-    offsets_s: dict[str, float] = {}
-    notes = (
-        [] if has_steps(repository) else ["This folder records checkpoints but not steps. Time between checkpoints counts as productive."]
-    )
-    for generation in repository.log.state.generations:
-        entries = entries_of(repository, generation.number)
-        opening = next(entries, None)
+    reader = AttemptReader(repository, since_s)
+    reader.read()
+    return reader.attempts(), reader.notes()
+
+
+@dataclass
+class _Journal:
+    """The position in one generation's records. `commits` has Unix times by step, and stands in while the journal has no steps."""
+
+    attempt: Attempt
+    tail: JournalTail
+    opening: LogEntry
+    last_entry: int = 0
+    commits: dict[int, float] = field(default_factory=dict)
+
+
+class AttemptReader:
+    """Follows a run that may still be written. Each journal line is read once.
+
+    Args:
+        repository: The run. Refresh it before `read` to see new generations.
+        since_s: Generations opened before this Unix time are left out.
+        observe: Called with the generation's number and each record.
+    """
+
+    def __init__(self, repository: Repository, since_s: float = 0.0, observe: Callable[[int, Record], None] | None = None) -> None:
+        self._repository, self._since_s, self._observe = repository, since_s, observe
+        self._journals: dict[int, _Journal] = {}
+        self._finished: set[int] = set()
+        self._offsets_s: dict[str, float] = {}
+        self._notes: dict[int, str] = {}
+
+    def read(self) -> bool:
+        """Read the new records. Returns True if there were any."""
+        generations, has_news = self._repository.log.state.generations, False
+        for generation in generations:
+            if generation.number not in self._finished:
+                journal = self._journals.get(generation.number)
+                has_news |= self._follow(journal) if journal else self._open(generation)
+        self._finished.update(one.number for one in generations[:-2])  # a journal's last lines can be written after the next one's first
+        return has_news
+
+    def journals(self) -> dict[int, Attempt]:
+        """Return what each generation's own journal holds so far. The next `read` changes these objects."""
+        return {number: journal.attempt for number, journal in self._journals.items()}
+
+    def attempts(self) -> list[Attempt]:
+        """Return the generations that trained, with those that continued without a restart joined to their predecessor."""
+        attempts: list[Attempt] = []
+        newest, is_copy = max(self._journals, default=None), False
+        for number, journal in sorted(self._journals.items()):
+            attempt = journal.attempt
+            if not attempt.steps:
+                ends_s = array("d", (unix_s - attempt.offset_s for unix_s in journal.commits.values()))
+                attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
+            if "continued" in attempt.events and attempts:
+                attempts[-1], is_copy = attempts[-1] if is_copy else _copy(attempts[-1]), True
+                _extend(attempts[-1], attempt)
+            elif attempt.steps or "start" in attempt.events or (number == newest and "recovery" in attempt.events):
+                attempts.append(attempt)  # branching and maintenance also open generations
+                is_copy = False
+        return attempts
+
+    def notes(self) -> list[str]:
+        """Describe everything that could not be read."""
+        no_steps = "This folder records checkpoints but not steps. Time between checkpoints counts as productive."
+        return [*([] if has_steps(self._repository) else [no_steps]), *self._notes.values()]
+
+    def _open(self, generation: Generation) -> bool:
+        repository, number = self._repository, generation.number
+        opening = next(entries_of(repository, number), None)
         if opening is None:
-            notes.append(f"Generation {generation.number} is left out because its log entry cannot be read.")
-        if opening is None or to_unix(opening.time) < since_s:
-            continue
-        attempt = Attempt(generation)
+            self._notes[number] = f"Generation {number} is left out because its log entry cannot be read."
+        if opening is None or to_unix(opening.time) < self._since_s:
+            return False
+        tail = JournalTail(repository.tier, repository.lineage, number, generation.nonce)
+        self._journals[number] = _Journal(Attempt(generation), tail, opening)
+        self._follow(self._journals[number])
+        return True
+
+    def _follow(self, journal: _Journal) -> bool:
+        attempt, has_news = journal.attempt, False
+        number, begin_s = attempt.generation.number, attempt.begin_s
         try:
-            for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+            for line in journal.tail.read():
                 attempt.add(line.record)
+                has_news = True
+                if self._observe is not None:
+                    self._observe(number, line.record)
         except Damaged as error:
-            notes.append(f"Later steps of this journal are left out: {error}.")
-        offset_s, boot = to_unix(opening.time) - attempt.begin_s, opening.writer.boot_id
-        if abs(offsets_s.get(boot, math.inf) - offset_s) > _SAME_CLOCK_S:
-            offsets_s[boot] = offset_s
-        attempt.offset_s = offsets_s[boot]
-        for entry in () if attempt.steps else entries:
-            if isinstance(entry.entry, CommitEntry) and entry.entry.step > attempt.last_step:
-                attempt.steps.append(entry.entry.step)
-                attempt.ends_s.append(to_unix(entry.time) - attempt.offset_s)
-        if "continued" in attempt.events and attempts:
-            _extend(attempts[-1], attempt)
-        elif attempt.steps or "start" in attempt.events:  # branching and maintenance also open generations
-            attempts.append(attempt)
-    return attempts, notes
+            self._notes[number] = f"Later steps of this journal are left out: {error}."
+        if not attempt.offset_s or attempt.begin_s != begin_s:
+            offset_s, boot = to_unix(journal.opening.time) - attempt.begin_s, journal.opening.writer.boot_id
+            if abs(self._offsets_s.get(boot, math.inf) - offset_s) <= _SAME_CLOCK_S:
+                offset_s = self._offsets_s[boot]
+            elif attempt.begin_s:  # otherwise the first line has not been written yet
+                self._offsets_s[boot] = offset_s
+            attempt.offset_s = offset_s
+        for entry in () if attempt.steps else entries_of(self._repository, number, max(journal.last_entry, journal.opening.n) + 1):
+            journal.last_entry = entry.n
+            if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(reversed(journal.commits), attempt.last_step):
+                journal.commits[entry.entry.step], has_news = to_unix(entry.time), True
+        return has_news
+
+
+def _copy(attempt: Attempt) -> Attempt:
+    return Attempt(**{name: copy.copy(value) for name, value in vars(attempt).items()})
 
 
 def _extend(attempt: Attempt, continuation: Attempt) -> None:

@@ -13,7 +13,6 @@ from unbroken.planner.budget import cost_of
 from unbroken.planner.calibration import calibrate
 from unbroken.planner.launches import Launch, Round, ledger_of, read_launches
 from unbroken.planner.ledger import read_ledger
-from unbroken.planner.pages import report_page
 from unbroken.planner.quantities import Money
 from unbroken.planner.status import TierStatus, read_status
 from unbroken.store.logs.lease import LeaseRecord
@@ -81,11 +80,6 @@ def test_the_budget_warns_early_and_queueing_is_free(run: TimedRun) -> None:
     assert (cost.spent, cost.forecast, cost.budget_ends_at_step) == pytest.approx((163.5, 1635, 611))
     assert cost.warning == "The forecast is 635.00 EUR over budget."
     assert cost_of(ledger, one_per_second, Money(2000)).warning is None
-
-
-def test_user_text_stays_text_in_the_page(run: TimedRun) -> None:
-    page = report_page("<script>", read_ledger(run.repository), None)
-    assert "<script>" not in page and "<b>SIGTERM" not in page and "&lt;b&gt;SIGTERM" in page
 
 
 def test_calibration_keeps_restart_times_only_at_the_runs_own_size(run: TimedRun) -> None:

@@ -88,6 +88,7 @@ class Reviewer:
             link_faults=findings[""],
             rank_times={rank: times for report in reports for rank, times in report.rank_times.items()},
             links={report.node: report.links for report in reports},
+            ranks={report.node: report.ranks for report in reports},
         )
         for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
             write_json(self._directory / name, record)

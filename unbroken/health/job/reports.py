@@ -63,6 +63,7 @@ class JobHealth(Struct, frozen=True):
         silent: The indexes of the nodes whose monitor does not report.
         link_faults: Bad links for which neither end can be blamed.
         links: The links to each node.
+        ranks: The ranks of each node that reports.
         drains: The standing drain requests. `read_health` adds them.
     """
 
@@ -73,6 +74,7 @@ class JobHealth(Struct, frozen=True):
     rank_times: dict[int, RankTimes] = {}
     links: dict[str, list[Link]] = {}
     drains: list[Drain] = []
+    ranks: dict[str, tuple[int, ...]] = {}
 
 
 def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:

@@ -1,0 +1,62 @@
+"""`unbroken dashboard`: a web page and Prometheus metrics for a live or finished run."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from unbroken.cli import planning
+from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say
+from unbroken.core.errors import NoCheckpoint
+from unbroken.core.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
+from unbroken.core.intervals import to_seconds
+from unbroken.core.os import die_with_parent, yield_to_others
+from unbroken.core.ports import SystemClock
+from unbroken.core.records import MAIN_LINEAGE
+
+HostOption = Annotated[
+    str, typer.Option(metavar="ADDRESS", help=f"Address to listen on. Any but loopback needs a token in {DASHBOARD_TOKEN_VARIABLE}.")
+]
+StallOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="Report a stall after this long without a step. Default: 5 minutes, or 20 steps.")
+]
+
+
+def command(
+    directory: DirArgument,
+    *,
+    port: Annotated[int, typer.Option(min=0, max=65535, metavar="P", help="Port to listen on. 0 takes a free one.")] = 8470,
+    host: HostOption = "127.0.0.1",
+    stall_after: StallOption = None,
+    price: planning.PriceOption = None,
+    budget: planning.BudgetOption = None,
+    total_steps: planning.TotalStepsOption = None,
+    lineage: LineageOption = MAIN_LINEAGE,
+    in_launcher: Annotated[bool, typer.Option("--in-launcher", hidden=True)] = False,
+) -> None:
+    """Serve a read-only page that shows whether a run needs attention, and Prometheus metrics at /metrics.
+
+    DIR is a run folder, or the --log-dir of a script that only uses the launcher.
+    """
+    if in_launcher:
+        die_with_parent()
+        yield_to_others()
+    with errors_as_exit_codes(as_json=False):
+        from unbroken.checkpoint.reference import chosen_lineage
+        from unbroken.web.server import listen, serve
+        from unbroken.web.watcher import Options, Watcher
+
+        token, clock = dashboard_token(host), SystemClock()
+        folder, lineage = chosen_lineage(directory, lineage)
+        per_hour, limit = planning.price_and_budget(price, budget)
+        stall_s = None if stall_after is None else planning.parsed("--stall-after", stall_after, to_seconds)
+        options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps, stall_after_s=stall_s)
+        watcher = Watcher(folder, options, clock)
+        try:
+            watcher.update(with_history=False)
+        except NoCheckpoint as error:
+            say(f"{error}. Waiting for a run to start there.")
+        with listen(host, port) as listener:
+            say(f"the dashboard is at http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/")
+            serve(watcher, listener, token, clock)

@@ -1,0 +1,55 @@
+"""Tables and sentences about a ledger, its cost and a sweep, for the terminal and for HTML pages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from unbroken.planner.budget import Cost
+from unbroken.planner.ledger import CAUSES, Ledger
+from unbroken.planner.quantities import Money, duration
+from unbroken.planner.simulator import Simulation
+
+Rows = list[list[str]]
+"""A table whose first row is the header."""
+
+
+def cause_rows(ledger: Ledger, cost: Cost | None) -> Rows:
+    """Tabulate the lost time, largest cause first."""
+    rows = [["lost to", "time", "share", *(["cost"] if cost else []), ""]]
+    for cause, seconds in sorted(ledger.lost_s.items(), key=lambda item: -item[1]):
+        money = [str(Money(cost.lost[cause], cost.currency))] if cost else []
+        if seconds:
+            rows.append([cause, duration(seconds), f"{seconds / ledger.wall_s:.1%}", *money, CAUSES[cause]])
+    return rows
+
+
+def incident_rows(ledger: Ledger) -> Rows:
+    """Tabulate the incidents."""
+    rows = [["time (UTC)", "step", "resumed", "outage", "lost", "incident"]]
+    for one in ledger.incidents:
+        times = map(duration, (one.outage_s, sum(one.lost_s.values())))
+        rows.append([one.time[:19].replace("T", " "), str(one.step), str(one.resumed_step), *times, f"{one.kind}, {one.detail}"])
+    return rows
+
+
+def cost_lines(cost: Cost) -> list[str]:
+    """Describe the spending and the forecast."""
+    lines = [f"Spent {Money(cost.spent, cost.currency)}, of which {Money(sum(cost.lost.values()), cost.currency)} on lost time."]
+    if cost.forecast is not None:
+        lines.append(f"Forecast for the whole run: {Money(cost.forecast, cost.currency)}.")
+    elif cost.budget is not None:
+        lines.append("The length of the run is not recorded. Pass --total-steps for a forecast.")
+    if cost.budget_ends_at_step is not None:
+        lines.append(f"The budget lasts until step {cost.budget_ends_at_step:,}.")
+    return [*lines, f"Warning: {cost.warning}"] if cost.warning else lines
+
+
+def policy_label(results: Sequence[Simulation]) -> str:
+    """Return the name of the results' policy, marked if it cannot be run for one of their jobs."""
+    return results[0].policy + " (model only)" * any(result.model_only for result in results)
+
+
+def sweep_rows(name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]) -> Rows:
+    """Tabulate the ETTR of each policy at each value of the input `name`."""
+    body = [[value, *(f"{series[index].ettr:.1%}" for series in results.values())] for index, value in enumerate(values)]
+    return [[name, *map(policy_label, results.values())], *body]

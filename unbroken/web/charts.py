@@ -1,0 +1,148 @@
+"""SVG charts. Positions are percentages, so a chart fits any width without a script and its text keeps its size."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from unbroken.planner.ledger import COLUMNS, Incident, Ledger
+from unbroken.planner.quantities import duration
+from unbroken.web.markup import Child, Html, tag
+from unbroken.web.series import Curve, Points, spread
+
+_SIZE = 1000
+"""The width and height of the coordinate system that is stretched over a plot."""
+_COLUMNS = 400
+_MAX_MARKERS = 100
+
+
+@dataclass(frozen=True)
+class Axis:
+    """A linear range."""
+
+    low: float
+    high: float
+
+    @classmethod
+    def around(cls, values: NDArray[np.float64], margin: float = 0.0) -> Axis:
+        """Return a range that has a width and contains the values."""
+        low, high = float(values.min()), float(values.max())
+        is_flat = high - low <= max(1e-300, 1e-9 * abs(high))
+        pad = max(abs(high) * 0.05, 1e-9) if is_flat else (high - low) * margin
+        return cls(low - pad, high + pad)
+
+    def share(self, values: ArrayLike) -> NDArray[np.float64]:
+        """Map the range to 0..1."""
+        return (np.asarray(values, float) - self.low) / (self.high - self.low)
+
+    def ticks(self, most: int, *, whole: bool = False) -> dict[float, str]:
+        """Return the labels of round values, by position."""
+        power = 10.0 ** math.floor(math.log10((self.high - self.low) / most))
+        gap = max(whole, next(power * factor for factor in (1, 2, 5, 10, 20) if self.high - self.low <= power * factor * most))
+        values = [index * gap for index in range(math.ceil(self.low / gap), math.floor(self.high / gap) + 1)]
+        return {float(self.share(value)): _short(value) if whole else f"{value:.6g}" for value in values}
+
+
+def plot(
+    label: str,
+    x_ticks: Mapping[float, str],
+    y_ticks: Mapping[float, str],
+    shapes: Child,
+    marks: Child = None,
+    *,
+    kind: str = "",
+    readout: Sequence[tuple[float, str]] = (),
+) -> Html:
+    """Return a chart.
+
+    Args:
+        label: The description for screen readers.
+        x_ticks: Labels by position from 0 to 1, and `y_ticks` likewise.
+        shapes: Elements whose coordinates come from `coordinates`. They are stretched over the plot.
+        marks: Elements that keep their size. Their coordinates come from `percent`.
+        kind: A class for the style sheet.
+        readout: The text that the dashboard shows while the pointer is near each position.
+    """
+    axes = [tag("text", "", text, x=percent(at), y="100%", dy=18, text_anchor="middle") for at, text in x_ticks.items()]
+    for at, text in y_ticks.items():
+        y = percent(1 - at)
+        axes += [tag("line", "grid", x1=0, x2="100%", y1=y, y2=y), tag("text", "", text, x=-8, y=y, dy=4, text_anchor="end")]
+    stretched = tag("svg", "", shapes, viewBox=f"0 0 {_SIZE} {_SIZE}", preserveAspectRatio="none")
+    data = json.dumps([(round(at, 4), text) for at, text in readout], separators=(",", ":")) if readout else None
+    return tag("figure", kind, tag("svg", "", axes, stretched, marks, role="img", aria_label=label, data_readout=data))
+
+
+def percent(share: ArrayLike) -> str:
+    """Format a position for an element that is not stretched."""
+    return f"{np.asarray(share).item():.2%}"
+
+
+def coordinates(x: ArrayLike, y: ArrayLike) -> str:
+    """Format positions from 0 to 1, with y upwards, as the points of a polyline or polygon."""
+    return " ".join(f"{a:.1f},{b:.1f}" for a, b in zip(np.multiply(x, _SIZE).tolist(), (np.subtract(1, y) * _SIZE).tolist(), strict=True))
+
+
+def legend(keys: Iterable[tuple[str, str]]) -> Html:
+    """Return a legend of (colour class, text) pairs."""
+    return tag("div", "legend", (tag("span", "", tag("i", f"key {colour}"), text) for colour, text in keys))
+
+
+def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident], last_steps: int | None = None) -> Html | None:
+    """Draw a metric over the steps, with its incidents and rolled-back stretches. Dense points become a median in a min-max band."""
+    newest = max((part[-1, 0] for part in (curve.kept, *curve.discarded) if len(part)), default=0)
+    first = newest - last_steps if last_steps else -1
+    kept, *discarded = (part[part[:, 0] >= first] for part in (curve.kept, *curve.discarded[-_MAX_MARKERS:]))
+    if not len(everything := np.concatenate([kept, *discarded])):
+        return None
+    x = Axis(everything[:, 0].min(), max(newest, everything[:, 0].min() + 1))
+    y = Axis.around(everything[:, 1], 0.06)
+
+    def columns(points: Points) -> NDArray[np.float64]:
+        return points[spread(points[:, 1], np.floor(x.share(points[:, 0]) * _COLUMNS))]
+
+    def line(colour: str, points: Points) -> Html:
+        points = np.repeat(points, 2, axis=0) if len(points) == 1 else points  # a round cap then draws a dot
+        return tag("polyline", colour, points=coordinates(x.share(points[:, 0]), y.share(points[:, 1])))
+
+    shapes, readout = [line("discarded", columns(part)[1]) for part in discarded if len(part)], []
+    if len(kept):
+        low, middle, high = columns(kept)
+        at = x.share(middle[:, 0])
+        band = coordinates(np.append(at, at[::-1]), y.share(np.append(high[:, 1], low[::-1, 1])))
+        shapes = [tag("polygon", "band", points=band), *shapes, line("kept", middle)]
+        for share, (step, value), least, most in zip(at.tolist(), middle, low[:, 1], high[:, 1], strict=True):
+            readout.append((share, f"step {step:,.0f}: {value:.5g}" + (f" (nearby {least:.4g} to {most:.4g})" if least < most else "")))
+    marks = [_marker(min(1.0, float(x.share(one.step))), one) for one in incidents[-_MAX_MARKERS:] if one.step >= x.low - 1]
+    return plot(f"{name} by step", x.ticks(6, whole=True), y.ticks(5), shapes, marks, readout=readout)
+
+
+def timeline_chart(ledger: Ledger) -> Html:
+    """Draw the share of each cause over the wall time, with the incidents."""
+    tops = np.cumsum([ledger.timeline[name] for name in COLUMNS], axis=0)
+    edges = np.repeat(np.linspace(0, 1, tops.shape[1] + 1), 2)
+    shapes = []
+    for name, top in reversed(list(zip(COLUMNS, tops / np.maximum(tops[-1], 1e-12), strict=True))):
+        if any(ledger.timeline[name]):
+            heights = np.round(np.concatenate([[0], np.repeat(top, 2), [0]]), 3)
+            is_corner = np.concatenate([[True], heights[:-2] != heights[2:], [True]])
+            shapes.append(tag("polygon", f"area {name}", tag("title", "", name), points=coordinates(edges[is_corner], heights[is_corner])))
+    marks = [_marker(one.at_s / (ledger.wall_s or 1), one) for one in ledger.incidents[-_MAX_MARKERS:]]
+    ticks = {0.0: "start"} | {part / 3: duration(ledger.wall_s * part / 3) for part in (1, 2, 3)}
+    return plot("Share of the time by cause", ticks, {0: "0%", 1: "100%"}, shapes, marks, kind="timeline")
+
+
+def _marker(at: float, incident: Incident) -> Html:
+    x, hint = percent(max(0.0, at)), tag("title", "", f"step {incident.step:,}: {incident.kind}, {incident.detail}")
+    return tag("g", f"marker {incident.kind}", hint, tag("line", x1=x, x2=x, y1=-6, y2="100%"), tag("circle", cx=x, cy=-8, r=4))
+
+
+def _short(step: float) -> str:
+    for unit, suffix in ((1e6, "M"), (1e3, "k")):
+        if step >= unit and step % (unit / 10) == 0:
+            return f"{step / unit:g}{suffix}"
+    return f"{step:,.0f}"

@@ -1,0 +1,144 @@
+"""Decide whether a run needs a person, and say what to do. The decision is pure."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from unbroken.planner.formulas import HOUR_S
+from unbroken.planner.ledger import Ledger
+from unbroken.planner.quantities import duration
+from unbroken.planner.status import Status
+from unbroken.planner.timeline import to_unix
+from unbroken.web.view import Node, View
+
+Level = Literal["act", "watch"]
+
+KINDS: dict[str, Level] = {
+    "unreadable": "act",
+    "dead": "act",
+    "stalled": "act",
+    "crash_loop": "act",
+    "save_failed": "act",
+    "damaged": "act",
+    "node_failing": "act",
+    "recovering": "watch",
+    "stopped": "watch",
+    "frequent_failures": "watch",
+    "corruption": "watch",
+    "poisoned": "watch",
+    "diverged": "watch",
+    "copy_failed": "watch",
+    "node_suspect": "watch",
+    "link": "watch",
+    "budget": "watch",
+}
+"""Every kind of concern with its level, most urgent first."""
+
+STALE_S = 60.0
+REPEATED_FAILURES = 3
+_NODES_NAMED = 3
+
+
+class Concern(Struct, frozen=True):
+    """What is wrong, what to do about it, and the command for that, if there is one."""
+
+    kind: str
+    text: str
+    remedy: str = ""
+    command: str = ""
+
+    @property
+    def level(self) -> Level:
+        """Whether someone has to act now."""
+        return KINDS[self.kind]
+
+
+def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern]:
+    """Return the concerns about a run with these nodes at the Unix time `now_s`, most urgent first."""
+    found = list(_about_reading(view, now_s))
+    if view.status is not None:
+        found += [*_about_state(view, view.status), *_about_checkpoints(view)]
+        if view.status.state != "stopped":
+            found += _about_nodes(view, nodes)
+    if view.history is not None and view.is_live:
+        found += _about_failures(view, view.history.ledger)
+        if view.history.cost and view.history.cost.warning:
+            found.append(Concern("budget", view.history.cost.warning))
+    return sorted(found, key=lambda concern: list(KINDS).index(concern.kind))
+
+
+def _about_reading(view: View, now_s: float) -> Iterator[Concern]:
+    is_loading = view.history is None and view.status is not None and view.last_step_s is None
+    if view.error or (now_s - view.read_s > STALE_S and not is_loading):
+        text = f"The run folder cannot be read, so this page is {duration(max(0, now_s - view.read_s))} old."
+        yield Concern("unreadable", text, view.error or "Check the storage: a read has not returned.")
+
+
+def _about_state(view: View, status: Status) -> Iterator[Concern]:
+    idle_s = None if view.last_step_s is None else view.read_s - view.last_step_s
+    disk = status.tiers.get("disk")
+    restart = "Start the same command again." + (f" The newest checkpoint is of step {disk.step:,}." if disk else "")
+    if status.state == "dead":
+        since = "" if idle_s is None else f" Its last step was {duration(idle_s)} ago."
+        yield Concern("dead", f"The run is down: {status.detail}.{since}", restart)
+    elif view.is_live and idle_s is not None and idle_s > view.stall_threshold_s:
+        remedy = "Unless it is evaluating or compiling, check the job's output and restart it."
+        yield Concern("stalled", f"The run has not finished a step for {duration(idle_s)}.", remedy)
+    elif status.state == "recovering":
+        yield Concern("recovering", f"The run is recovering: {status.detail}.")
+    elif status.state == "stopped" and status.step < (status.total_steps or 0):
+        yield Concern("stopped", f"The run ended before its last step: {status.detail}.", restart)
+
+
+def _about_checkpoints(view: View) -> Iterator[Concern]:
+    for event in view.problems:
+        reason = event.facts.get("reason", "no reason was recorded")
+        if event.name == "save_failed":
+            remedy = "Until the storage works again, a loss of the whole job goes back to the last checkpoint."
+            yield Concern("save_failed", f"The checkpoint of step {event.step:,} failed: {reason}.", remedy)
+        elif event.name == "damaged":
+            text = f"A stored file was found damaged at step {event.step:,}: {event.facts.get('path')}: {reason}."
+            yield Concern("damaged", text, "See which checkpoints are affected:", shlex.join(["unbroken", "verify", view.directory]))
+        elif event.name == "poisoned":
+            yield Concern("poisoned", f"The snapshot of step {event.step:,} was rejected: {reason}.")
+        elif event.name == "diverged":
+            yield Concern("diverged", f"The run diverged at step {event.step:,}: {reason}.")
+        else:
+            yield Concern("copy_failed", f"The copy to {event.facts.get('to')} is failing: {reason}.")
+
+
+def _about_failures(view: View, ledger: Ledger) -> Iterator[Concern]:
+    recent = [failure for failure in ledger.failures if view.read_s - to_unix(failure.time) < HOUR_S]
+    last = recent[-REPEATED_FAILURES:]
+    if len(last) == REPEATED_FAILURES and view.status is not None:
+        furthest = max(failure.step for failure in last)
+        if len({failure.resumed_step for failure in last}) == 1 and view.status.step <= furthest:
+            text = f"The run has failed {len(last)} times in a row without getting past step {furthest:,}."
+            yield Concern("crash_loop", text, f"Read the job's output. The last cause was {last[-1].detail}.")
+        else:
+            yield Concern("frequent_failures", f"The run has recovered from {len(recent)} failures in the last hour.")
+    if ledger.corruptions and any(failure.kind == "rollback" and failure.detail.startswith("silent data") for failure in recent):
+        yield Concern("corruption", f"The run rolled back after {ledger.corruptions[-1]}.")
+
+
+def _about_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Concern]:
+    for state in ("failing", "suspect"):
+        if not (bad := [node for node in nodes if node.state == state and node.is_member]):
+            continue
+        first, others = bad[0], [node.name for node in bad[1 : _NODES_NAMED + 1]]
+        text = f"{first.name} is {state}" + "".join(f": {one.device}, {one.reason}" for one in first.reasons[:1]) + "."
+        if others:
+            more = len(bad) - 1 - len(others)
+            text += f" So {'is' if len(others) == 1 else 'are'} {', '.join(others)}{f' and {more:,} more' if more else ''}."
+        if first.drain is not None:
+            yield Concern(f"node_{state}", text, "Its drain was requested. The job moves when a spare is available.")
+        elif state == "failing" and view.is_live:
+            yield Concern("node_failing", text, "Move the job off it:", shlex.join(["unbroken", "drain", view.directory, first.name]))
+        else:
+            yield Concern(f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1]))
+    for fault in view.health.link_faults[:1] if view.health else ():
+        yield Concern("link", f"A link is degraded: {fault.device}, {fault.reason}.", fault.remedy)

@@ -1,0 +1,154 @@
+"""Everything that the pages and the metrics show about a run at one moment."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+from msgspec import Struct
+
+from unbroken.core.records import EventRecord
+from unbroken.core.vector_clock import ClockEntry
+from unbroken.health.job.reports import JobHealth
+from unbroken.health.network.links import Link
+from unbroken.health.records import Finding
+from unbroken.planner.budget import Cost
+from unbroken.planner.formulas import HOUR_S
+from unbroken.planner.ledger import Ledger
+from unbroken.planner.quantities import Money
+from unbroken.planner.status import Status
+from unbroken.web.series import Curve, Points, curve_of
+
+STALL_S = 300.0
+STALL_STEPS = 20
+NODE_STATES = ("failing", "suspect", "silent", "probation", "healthy", "unmonitored")
+"""Worst first."""
+
+
+class History(Struct, frozen=True, kw_only=True):
+    """What needs the whole journal. `curve_of` describes `survives_to` and `rolled_back`."""
+
+    ledger: Ledger
+    cost: Cost | None = None
+    series: dict[str, Points] = {}
+    survives_to: dict[int, int] = {}
+    rolled_back: frozenset[int] = frozenset()
+
+    def curve(self, name: str) -> Curve:
+        """Return the curve of a metric in `series`."""
+        return curve_of(self.series[name], self.survives_to, self.rolled_back)
+
+
+class Exposure(Struct, frozen=True):
+    """What the loss of a node would cost at most. `seconds` is the lost work plus the mean outage of the run's failures so far."""
+
+    tier: str | None
+    steps: int
+    seconds: float | None
+    money: Money | None
+
+
+class Node(Struct, frozen=True, kw_only=True):
+    """A node of the job, or a former one that is not healthy. `state` is one of `NODE_STATES`, and `drain` a drain request's reason."""
+
+    name: str
+    state: str
+    is_member: bool = True
+    reasons: tuple[Finding, ...] = ()
+    links: list[Link] = []
+    drain: str | None = None
+    exposure: Exposure | None = None
+
+
+class View(Struct, frozen=True, kw_only=True):
+    """A run as it was read at the Unix time `read_s`.
+
+    Attributes:
+        status: None until the folder holds a run.
+        error: Why the last attempt to read the folder failed. The other fields are then older.
+        last_step_s: The Unix time of the last progress, or a later time if that is not known. None if the run records no steps.
+        peer_clock: The positions of the snapshots in the memory of other nodes.
+        problems: The journal's events about checkpoints that failed or are damaged, unless a later success superseded them.
+    """
+
+    directory: str
+    read_s: float
+    status: Status | None = None
+    error: str | None = None
+    history: History | None = None
+    health: JobHealth | None = None
+    last_step_s: float | None = None
+    stall_after_s: float | None = None
+    peer_clock: list[ClockEntry] = []
+    problems: list[EventRecord] = []
+    price: Money | None = None
+
+    @property
+    def is_live(self) -> bool:
+        """True if the job's processes exist."""
+        return self.status is not None and self.status.state in ("running", "recovering")
+
+    @property
+    def step_s(self) -> float | None:
+        """The recent duration of a step, or its mean over the run."""
+        if self.status and self.status.steps_per_s:
+            return 1 / self.status.steps_per_s
+        ledger = self.history and self.history.ledger
+        return ledger.productive_s / ledger.steps if ledger and ledger.steps > 0 else None
+
+    @property
+    def stall_threshold_s(self) -> float:
+        """A live run is stalled after this long without a step."""
+        return self.stall_after_s or max(STALL_S, STALL_STEPS * (self.step_s or 0))
+
+    def snapshots(self) -> dict[str, int]:
+        """Return the newest step in "memory", on a "peer", on "disk" and in the "copy", for the tiers that have all ranks."""
+        if self.status is None:
+            return {}
+        steps = {name: tier.step for name, tier in self.status.tiers.items()}
+        if self.peer_clock and sum(entry.last_rank - entry.first_rank + 1 for entry in self.peer_clock) >= self.status.ranks:
+            steps["peer"] = min(self.status.step, *(entry.step for entry in self.peer_clock))
+        return {name: steps[name] for name in ("memory", "peer", "disk", "copy") if name in steps}
+
+    def nodes(self) -> list[Node]:
+        """Return the job's nodes in order, then the former ones."""
+        if self.status is None or not self.status.nodes:
+            return []
+        status, health = self.status, self.health or JobHealth(0)
+        per_node, outage_s = max(1, status.ranks // status.nodes), self._mean_outage_s()
+        drains, verdicts = {drain.node: drain.reason for drain in health.drains}, {one.node: one for one in health.nodes}
+
+        def node(name: str, state: str, first_rank: int | None) -> Node:
+            verdict = verdicts.get(name)
+            return Node(
+                name=name,
+                state=verdict.state if verdict else state,
+                is_member=first_rank is not None,
+                reasons=verdict.reasons if verdict else (),
+                links=health.links.get(name, []),
+                drain=drains.get(name),
+                exposure=self._exposure(status, first_rank, outage_s) if first_rank is not None and self.is_live else None,
+            )
+
+        if self.health is None:
+            names = status.hosts if status.nodes == len(status.hosts) == 1 else [f"node {index}" for index in range(status.nodes)]
+            return [node(name, "unmonitored", index * per_node) for index, name in enumerate(names)]
+        members = [(min(health.ranks.get(name, ()), default=index * per_node), name, "healthy") for index, name in enumerate(health.links)]
+        members += [(index * per_node, f"node {index}", "silent") for index in health.silent]
+        former = [name for name in verdicts | drains if name not in health.links]
+        return [*(node(name, state, rank) for rank, name, state in sorted(members)), *(node(name, "unmonitored", None) for name in former)]
+
+    def _mean_outage_s(self) -> float:
+        failures = self.history.ledger.failures if self.history else []
+        return fmean(failure.outage_s for failure in failures) if failures else 0.0
+
+    def _exposure(self, status: Status, rank: int, outage_s: float) -> Exposure | None:
+        if not status.tiers and self.last_step_s is None:  # the script keeps its own checkpoints
+            return None
+        sources = [(status.tiers["disk"].step, "disk")] if "disk" in status.tiers else []
+        sources += [(entry.step, "peer") for entry in self.peer_clock if entry.first_rank <= rank <= entry.last_rank]
+        step, tier = max(sources, default=(0, None))
+        steps = max(0, status.step - step)
+        seconds = None if self.step_s is None else steps * self.step_s + outage_s
+        price = self.price
+        money = Money(price.amount * status.ranks * seconds / HOUR_S, price.currency) if price and seconds is not None else None
+        return Exposure(tier, steps, seconds, money)

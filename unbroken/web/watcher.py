@@ -1,0 +1,189 @@
+"""Follow a run folder and produce views of it. Each journal line is read once, and nothing is written."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from unbroken.core.errors import NoCheckpoint, UnbrokenError
+from unbroken.core.log import logger
+from unbroken.core.ports import Clock
+from unbroken.core.records import MAIN_LINEAGE, EventRecord
+from unbroken.health.job.reports import read_health
+from unbroken.planner.budget import cost_of
+from unbroken.planner.clocks import memory_clock
+from unbroken.planner.launches import Launch, launch_status, ledger_of, read_launches
+from unbroken.planner.ledger import Ledger, ledger_from
+from unbroken.planner.quantities import Money
+from unbroken.planner.status import Status, read_status
+from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, to_unix
+from unbroken.store.logs.lease import read_lease
+from unbroken.store.logs.log import reach
+from unbroken.store.paths import RUN
+from unbroken.store.repository import Repository, naming
+from unbroken.store.tiers.choose import name_of, tier_at
+from unbroken.web.series import Metrics
+from unbroken.web.view import History, View
+
+POLL_S = 1.0
+MAX_BUSY_SHARE = 0.05
+"""The ledger of a long run is rebuilt so rarely that it takes this share of a core. A new generation or state rebuilds it at once."""
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """The command line's choices. `price` is per GPU-hour."""
+
+    lineage: str = MAIN_LINEAGE
+    price: Money | None = None
+    budget: Money | None = None
+    total_steps: int | None = None
+    stall_after_s: float | None = None
+
+
+class Watcher:
+    """Reads a run folder, or the log directory of a launcher. Any thread may read `view`, and one thread updates it."""
+
+    def __init__(self, directory: str, options: Options, clock: Clock) -> None:
+        self._directory, self._options, self._clock = directory, options, clock
+        self._tier = tier_at(directory)
+        self._run: _Run | None = None
+        shown = directory if options.lineage == MAIN_LINEAGE else f"{directory}@{options.lineage}"
+        self.view = self._empty = View(directory=shown, read_s=self._now_s(), price=options.price, stall_after_s=options.stall_after_s)
+
+    def update(self, *, with_history: bool = True) -> View:
+        """Read what is new.
+
+        Args:
+            with_history: If False, only the ends of the journal are read, which is fast at any length.
+
+        Raises:
+            NoCheckpoint: The folder is missing or empty.
+            UnbrokenError: The folder is not a run, or cannot be read.
+        """
+        folder, options = name_of(self._tier), self._options
+        if launches := _launches(folder):
+            now_s, history = self._now_s(), _priced(ledger_of(launches), options)
+            self.view = replace(self._empty, read_s=now_s, status=launch_status(launches[-1], now_s), history=history)
+            return self.view
+        with naming(folder):
+            if self._run is None or not self._run.repository.is_there():
+                self._run = None
+                self._run = _Run(Repository.open(self._tier, options.lineage), options, self._clock)
+            self.view = self._run.read(self._empty, with_history)
+        return self.view
+
+    def follow(self, stop: threading.Event) -> None:
+        """Update the view until `stop` is set. An error is shown in the view, and the next update is tried as usual."""
+        while not stop.is_set():
+            try:
+                self.update()
+            except NoCheckpoint:
+                self.view = replace(self._empty, read_s=self._now_s())
+            except Exception as error:  # noqa: BLE001  # otherwise the page would show an old state forever
+                text = f"{type(error).__name__}: {error}"
+                if text != self.view.error:
+                    logger.warning("Cannot read %s: %s", self._directory, text, exc_info=not isinstance(error, UnbrokenError | OSError))
+                self.view = replace(self.view, error=text)
+            stop.wait(POLL_S)
+
+    def _now_s(self) -> float:
+        return to_unix(self._clock.utc())
+
+
+class _Run:
+    """The position in the records of one open run."""
+
+    def __init__(self, repository: Repository, options: Options, clock: Clock) -> None:
+        self.repository, self._options, self._clock = repository, options, clock
+        self._metrics = Metrics()
+        self._reader = AttemptReader(repository, observe=self._metrics.observe)
+        self._history: History | None = None
+        self._has_news, self._due_s = False, -math.inf
+        self._phase: tuple[int | None, str] | None = None
+        self._progress: tuple[int | None, int, float] = None, -1, 0.0
+
+    def read(self, empty: View, with_history: bool) -> View:
+        repository, folder = self.repository, name_of(self.repository.tier)
+        if with_history:
+            self._has_news |= self._reader.read()  # the first time this may take long, so the present state is read after it
+        lease = read_lease(folder, repository.lineage)  # before the journal: a run that ends writes its last line, then frees the lease
+        repository.refresh()
+        if with_history:
+            self._has_news |= self._reader.read()
+        now_s, journals, generations = to_unix(self._clock.utc()), self._reader.journals(), repository.log.state.generations
+        newest = journals.get(generations[-1].number) if generations else None
+        status = read_status(repository, lease, now_s, self._options.total_steps, newest)
+        phase = status.generation, status.state
+        if self._has_news and (phase != self._phase or self._clock.monotonic() >= self._due_s):
+            began_s = self._clock.monotonic()
+            with contextlib.suppress(NoCheckpoint):  # the run is still starting
+                self._history = _history(repository, self._reader, self._metrics, self._options)
+            self._has_news, self._phase = False, phase
+            self._due_s = began_s + (self._clock.monotonic() - began_s) / MAX_BUSY_SHARE
+        return replace(
+            empty,
+            read_s=now_s,
+            status=status,
+            history=self._history,
+            health=read_health(folder, repository.lineage, now_s),
+            last_step_s=self._last_step_s(status, newest, now_s) if with_history and has_steps(repository) else None,
+            peer_clock=memory_clock(lease, "peer") if lease is not None and status.state != "dead" else [],
+            problems=_problems(newest.events.values(), status) if newest else [],
+        )
+
+    def _last_step_s(self, status: Status, newest: Attempt | None, now_s: float) -> float:
+        """Date the last progress by when it was first seen, which needs no common clock. The journal dates what came before that."""
+        if (status.generation, status.step) != self._progress[:2]:
+            is_first = self._progress[1] < 0
+            at_s = now_s
+            if newest is not None and newest.last_step == status.step and (is_first or status.state in ("stopped", "dead")):
+                at_s = min(now_s, (newest.ends_s[-1] if newest.steps else newest.begin_s) + newest.offset_s)
+            self._progress = status.generation, status.step, at_s
+        return self._progress[2]
+
+
+def read_history(directory: str, options: Options, *, with_metrics: bool) -> History:
+    """Read the whole history of a run folder or of a launcher's log directory, once.
+
+    Raises:
+        NoCheckpoint: No training is recorded.
+    """
+    tier = tier_at(directory)
+    if launches := _launches(name_of(tier)):
+        return _priced(ledger_of(launches), options)
+    with naming(name_of(tier)):
+        repository, metrics = Repository.open(tier, options.lineage), Metrics()
+        reader = AttemptReader(repository, observe=metrics.observe if with_metrics else None)
+        reader.read()
+        return _history(repository, reader, metrics, options)
+
+
+def _launches(folder: str) -> list[Launch]:
+    return [] if Path(folder, RUN).exists() else read_launches(folder)
+
+
+def _history(repository: Repository, reader: AttemptReader, metrics: Metrics, options: Options) -> History:
+    pairs = itertools.pairwise(sorted(reader.journals().items()))
+    return replace(
+        _priced(ledger_from(repository, reader), options),
+        series=metrics.points(),
+        survives_to=reach(repository.log.state),
+        rolled_back=frozenset(number for (number, _), (_, after) in pairs if "continued" not in after.events),
+    )
+
+
+def _priced(ledger: Ledger, options: Options) -> History:
+    return History(ledger=ledger, cost=options.price and cost_of(ledger, options.price, options.budget, options.total_steps))
+
+
+def _problems(events: Iterable[EventRecord], status: Status) -> list[EventRecord]:
+    tiers = {"save_failed": "disk", "poisoned": "disk", "copy_failed": "copy", "copy_refused": "copy", "damaged": "", "diverged": ""}
+    saved = {name: tier.step for name, tier in status.tiers.items()}
+    return [event for event in events if event.name in tiers and event.step > saved.get(tiers[event.name], -1)]
