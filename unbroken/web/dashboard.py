@@ -42,7 +42,7 @@ def dashboard_page(view: View, now_s: float, metric: str | None = None, last_ste
     if history is not None:
         sections += [curve_section(history, metric, last_steps, is_live=True), time_section(history), incident_section(history, MAX_ROWS)]
     if status is not None:
-        sections += [_node_section(view, nodes), _snapshot_section(view, status), _link_section(nodes)]
+        sections += [_snapshot_section(view, status), _node_section(view, nodes), _link_section(nodes)]
     return document(f"{state} · {view.directory}", sections, is_live=True)
 
 
@@ -90,7 +90,7 @@ def _last_incident(view: View, now_s: float) -> str:
     money = f" ({Money(price.amount * billed_h, price.currency)})" if price else ""
     resumed = f" The run resumed from step {last.resumed_step:,}." if last.step else ""
     ago = duration(max(0, now_s - to_unix(last.time)))
-    return f"Last failure, {ago} ago: {describe(last)}.{resumed} It cost {duration(lost_s)}{money}."
+    return f"The last failure was {ago} ago ({describe(last)}) and cost {duration(lost_s)}{money}.{resumed}"
 
 
 def _progress_tiles(view: View, status: Status) -> list[Html]:
@@ -114,9 +114,9 @@ def _node_section(view: View, nodes: Sequence[Node]) -> Html | None:
         drawn = [node for node in (nodes if len(nodes) <= MAX_CELLS else worst[:MAX_CELLS]) if node.is_member]
         grid = tag("div", "cells", (tag("i", node.state, data_tip=_tip(node)) for node in drawn))
     checked = f"Checked {duration(max(0, view.read_s - view.health.checked_s))} ago. " if view.health else ""
-    note = checked + (f"The table lists the {len(listed)} worst. Point at a square for any other node." if grid else "")
+    note = checked + ("The table lists the worst nodes. Point at a square for any other." if grid else "")
     keys = legend((state, f"{count:,} {state}") for state, count in counts.items())
-    body = table(["node", "health", "reason", "its loss would cost at most"], rows)
+    body = table(["node", "health", "reason", "if it is lost now"], rows)
     return card("nodes", "Nodes", grid, body, tag("p", "", note) if note else None, aside=keys, wide=True)
 
 
@@ -134,14 +134,14 @@ def _reasons(node: Node) -> str:
 def _exposure(exposure: Exposure | None) -> str:
     if exposure is None:
         return ""
-    amounts = [duration(exposure.seconds)] if exposure.seconds else []
-    amounts += [str(exposure.money)] if exposure.money else []
     source = _TIERS[exposure.tier][0].lower() if exposure.tier else "the start"
-    return ", ".join([*amounts, f"{_count(exposure.steps, 'step')} from {source}"])
+    money = f" ({exposure.money})" if exposure.money else ""
+    time = f", about {duration(exposure.seconds)}{money}" if exposure.seconds else ""
+    return f"redo {_count(exposure.steps, 'step')} from {source}{time}"
 
 
 def _tip(node: Node) -> str:
-    loss = node.exposure and f"If lost: {_exposure(node.exposure)}"
+    loss = node.exposure and f"If lost now: {_exposure(node.exposure)}"
     return "\n".join(filter(None, [f"{node.name}: {node.state}", _reasons(node), loss]))
 
 
@@ -166,7 +166,7 @@ def _link_section(nodes: Sequence[Node]) -> Html | None:
     if len(rows) < len(links):
         rows.append([f"median of {len(links):,} links", "", *_figures([link for _, link in links])])
     keys = legend((state, f"{count:,} {state}") for state, count in Counter(link.state for _, link in links).items())
-    return card("links", "Links", table(["worst first", "state", "rate", "latency", "loss"], rows, (2, 3, 4)), aside=keys)
+    return card("links", "Links", table(["worst first", "state", "rate", "latency", "loss"], rows, (2, 3, 4)), aside=keys, wide=True)
 
 
 def _figures(links: Sequence[Link]) -> list[str]:

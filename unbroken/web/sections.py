@@ -50,15 +50,16 @@ def curve_section(history: History, metric: str | None = None, last_steps: int |
         query = urlencode({"metric": to_metric} | ({"last": str(to_range)} if to_range else {}))
         return tag("a", "", text, href=f"?{query}", aria_current="true" if (to_metric, to_range) == (name, last_steps) else None)
 
+    names = [link(other, other, last_steps) for other in history.series]
     ranges = [link(text, name, steps) for steps, text in RANGES.items() if (steps or 0) < history.ledger.step or steps == last_steps]
-    keys = [("kept", name), ("discarded", "rolled back"), ("dot failure", "failure"), ("dot stop", "planned stop")]
+    keys = [("kept", name), *([("discarded", "rolled back")] if curve.discarded else [])]
+    keys += [(f"dot {kind}", kind) for kind in sorted({incident.kind for incident in history.ledger.incidents})]
     return card(
         "curve",
         "Metrics" if is_live else name,
-        tag("nav", "metrics", (link(other, other, last_steps) for other in history.series)) if is_live else None,
         curve_chart(name, curve, history.ledger.incidents, last_steps),
         legend(keys),
-        aside=tag("nav", "", ranges) if is_live and len(ranges) > 1 else None,
+        aside=[tag("nav", "", names), tag("nav", "", ranges) if len(ranges) > 1 else None] if is_live else None,
         wide=True,
     )
 

@@ -39,7 +39,7 @@ class History(Struct, frozen=True, kw_only=True):
 
 
 class Exposure(Struct, frozen=True):
-    """What the loss of a node would cost at most. `seconds` is the lost work plus the mean outage of the run's failures so far."""
+    """What the loss of a node would cost. `seconds` is the time of the repeated `steps` plus the run's mean outage so far."""
 
     tier: str | None
     steps: int

@@ -1,0 +1,107 @@
+"""The dashboard's routes, access rules and metrics, in one process."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+from starlette.testclient import TestClient
+from typer.testing import CliRunner
+
+from tests.rigs.large_job import large_job
+from tests.rigs.launched import wait_until
+from unbroken.cli.app import app
+from unbroken.core.ports import SystemClock
+from unbroken.planner.quantities import Money
+from unbroken.web.server import make_app
+from unbroken.web.watcher import Options, Watcher
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(scope="module")
+def watcher(tmp_path_factory) -> Watcher:
+    run = large_job(tmp_path_factory.mktemp("run"), steps=3000, nodes=16)
+    watcher = Watcher(str(run.folder), Options(price=Money(2)), run)
+    watcher.update()
+    return watcher
+
+
+def client(watcher: Watcher, token: str | None = None) -> TestClient:
+    return TestClient(make_app(watcher, token, SystemClock()), base_url="http://localhost")
+
+
+def test_without_a_token_only_loopback_names_are_answered(watcher) -> None:
+    hosts = {"localhost:1": 200, "127.0.0.1": 200, "[::1]:80": 200, "localhost.example": 403, "[": 403, "": 403}
+    for path in ("/", "/metrics"):
+        assert {host: client(watcher).get(path, headers={"Host": host}).status_code for host in hosts} == hosts
+
+
+def test_with_a_token_every_request_needs_it(watcher) -> None:
+    guarded = client(watcher, "s3:cret")
+    for path in ("/", "/metrics"):
+        for wrong in ("", "Bearer", "Bearer s3", "Basic !", "s3:cret"):
+            assert guarded.get(path, headers={"Authorization": wrong}).status_code == 401
+        assert guarded.get(path, auth=("anyone", "s3:cret")).status_code == 200
+        assert guarded.get(path, headers={"Authorization": "Bearer s3:cret", "Host": "login.example"}).status_code == 200
+
+
+def test_it_is_read_only_and_refuses_bad_queries(watcher) -> None:
+    assert [client(watcher).post("/").status_code, client(watcher).get("/run.json").status_code] == [405, 404]
+    assert [client(watcher).get(f"/?metric=none&last={last}").status_code for last in ("1", "-1", "9" * 5000)] == [200, 400, 400]
+    assert "default-src 'none'" in (policy := client(watcher).get("/").headers["Content-Security-Policy"]) and "unsafe" not in policy
+
+
+def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
+    samples = [one for family in text_string_to_metric_families(client(watcher).get("/metrics").text) for one in family.samples]
+    values = {(one.name.removeprefix("unbroken_"), *one.labels.values()): one.value for one in samples}
+    expected = {
+        ("step",): 3000,
+        ("state", "running"): 1,
+        ("incidents_total", "failure"): 4,
+        ("nodes", "healthy"): 14,
+        ("links", "lossy"): 1,
+        ("snapshot_step", "peer"): 2990,
+        ("concern", "node_failing", "act"): 1,
+        ("lost_seconds", "recomputed"): pytest.approx(4 * (20 + 1) * 4),
+    }
+    assert {key: values[key] for key in expected} == expected
+    names = {one.name for one in samples}
+    used = (ROOT / "examples/monitoring/alerts.yml").read_text() + str(json.loads((ROOT / "examples/monitoring/grafana.json").read_text()))
+    assert set(re.findall(r"unbroken_\w+", used)) <= names == set(re.findall(r"unbroken_\w+", (ROOT / "docs/dashboard.md").read_text()))
+
+
+def test_it_waits_for_a_run_and_says_when_it_cannot_read(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("unbroken.web.watcher.POLL_S", 0.01)
+    watcher, stop = Watcher(str(tmp_path), Options(), SystemClock()), threading.Event()
+    thread = threading.Thread(target=watcher.follow, args=(stop,))
+    thread.start()
+    try:
+        assert "Waiting for the run" in client(watcher).get("/").text
+        (tmp_path / "run.json").write_text("damaged")
+        wait_until(lambda: "The run folder cannot be read" in client(watcher).get("/").text, "the error")
+        (tmp_path / "run.json").unlink()
+        wait_until(lambda: "Waiting for the run" in client(watcher).get("/").text, "the end of the error")
+    finally:
+        stop.set()
+        thread.join()
+
+
+def test_the_command_refuses_with_the_fix(tmp_path) -> None:
+    def refusal(*flags: str) -> tuple[int, str]:
+        result = CliRunner().invoke(app, ["dashboard", str(tmp_path), *flags])
+        return result.exit_code, result.stderr
+
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = f"--port={taken.getsockname()[1]}"
+        code, text = refusal(port)
+        assert code == 1 and "Choose another port" in text
+        code, text = refusal(port, "--host=0.0.0.0")
+        assert code == 2 and "set UNBROKEN_DASHBOARD_TOKEN" in text
+        (tmp_path / "notes.txt").touch()
+        assert refusal(port)[0] == 4

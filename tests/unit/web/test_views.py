@@ -1,0 +1,201 @@
+"""What the dashboard reads from a folder and concludes, on a virtual clock."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from tests.rigs.large_job import ECC, HOT, write_health
+from tests.rigs.timed_run import TimedRun
+from unbroken.core.records import EventRecord
+from unbroken.planner.launches import Launch, Round
+from unbroken.planner.ledger import read_ledger
+from unbroken.planner.quantities import Money
+from unbroken.store import paths
+from unbroken.store.tiers.disk import DiskTier
+from unbroken.web.charts import curve_chart
+from unbroken.web.concerns import concerns_of
+from unbroken.web.dashboard import dashboard_page
+from unbroken.web.reports import report_page
+from unbroken.web.series import EXACT_POINTS, MAX_SERIES, Curve, Metrics, Series
+from unbroken.web.view import Exposure
+from unbroken.web.watcher import Options, Watcher
+
+MARKUP = '<img src=x onerror="alert(1)">'
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> TimedRun:
+    """A live run at step 30, with a checkpoint of step 20. Its loss is the step's number."""
+    run = TimedRun(tmp_path / "run")
+    run.start()
+    run.train(20, loss=float)
+    run.commit()
+    run.train(10, loss=float)
+    run.renew_lease()
+    return run
+
+
+@pytest.fixture
+def watcher(run: TimedRun) -> Watcher:
+    return Watcher(str(run.folder), Options(price=Money(3600 / 8)), run)  # a second of the job costs 1
+
+
+def concerns(watcher: Watcher) -> dict[str, str]:
+    view = watcher.update()
+    return {one.kind: f"{one.text} {one.command}" for one in concerns_of(view, view.nodes(), view.read_s)}
+
+
+def test_following_reads_each_line_once_and_agrees_with_one_read(run, watcher, monkeypatch) -> None:
+    read, sizes = DiskTier.read, []
+
+    def counted(tier, path, *args):
+        data = read(tier, path, *args)
+        sizes.append(len(data) * ("journal" in path))
+        return data
+
+    for base in (25, 28, None, 40):
+        run.start(base or run.step - 2, killed=True)
+        if base is None:
+            run.event("continued")
+        for _ in range(3):
+            run.train(4, loss=float)
+            with monkeypatch.context() as patch:
+                patch.setattr(DiskTier, "read", counted)
+                history = watcher.update().history
+            assert history.ledger == read_ledger(run.repository)
+    assert sum(sizes) == sum(path.stat().st_size for path in run.folder.rglob("journal/*"))
+    curve = history.curve("loss")
+    assert curve.kept.tolist() == [[step, step] for step in range(1, 53)]
+    assert [(part[0, 0], part[-1, 0]) for part in curve.discarded] == [(25, 30), (28, 37), (40, 50)]
+
+
+def test_a_failure_shows_before_the_next_steps_reach_the_file(run, watcher) -> None:
+    watcher.update()
+    run.now_s += 3
+    run.open(20)
+    watcher.update()  # the journal has no line yet
+    run.event("recovery", {"detect": run.monotonic() - 2}, rank=1, signals={"1": "SIGKILL"})
+    run.renew_lease()
+    assert list(concerns(watcher)) == ["recovering"]
+    assert "(rank 1: SIGKILL) and cost 13.0 s (13.00). The run resumed from step 20." in dashboard_page(watcher.view, watcher.view.read_s)
+
+
+def test_a_replaced_folder_is_read_again(run, watcher) -> None:
+    watcher.update()
+    shutil.rmtree(run.folder)
+    other = TimedRun(run.folder)
+    other.start()
+    other.train(3)
+    assert watcher.update().history.ledger.step == 3
+
+
+def test_a_stall_begins_at_the_last_step_and_ends_with_the_next(run, watcher) -> None:
+    run.now_s += 299
+    assert concerns(watcher) == {}
+    run.now_s += 2
+    assert "5.0 min" in concerns(watcher)["stalled"]
+    run.renew_lease(last_applied=31)
+    assert concerns(watcher) == {}
+
+
+def test_progress_that_is_not_in_the_journal_yet_is_no_stall(run, watcher) -> None:
+    run.now_s += 400
+    run.renew_lease(last_applied=200)
+    assert concerns(watcher) == {}
+
+
+def test_dead_stopped_and_finished_runs(run, watcher) -> None:
+    (run.folder / paths.WRITER).unlink()
+    assert list(concerns(watcher)) == ["dead"]
+    run.event("stopped", signal="SIGTERM")
+    assert "SIGTERM" in concerns(watcher)["stopped"]
+    run.start(30)
+    run.train(970)
+    run.event("closed")
+    assert concerns(watcher) == {} and "finished" in dashboard_page(watcher.view, watcher.view.read_s).partition("</title>")[0]
+
+
+def test_a_crash_loop_needs_action_until_the_run_gets_past_it(run, watcher) -> None:
+    for _ in range(3):
+        run.start(20, killed=True)
+        run.train(10)
+    run.renew_lease()
+    assert list(concerns(watcher)) == ["crash_loop"]
+    run.train(1)
+    assert list(concerns(watcher)) == ["frequent_failures"]
+
+
+def test_a_failed_checkpoint_needs_action_until_one_succeeds(run, watcher) -> None:
+    run.event("save_failed", reason="no space left")
+    assert "no space left" in concerns(watcher)["save_failed"]
+    run.commit()
+    assert concerns(watcher) == {}
+
+
+def test_nodes_with_their_health_and_what_their_loss_would_cost(run, watcher) -> None:
+    run.start(20, killed=True)  # an outage of 5 s
+    run.train(10)
+    run.renew_lease(nodes=4, clocks={"peer": [{"first_rank": 2, "last_rank": 5, "generation": 1, "step": 28}]})
+    write_health(run, 4, {2: ECC, 3: HOT}, name="a b{}")
+    found = concerns(watcher)
+    assert list(found) == ["node_failing", "node_suspect"] and found["node_failing"].endswith(f"unbroken drain {run.folder} 'a b2'")
+    on_disk, on_peer = Exposure("disk", 10, 15, Money(15)), Exposure("peer", 2, 7, Money(7))
+    assert [node.exposure for node in watcher.view.nodes()] == [on_disk, on_peer, on_peer, on_disk]
+    assert watcher.view.snapshots() == {"disk": 20}, "peers have only some ranks"
+
+
+def test_a_script_that_only_uses_the_launcher(run, tmp_path) -> None:
+    (tmp_path / "launches").mkdir()
+    now_s = run.epoch_s + run.now_s
+    launch = Launch(now_s - 60, [Round(now_s - 50, now_s - 10, ranks=4, nodes=2)])
+    (tmp_path / "launches/1.json").write_bytes(msgspec.json.encode(launch))
+    watcher = Watcher(str(tmp_path), Options(), run)
+    assert concerns(watcher) == {} and "80.0%" in dashboard_page(watcher.view, now_s)
+    run.now_s += 600
+    assert list(concerns(watcher)) == ["dead"]
+
+
+@pytest.mark.parametrize("folder", sorted(Path(__file__).parents[2].glob("golden/v*/run")), ids=lambda folder: folder.parent.name)
+def test_released_folders(run, folder) -> None:
+    view = Watcher(str(folder), Options(), run).update()
+    assert f"{view.history.ledger.ettr:.1%}" in dashboard_page(view, view.read_s)
+
+
+def test_users_text_stays_text(run, tmp_path) -> None:
+    run.event("metrics", **{MARKUP: 1.5})
+    run.event("stopped", signal=MARKUP)
+    run.start(30)
+    run.event("save_failed", reason=MARKUP)
+    run.renew_lease()
+    write_health(run, 2, {0: ECC}, name=MARKUP + "{}")
+    view = Watcher(str(run.folder.rename(tmp_path / MARKUP)), Options(), run).update()
+    for page in (dashboard_page(view, view.read_s, MARKUP), report_page(view.directory, view.history)):
+        assert b"<img" not in page.encode() and 'onerror="' not in page and "stop: &lt;img" in page
+
+
+def test_a_long_series_is_bounded_and_keeps_its_spikes_and_its_end() -> None:
+    series, values = Series(), np.random.default_rng(0).normal(size=100_000)
+    values[[777, 50_001]] = 99, -99
+    for step, value in enumerate(values.tolist()):
+        series.add(step, value, 0)
+    series.flush()
+    assert len(series.points) < 3 * EXACT_POINTS
+    assert {777, 50_001} <= set(series.points[:, 0]) and (series.points[-EXACT_POINTS:, 1] == values[-EXACT_POINTS:]).all()
+    assert len(curve_chart("loss", Curve(series.points[:, :2], []), [])) < 60_000
+
+
+def test_the_number_of_series_is_bounded_and_only_finite_numbers_count() -> None:
+    metrics, facts = Metrics(), {"text": "warm-up", "nan": {"float": "nan"}} | {f"m{index}": 1 for index in range(500)}
+    metrics.observe(0, EventRecord(name="metrics", step=1, facts=facts))
+    assert list(metrics.points()) == [f"m{index}" for index in range(MAX_SERIES - 1)]
+
+
+@pytest.mark.parametrize("values", [[0.0], [0.0, 0.0], [5.0, 5.0], [1e-320, 0.0], [-9e299, 9e299], [1e15, 1e15 + 1]], ids=str)
+def test_flat_and_extreme_curves_are_drawn(values) -> None:
+    chart = curve_chart("x", Curve(np.array(list(enumerate(values, 1)), float), []), [])
+    assert "<polyline" in chart and "nan" not in chart and "inf" not in chart
