@@ -87,6 +87,13 @@ def coordinates(x: ArrayLike, y: ArrayLike) -> str:
     return " ".join(f"{a:.1f},{b:.1f}" for a, b in zip(np.multiply(x, _SIZE).tolist(), (np.subtract(1, y) * _SIZE).tolist(), strict=True))
 
 
+def marker(at: float, colour: str, hint: str, label: str = "") -> Html:
+    """Return a vertical line at a position from 0 to 1. Its head may show a short label."""
+    x = percent(min(1.0, max(0.0, at)))
+    head = [tag("circle", cx=x, cy=-9, r=8 if label else 4), tag("text", "", label, x=x, y=-5, text_anchor="middle") if label else None]
+    return tag("g", f"marker {colour}", tag("title", "", hint), tag("line", x1=x, x2=x, y1=-6, y2="100%"), head)
+
+
 def legend(keys: Iterable[tuple[str, str]]) -> Html:
     """Return a legend of (colour class, text) pairs."""
     return tag("div", "legend", (tag("span", "", tag("i", f"key {colour}"), text) for colour, text in keys))
@@ -117,7 +124,7 @@ def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident], last_ste
         shapes = [tag("polygon", "band", points=band), *shapes, line("kept", middle)]
         for share, (step, value), least, most in zip(at.tolist(), middle, low[:, 1], high[:, 1], strict=True):
             readout.append((share, f"step {step:,.0f}: {value:.5g}" + (f" (nearby {least:.4g} to {most:.4g})" if least < most else "")))
-    marks = [_marker(min(1.0, float(x.share(one.step))), one) for one in incidents[-_MAX_MARKERS:] if one.step >= x.low - 1]
+    marks = [_marker(float(x.share(one.step)), one) for one in incidents[-_MAX_MARKERS:] if one.step >= x.low - 1]
     return plot(f"{name} by step", x.ticks(6, whole=True), y.ticks(5), shapes, marks, readout=readout)
 
 
@@ -137,8 +144,7 @@ def timeline_chart(ledger: Ledger) -> Html:
 
 
 def _marker(at: float, incident: Incident) -> Html:
-    x, hint = percent(max(0.0, at)), tag("title", "", f"step {incident.step:,}: {incident.kind}, {incident.detail}")
-    return tag("g", f"marker {incident.kind}", hint, tag("line", x1=x, x2=x, y1=-6, y2="100%"), tag("circle", cx=x, cy=-8, r=4))
+    return marker(at, incident.kind, f"step {incident.step:,}: {incident.kind}, {incident.detail}")
 
 
 def _short(step: float) -> str:

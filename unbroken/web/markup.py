@@ -55,7 +55,7 @@ def document(title: str, *sections: Child, is_live: bool = False) -> str:
     """Return a page that loads nothing. Only a live one has a script."""
     head = [
         Html('<meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1">'),
-        Html('<link rel="icon" href="data:,">'),
+        Html('<link rel="icon" href="data:,">') if is_live else None,
         tag("title", "", title),
         tag("style", "", Html(_asset("style.css"))),
     ]

@@ -165,9 +165,9 @@ def test_every_strike_phase_and_claim_is_on_the_page() -> None:
     ):
         assert text in words, text
     for name in PHASES:
-        assert words.count(name.replace("_", " ")) >= 3
+        assert words.count(name.replace("_", " ")) >= 2, "in the table and in its legend"
     assert page.count("<polyline") == 1 + 1 + 3, "the reference, the run, and three stretches done again"
-    assert page.count("stroke-dasharray") == 5 + 1, "one line per strike, and the steps that left no record"
+    assert page.count('class="marker ') == 5 and page.count('<rect class="unrecorded"') == 1
     assert "nan" not in re.sub("[a-z]*nanc[a-z]*", "", page) and "inf" not in page.replace("info", "")
 
 
@@ -175,8 +175,8 @@ def test_a_failed_proof_is_the_first_thing_said() -> None:
     pages = story()
     broken = structs.replace(pages.certificate, certified=False, grade="sequence", losses_equal=False, problems=["step 3: <other> bits"])
     page = render(structs.replace(pages, certificate=broken))
-    assert page.index("The proof failed") < page.index("<section>")
-    assert '<span class="verdict no">no</span>' in page and "step 3: &lt;other&gt; bits" in page
+    assert page.index("The proof failed") < page.index('<section class="card')
+    assert '<span class="pill act">no</span>' in page and "step 3: &lt;other&gt; bits" in page
 
 
 def test_phases_are_contiguous_and_sum_to_the_total() -> None:
