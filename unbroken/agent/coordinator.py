@@ -93,6 +93,7 @@ class Coordinator(NodeAgent):
         for found in self._scrub.take():
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
             self._tell(m.DamageFound(text=str(found)[:MAX_FAILURE_CHARS]))
+        self._registry.sync_if_due()
         self._arbiter.expire()
         self._watchdog.elsewhere = self._followers.activity
         self._followers.publish(self._watchdog.activity)

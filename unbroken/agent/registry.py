@@ -6,6 +6,7 @@ A cut is the set of all ranks' snapshots of one step and generation.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -21,6 +22,7 @@ from unbroken.core.errors import StoreError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.records import EventRecord, Record
+from unbroken.store.tiers.choose import is_object
 
 Stamp = tuple[int, int, bool]
 """(step, generation, milestone): a snapshot may be taken once more in order to be kept."""
@@ -28,6 +30,9 @@ Stamp = tuple[int, int, bool]
 MAX_FATES = 64
 SYNC_LINES = 256
 """The journal is made durable after so many lines even without a checkpoint."""
+
+SYNC_INTERVAL_S = 5.0
+"""In a folder, no line waits longer than this, so that readers see it. In a bucket, each sync would add an object."""
 
 
 def _stamp(cut: MemoryCut) -> Stamp:
@@ -59,6 +64,7 @@ class SnapshotRegistry:
         self._last_milestone: int | None = None
         self._has_lost_rank = False
         self._unsynced = 0
+        self._sync_due_s = math.inf
 
     @property
     def generation(self) -> int:
@@ -163,7 +169,19 @@ class SnapshotRegistry:
         """Append events, if there is a journal."""
         if self._current is not None:
             with contextlib.suppress(StoreError):  # a journal that takes no more lines has said so when it lost the first
-                self._current.add(events)
+                self._current.add(events := list(events))
+                self._unsynced += len(events)
+
+    def sync_if_due(self) -> None:
+        """Sync the journal if a line has waited for `SYNC_INTERVAL_S`. Call at every turn of the event loop."""
+        if self._current is None or not self._unsynced or is_object(self._folder.directory):
+            self._sync_due_s = math.inf
+            return
+        now_s = self._folder.clock.monotonic()
+        self._sync_due_s = min(self._sync_due_s, now_s + SYNC_INTERVAL_S)
+        if now_s >= self._sync_due_s:
+            self._unsynced, self._sync_due_s = 0, math.inf
+            self.persister.sync(self._current)
 
     def settle(self, gone: tuple[int, str] | None = None) -> None:
         """Update holds, the persist queue and reported outcomes from the slots. `gone` is a rank that has left, with the reason."""
