@@ -65,7 +65,7 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
         return re.findall(r"the dashboard is at (\S+)", job.stderr)
 
     def own_process() -> psutil.Process:
-        return next(one for one in psutil.Process(job.process.pid).children() if "--in-launcher" in one.cmdline())
+        return next(one for one in psutil.Process(job.process.pid).children() if "dashboard" in one.cmdline())
 
     with (
         dashboard(tmp_path / MARKUP, "--stall-after", "4s") as (process, url),
@@ -84,6 +84,7 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
 
         wait_until(lambda: query("unbroken_step") == ["21"] and firing() == {"UnbrokenRunStalled"}, "the alert")
         shown(browser, "#verdict", "has not finished a step")
+        wait_until(lambda: "step 21:" in get(url).text, "a step after the last checkpoint in the chart")
         assert query('unbroken_incidents_total{kind="failure"}') == ["1"]
         subprocess.run([program("promtool"), "check", "metrics"], input=get(f"{url}/metrics").content, check=True)
         for panel in json.loads(RULES.with_name("grafana.json").read_text())["panels"]:

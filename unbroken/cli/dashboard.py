@@ -11,7 +11,7 @@ from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
 from unbroken.core.intervals import to_seconds
-from unbroken.core.os import die_with_parent, yield_to_others
+from unbroken.core.os import die_with_parent, parent_pid, yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -33,15 +33,17 @@ def command(
     budget: planning.BudgetOption = None,
     total_steps: planning.TotalStepsOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    in_launcher: Annotated[bool, typer.Option("--in-launcher", hidden=True)] = False,
+    launcher: Annotated[int | None, typer.Option(hidden=True, help="End with this parent process.")] = None,
 ) -> None:
     """Serve a read-only page that shows whether a run needs attention, and Prometheus metrics at /metrics.
 
     DIR is a run folder, or the --log-dir of a script that only uses the launcher.
     """
-    if in_launcher:
+    if launcher is not None:
         die_with_parent()
         yield_to_others()
+        if parent_pid() != launcher:
+            return
     with errors_as_exit_codes(as_json=False):
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.web.server import listen, serve

@@ -12,6 +12,7 @@ from unbroken.cluster.progress import last_told
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import dashboard_token
 from unbroken.core.log import logger
+from unbroken.core.os import current_pid
 from unbroken.core.ports import whole_environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.planner.launches import FOLDER
@@ -51,14 +52,16 @@ class DashboardSupervisor:
     def _target(self) -> tuple[str, str] | None:
         if run := last_told(self._launch_file):
             return run[:2] if run[2] == 0 else None
-        return (self._log_dir, MAIN_LINEAGE) if self._log_dir and any(Path(self._log_dir, FOLDER).glob("*.json")) else None
+        if self._log_dir and any(Path(self._log_dir, FOLDER).glob(f"*-{current_pid()}.json")):  # only node 0 records its launch
+            return self._log_dir, MAIN_LINEAGE
+        return None
 
     def _run(self, target: tuple[str, str]) -> str | None:
         """Serve until the launcher ends or the target changes. Returns the cause if the process ends before that."""
         environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
         environment.pop("UNBROKEN_LAUNCH_FILE", None)  # it marks the processes that are killed with the workers
         (host, port), (directory, lineage) = self._address, target
-        options = ["--in-launcher", f"--host={host}", f"--port={port}", f"--lineage={lineage}"]
+        options = [f"--launcher={current_pid()}", f"--host={host}", f"--port={port}", f"--lineage={lineage}"]
         command = [sys.executable, "-m", "unbroken", "dashboard", *options, "--", directory]
         try:
             process = subprocess.Popen(

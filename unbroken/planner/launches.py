@@ -69,6 +69,8 @@ class LaunchRecorder:
         """Begin a round. Only node 0 saves, because the log directory may be shared."""
         self._is_first_node = node == 0
         self.launch.rounds.append(Round(self._now_s(), self._now_s(), ranks, nodes))
+        if len(self.launch.rounds) == 1:
+            self._save()
 
     def running(self) -> None:
         """Extend the current round until now."""

@@ -106,8 +106,7 @@ def _node_section(view: View, nodes: Sequence[Node]) -> Html | None:
         return None
     worst = sorted(nodes, key=lambda node: (NODE_STATES.index(node.state), -(node.exposure.steps if node.exposure else 0)))
     counts = Counter(node.state for node in worst)
-    unusual = sum(node.state not in ("healthy", "unmonitored") for node in nodes)
-    listed = worst if len(nodes) <= MAX_ROWS else worst[: min(MAX_ROWS, unusual + 1)]
+    listed = worst[: _listed(len(nodes), len(nodes) - counts["healthy"] - counts["unmonitored"])]
     rows = [[tag("span", "name", node.name), _badge(node.state), _reasons(node), _exposure(node.exposure)] for node in listed]
     grid = None
     if len(listed) < len(nodes):
@@ -118,6 +117,11 @@ def _node_section(view: View, nodes: Sequence[Node]) -> Html | None:
     keys = legend((state, f"{count:,} {state}") for state, count in counts.items())
     body = table(["node", "health", "reason", "if it is lost now"], rows)
     return card("nodes", "Nodes", grid, body, tag("p", "", note) if note else None, aside=keys, wide=True)
+
+
+def _listed(total: int, unusual: int) -> int:
+    """Return how many rows a table shows: all if they fit, or else the unusual ones and one for comparison."""
+    return total if total <= MAX_ROWS else min(MAX_ROWS, unusual + 1)
 
 
 def _badge(state: str) -> Html:
@@ -159,9 +163,10 @@ def _link_section(nodes: Sequence[Node]) -> Html | None:
     if not links:
         return None
     links.sort(key=lambda pair: (not pair[1].is_degraded, pair[1].state == "ok", pair[1].bytes_per_s or 0))
+    names = dict(enumerate(node.name for node in nodes if node.is_member))
     rows: list[list[Child]] = [
-        [f"node {link.peer} → {name} ({link.interface})", _badge(link.state), *_figures([link])]
-        for name, link in links[: MAX_ROWS // 2 - 1]
+        [f"{names.get(link.peer, link.address)} → {name} ({link.interface})", _badge(link.state), *_figures([link])]
+        for name, link in links[: _listed(len(links), sum(link.state != "ok" for _, link in links))]
     ]
     if len(rows) < len(links):
         rows.append([f"median of {len(links):,} links", "", *_figures([link for _, link in links])])

@@ -64,7 +64,8 @@ def spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[n
     order = np.lexsort((values, *keys))
     firsts = np.flatnonzero(np.diff(np.stack(keys)[:, order], prepend=-1).any(axis=0))
     lasts = np.append(firsts[1:], len(values)) - 1
-    return order[np.stack([firsts, (firsts + lasts) // 2, lasts])]
+    middles = (firsts + lasts + np.arange(len(firsts)) % 2) // 2  # always taking the lower of two would bias the curve
+    return order[np.stack([firsts, middles, lasts])]
 
 
 class Metrics:
