@@ -85,6 +85,15 @@ def test_a_failure_shows_before_the_next_steps_reach_the_file(run, watcher) -> N
     assert "(rank 1: SIGKILL) and cost 13.0 s (13.00). The run resumed from step 20." in dashboard_page(watcher.view, watcher.view.read_s)
 
 
+def test_checkpoints_stand_in_for_steps_that_are_not_journalled(run, watcher) -> None:
+    run.start(20)
+    for step in (40, 50):
+        run.step, run.now_s = step, run.now_s + 10
+        run.commit()
+        ledger = watcher.update().history.ledger
+        assert ledger.step == step and ledger == read_ledger(run.repository)
+
+
 def test_a_replaced_folder_is_read_again(run, watcher) -> None:
     watcher.update()
     shutil.rmtree(run.folder)
