@@ -14,6 +14,7 @@ NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
 SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
+MONITORING := chromium chromium-driver prometheus
 # Tests often wait for other processes, so three workers suit two cores. A file stays on one worker and shares its fixtures.
 WORKERS ?= 3
 PYTEST_ARGS ?= -n $(WORKERS) --dist loadfile --no-loadscope-reorder
@@ -30,7 +31,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -41,7 +42,7 @@ $(BASE): pyproject.toml constraints.txt
 
 $(STAMP): $(BASE)
 	$(INSTALL) -c constraints.txt 'pip>=25.1'
-	$(INSTALL) -c constraints.txt -e '.[torch,loggers,predict]' --group dev
+	$(INSTALL) -c constraints.txt -e '.[torch,loggers,predict,web]' --group dev
 	$(INSTALL) --no-deps -c constraints.txt $(STREAMING) $(OPTIMIZERS)
 	touch $@
 
@@ -72,6 +73,11 @@ else
 		kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4.16
 endif
 
+monitoring: ## Install Chromium and Prometheus (needs root and apt) for the long tests of the dashboard.
+	@if command -v chromedriver >/dev/null && command -v promtool >/dev/null; then :; \
+	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(MONITORING); \
+	else echo "The dashboard's tests need these packages: $(MONITORING)"; fi
+
 demo: $(BASE) ## Train, kill, continue, prove: the main job, at most 3 minutes on 2 cores.
 	rm -rf $(DEMO_DIR)
 	$(BIN)/unbroken demo --dir $(DEMO_DIR) $(DEMO_ARGS)
@@ -81,7 +87,7 @@ test: $(STAMP) $(ENGINES) servers ## Run the quick tests. COVERAGE=1 also report
 	$(PYTEST) -m "not long and not slow"
 	$(REPORT)
 
-test-all: test schedulers ## Run the quick tests, then the long matrices and heavy rigs.
+test-all: test schedulers monitoring ## Run the quick tests, then the long matrices and heavy rigs.
 	$(PYTEST) -m "long and not slow"
 	$(REPORT)
 
@@ -158,6 +164,10 @@ bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of s
 $(NVRX): $(STAMP)
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ nvidia-resiliency-ext==0.4.1 defusedxml packaging nvidia-ml-py
+
+bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,024 nodes, in Chromium.
+	$(BIN)/python -W ignore -m bench.dashboard > bench/results/dashboard.json.new
+	mv bench/results/dashboard.json.new bench/results/dashboard.json
 
 bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
 	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new

@@ -41,15 +41,15 @@ def write_health(run: TimedRun, nodes: int, findings: dict[int, Finding], *, nam
 def large_job(folder: Path, steps: int, nodes: int, step_s: float = 4.0) -> TimedRun:
     """Write a job of `nodes` nodes with 8 ranks each. It has done two thirds of its steps."""
     run, rng = TimedRun(folder, ranks=8 * nodes, total_steps=steps * 3 // 2, epoch_s=0), random.Random(0)
-    redone, outage_s, stall_s = steps // 150, 75.0, 0.4
-    total_s = (steps + redone * len(FAILURES)) * step_s + 5 + (outage_s + 5) * len(FAILURES) + stall_s * 100 * (len(FAILURES) + 1)
+    redone, outage_s, stall_s, snapshots = steps // 150, 75.0, 0.4, min(100, steps // 300)
+    total_s = (steps + redone * len(FAILURES)) * step_s + 5 + (outage_s + 5) * len(FAILURES) + stall_s * snapshots * (len(FAILURES) + 1)
     run.epoch_s = time.time() - total_s
 
     def loss(step: int) -> float:
         return 2.1 + 4.5 * math.exp(-((30 * step / steps) ** 0.55)) + rng.gauss(0, 0.045)
 
     def train_to(last: int) -> None:
-        for left in range(100, 0, -1):
+        for left in range(snapshots, 0, -1):
             run.train((last - run.step) // left, step_s, loss)
             run.event("metrics", lr=3e-4 * math.cos(run.step / steps), grad_norm=rng.lognormvariate(-1, 0.2))
             run.snapshot(stall_s)

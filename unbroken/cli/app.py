@@ -14,6 +14,7 @@ from unbroken.cli import (
     certify,
     check,
     compact,
+    dashboard,
     diff,
     doctor,
     drain,
@@ -47,6 +48,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
     },
     "Inspect a run": {
         "status": status.command,
+        "dashboard": dashboard.command,
         "report": report.command,
         "ls": ls.command,
         "show": show.command,

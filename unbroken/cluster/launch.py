@@ -23,6 +23,7 @@ from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
 from unbroken.cluster.control import REPLACED_VARIABLE, SOCKET_VARIABLE, WorkerLinks
+from unbroken.cluster.dashboard import DashboardSupervisor, require_dashboard
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
@@ -50,7 +51,7 @@ LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 FAILURES_FILE = "failures.json"
 """The list of failures in the log folder. It is written even if the workers' output is not kept there."""
 
-_LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows")
+_LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard")
 
 HARMLESS_SIGNAL = "SIGURG"
 """TorchElastic must handle at least one signal, so it gets one that is never sent."""
@@ -75,6 +76,7 @@ class Command(Struct, frozen=True, kw_only=True):
     policy: PolicyOptions
     standby: str | int
     health: HealthOptions | None
+    dashboard: tuple[str, int] | None
     wants_json: bool
     log_dir: str | None
 
@@ -135,6 +137,7 @@ def parser() -> ArgumentParser:
         help="What waits for a restart: plain processes (default), ones that hold a device context, or N hot standbys per node, which have "
         "built the model and hold the newest checkpoint. Each hot standby takes the memory of one more copy of the state.",
     )
+    made.add_argument("--dashboard", metavar="[HOST:]PORT", help="Serve the dashboard and its /metrics on the node of rank 0.")
     made.add_argument(
         "--steer",
         action="store_true",
@@ -172,6 +175,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
         settings = gather(LAUNCH, given, read_file(find_file()))
         policy = policy_options(settings)
+        if dashboard := settings["dashboard"].value:
+            require_dashboard(dashboard[0])
     except ValueError as error:
         made.error(str(error))
     is_hot = settings["standby"].value not in ("plain", "context", 0)
@@ -240,6 +245,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         policy=policy,
         standby=settings["standby"].value,
         health=health_options(settings),
+        dashboard=dashboard,
         wants_json=args.json,
         log_dir=log_dir,
     )
@@ -335,6 +341,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         server.open()
     agent = _make_agent(command, around, vote)
     health = command.health and supervise_health(command.health, config, agent, launch_file)
+    dashboard = command.dashboard and DashboardSupervisor(command.dashboard, launch_file, command.log_dir)
     result: RunResult | None = None
     interrupted: Interrupted | None = None
     try:
@@ -342,6 +349,8 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
     except Interrupted as error:
         interrupted = error
     finally:
+        if dashboard:
+            dashboard.close()
         if health:
             health.close()
         if server is not None:

@@ -46,6 +46,13 @@ def _standby(value: Any) -> str | int:
     return whole(int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS)
 
 
+def _address(value: Any) -> tuple[str, int]:
+    host, _, port = str(value).rpartition(":")
+    if not (port.isdecimal() and len(port) <= 5 and int(port) <= 65535):
+        raise ValueError("give a port or HOST:PORT, such as 8470")
+    return host.strip("[]") or "127.0.0.1", int(port)
+
+
 def _modules(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError('give names of modules in one text, separated by commas, such as "torch,mypackage.data"')
@@ -97,6 +104,13 @@ LAUNCH = Table(
             accepts="seconds, 0 or more",
             help="What workers get to finish their step and commit after a signal, before they are killed.",
             check=_seconds,
+        ),
+        Setting(
+            name="dashboard",
+            default=None,
+            accepts="a port, or HOST:PORT",
+            help="Serve the dashboard and its /metrics on the node of rank 0.",
+            check=_address,
         ),
         *POLICY_SETTINGS,
         *HEALTH_SETTINGS,

@@ -35,7 +35,7 @@ OTHER_VARIABLES = frozenset(
     PREFIX + name
     for name in (
         *("CONFIG", "LAUNCHER_PID", "KEEPER_PID", "LAUNCH_FILE", "STOP_FILE", "STOP_SIGNALS", "REPLAY", "SEVERAL_NODES"),
-        *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE", "FAILURE_DOMAIN", "PEER_TLS"),
+        *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE", "FAILURE_DOMAIN", "PEER_TLS", "DASHBOARD_TOKEN"),
     )
 )
 """UNBROKEN_* variables that are not settings."""
