@@ -89,11 +89,11 @@ class TimedRun:
         journal = {"journal_head": self.journal.head, "journal_lines": self.journal.num_lines}
         self.repository.commit(manifests=[written], milestone=False, writer=self._writer, clock=self, **journal)
 
-    def renew_lease(self, **progress: Any) -> None:
+    def renew_lease(self, since: str = "", **progress: Any) -> None:
         """Publish progress as a coordinator on another host does. The lease lasts for 30 minutes."""
         generation = self.repository.log.state.generations[-1].number
         status = {"generation": generation, "last_applied": self.step, "workers": self.ranks, "nodes": 1} | progress
-        lease = LeaseRecord(host="elsewhere", pid=1, boot_id="other", since="", renewed=self.utc(), status=status, node_timeout_s=3600)
+        lease = LeaseRecord(host="elsewhere", pid=1, boot_id="other", since=since, renewed=self.utc(), status=status, node_timeout_s=3600)
         (self.folder / paths.WRITER).write_bytes(msgspec.json.encode(lease))
 
     def event(self, name: str, at: dict[str, float] | None = None, **facts: Any) -> None:

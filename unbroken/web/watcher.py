@@ -24,7 +24,7 @@ from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
 from unbroken.planner.status import Status, read_status
 from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, to_unix
-from unbroken.store.logs.lease import read_lease
+from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository, naming
@@ -34,7 +34,7 @@ from unbroken.web.view import History, View
 
 POLL_S = 1.0
 MAX_BUSY_SHARE = 0.05
-"""The ledger of a long run is rebuilt so rarely that it takes this share of a core. A new generation or state rebuilds it at once."""
+"""The ledger of a long run is rebuilt so rarely that it takes this share of a core. A failure rebuilds it at once."""
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -106,7 +106,7 @@ class _Run:
         self._reader = AttemptReader(repository, observe=self._metrics.observe)
         self._history: History | None = None
         self._has_news, self._due_s = False, -math.inf
-        self._phase: tuple[int | None, str] | None = None
+        self._phase: tuple[object, ...] = ()
         self._progress: tuple[int | None, int, float] = None, -1, 0.0
 
     def read(self, empty: View, with_history: bool) -> View:
@@ -120,7 +120,7 @@ class _Run:
         now_s, journals, generations = to_unix(self._clock.utc()), self._reader.journals(), repository.log.state.generations
         newest = journals.get(generations[-1].number) if generations else None
         status = read_status(repository, lease, now_s, self._options.total_steps, newest)
-        phase = status.generation, status.state
+        phase = status.generation, status.state, newest and (len(newest.events), len(newest.regroups))
         if self._has_news and (phase != self._phase or self._clock.monotonic() >= self._due_s):
             began_s = self._clock.monotonic()
             with contextlib.suppress(NoCheckpoint):  # the run is still starting
@@ -133,12 +133,12 @@ class _Run:
             status=status,
             history=self._history,
             health=read_health(folder, repository.lineage, now_s),
-            last_step_s=self._last_step_s(status, newest, now_s) if with_history and has_steps(repository) else None,
+            last_step_s=self._last_step_s(status, newest, lease, now_s) if with_history and has_steps(repository) else None,
             peer_clock=memory_clock(lease, "peer") if lease is not None and status.state != "dead" else [],
             problems=_problems(newest.events.values(), status) if newest else [],
         )
 
-    def _last_step_s(self, status: Status, newest: Attempt | None, now_s: float) -> float:
+    def _last_step_s(self, status: Status, newest: Attempt | None, lease: LeaseRecord | None, now_s: float) -> float:
         """Date the last progress by when it was first seen, which needs no common clock. The journal dates what came before that."""
         if (status.generation, status.step) != self._progress[:2]:
             is_first = self._progress[1] < 0
@@ -146,6 +146,8 @@ class _Run:
             if newest is not None and newest.last_step == status.step and (is_first or status.state in ("stopped", "dead")):
                 at_s = min(now_s, (newest.ends_s[-1] if newest.steps else newest.begin_s) + newest.offset_s)
             self._progress = status.generation, status.step, at_s
+        if lease is not None and lease.since and status.state in ("running", "recovering"):
+            return max(self._progress[2], to_unix(lease.since))  # a job that was started again has not stalled while it was down
         return self._progress[2]
 
 

@@ -118,6 +118,13 @@ def test_progress_that_is_not_in_the_journal_yet_is_no_stall(run, watcher) -> No
     assert concerns(watcher) == {}
 
 
+def test_a_job_that_is_started_again_has_not_stalled(run, watcher) -> None:
+    run.now_s += 7200
+    assert list(concerns(watcher)) == ["dead"]
+    run.renew_lease(since=run.utc(), workers=0)
+    assert list(concerns(watcher)) == ["recovering"]
+
+
 def test_dead_stopped_and_finished_runs(run, watcher) -> None:
     (run.folder / paths.WRITER).unlink()
     assert list(concerns(watcher)) == ["dead"]
