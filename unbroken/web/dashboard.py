@@ -145,7 +145,7 @@ def _exposure(exposure: Exposure | None) -> str:
 
 
 def _tip(node: Node) -> str:
-    loss = node.exposure and f"If lost now: {_exposure(node.exposure)}"
+    loss = f"If lost now: {_exposure(node.exposure)}" if node.exposure else ""
     return "\n".join(filter(None, [f"{node.name}: {node.state}", _reasons(node), loss]))
 
 

@@ -65,7 +65,7 @@ def spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[n
     firsts = np.flatnonzero(np.diff(np.stack(keys)[:, order], prepend=-1).any(axis=0))
     lasts = np.append(firsts[1:], len(values)) - 1
     middles = (firsts + lasts + np.arange(len(firsts)) % 2) // 2  # always taking the lower of two would bias the curve
-    return order[np.stack([firsts, middles, lasts])]
+    return np.stack([order[firsts], order[middles], order[lasts]])
 
 
 class Metrics:

@@ -182,7 +182,8 @@ def _history(repository: Repository, reader: AttemptReader, metrics: Metrics, op
 
 
 def _priced(ledger: Ledger, options: Options) -> History:
-    return History(ledger=ledger, cost=options.price and cost_of(ledger, options.price, options.budget, options.total_steps))
+    cost = None if options.price is None else cost_of(ledger, options.price, options.budget, options.total_steps)
+    return History(ledger=ledger, cost=cost)
 
 
 def _problems(events: Iterable[EventRecord], status: Status) -> list[EventRecord]:
