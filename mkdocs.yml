@@ -18,6 +18,7 @@ nav:
   - benchmarks.md
   - comparison.md
   - CONTRIBUTING.md
+  - 中文: README.zh.md
 not_in_nav: examples/
 exclude_docs: |
   hooks.py

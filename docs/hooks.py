@@ -16,11 +16,11 @@ ROOT = Path(__file__).parents[1]
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the README, the contributors' guide, the examples and the benchmark results."""
-    added = {name: (ROOT / name).read_text() for name in ("README.md", "CONTRIBUTING.md")}
+    """Add the READMEs, the contributors' guide, the examples and the benchmark results."""
+    added = {name: (ROOT / name).read_text() for name in ("README.md", "README.zh.md", "CONTRIBUTING.md")}
     for path in ROOT.glob("examples/*.py"):
         added[f"examples/{path.stem}.md"] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
-    for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*")):
+    for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*"), *ROOT.glob("examples/monitoring/*")):
         added[str(path.relative_to(ROOT))] = path.read_text()
     for path in ROOT.glob("bench/results/*.json"):
         added[f"bench/results/{path.name}"] = path.read_text()
