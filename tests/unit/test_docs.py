@@ -17,7 +17,7 @@ import typer.main
 import unbroken
 from tests.rigs.stranger import Broken, Folder
 from unbroken.cli.app import app
-from unbroken.cluster.launch import parser
+from unbroken.cluster.command import parser
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core import errors, records
 from unbroken.core.settings import SettingsFile, Table, gather

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from unbroken.cluster import check
-from unbroken.cluster.launch import Command, UsageError, parse
+from unbroken.cluster.command import Command, UsageError, parse
 from unbroken.cluster.settings import LAUNCH, PRELOAD
 
 

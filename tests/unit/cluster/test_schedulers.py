@@ -10,7 +10,7 @@ import pytest
 from tests.rigs.nodes import free_port
 from tests.rigs.torture_runs import finish, wait_until
 from tests.rigs.warm import unbroken_run
-from unbroken.cluster.launch import UsageError, parse
+from unbroken.cluster.command import UsageError, parse
 from unbroken.cluster.rendezvous import Rendezvous
 from unbroken.cluster.slurm import LocalTasks, current_step
 from unbroken.core.errors import Refused

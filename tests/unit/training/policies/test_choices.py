@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import unbroken
-from unbroken.cluster import launch
+from unbroken.cluster import command
 from unbroken.cluster.policy_options import PolicyOptions
 from unbroken.core.errors import Refused
 from unbroken.core.order.deal import Deal, Report, donors, shadow_deal, survivors
@@ -29,8 +29,8 @@ POINTS = TensorDataset(torch.linspace(-1, 1, 64).view(16, 4))
     ],
 )
 def test_the_launcher_refuses_what_cannot_work(tmp_path, flags, message):
-    with pytest.raises(launch.UsageError, match=message):
-        launch.parse([*flags.split(), __file__], str(tmp_path))
+    with pytest.raises(command.UsageError, match=message):
+        command.parse([*flags.split(), __file__], str(tmp_path))
 
 
 @pytest.mark.parametrize(
