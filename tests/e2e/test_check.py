@@ -64,7 +64,7 @@ def test_the_verdict_and_that_nothing_real_is_written(tmp_path, expression, code
 def test_the_examples_are_exact(tmp_path, name, ranks):
     exit_code, result = check("--nproc-per-node", ranks, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run")
     assert (exit_code, result.get("verdict")) == (0, "exact"), result
-    assert not list(tmp_path.iterdir())
+    assert [path.name for path in tmp_path.rglob("*")] == ["run-output"] * (name == "hf"), "the Trainer makes its own output_dir"
 
 
 @pytest.mark.slow
