@@ -25,6 +25,7 @@ from unbroken.state.freeze import fingerprints
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.integrity.digests import MODULUS, balanced_term, is_compared
 from unbroken.training.integrity.replicas import Dispute, ReplicaComparison
+from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import ExchangeFailed
@@ -164,7 +165,9 @@ class IntegrityMonitor:
         return plan, counters
 
     def _items(self) -> list[Item]:
-        return [item for item in self._startup.pieces(self._counters) if is_compared(item.piece)]
+        """Return the compared pieces. Call on all ranks: if a user's `state_dict` raises on one, all get its error."""
+        items = together(self._exchange, lambda: self._startup.pieces(self._counters))
+        return [item for item in items if is_compared(item.piece)]
 
     def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         mismatch = self._replicas.examine(found)
