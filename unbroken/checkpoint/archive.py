@@ -35,7 +35,7 @@ from unbroken.store.tiers.choose import name_of, tier_at
 from unbroken.store.tiers.disk import local_path
 
 if TYPE_CHECKING:
-    from unbroken.checkpoint.importing.convert import Imported
+    from unbroken.checkpoint.importing.folder import Imported
 
 
 class CheckpointInfo(Struct, frozen=True, kw_only=True):
@@ -101,7 +101,7 @@ def import_checkpoint(source: str | os.PathLike[str], directory: str | os.PathLi
     """Convert another tool's checkpoint to a new Store folder. No code in the source is executed.
 
     Args:
-        source: A torch, DCP, safetensors, Hugging Face, Lightning or DeepSpeed checkpoint.
+        source: A torch, DCP, safetensors, Hugging Face, Lightning, DeepSpeed or Orbax checkpoint.
         directory: Folder to create.
         step: Step to import if the source has several, or the number to assign if it records none.
 
@@ -115,9 +115,13 @@ def import_checkpoint(source: str | os.PathLike[str], directory: str | os.PathLi
         MissingExtra: Its format needs an optional package.
         ValueError: An argument is invalid.
     """
-    from unbroken.checkpoint.importing.convert import import_into
+    from unbroken.checkpoint.importing.orbax import import_orbax, is_orbax
 
     target = local_path(directory)
+    if is_orbax(folder := os.fspath(source).removeprefix("file://")):
+        return import_orbax(folder, target, as_int(step), clock=SystemClock(), nonces=SystemNonces())
+    from unbroken.checkpoint.importing.convert import import_into  # imports torch
+
     return import_into(os.fspath(source), target, as_int(step), clock=SystemClock(), nonces=SystemNonces())
 
 

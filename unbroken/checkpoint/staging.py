@@ -6,15 +6,24 @@ import mmap
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from unbroken.core.errors import SaveFailed
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.os import available_memory_bytes
+from unbroken.core.records import Piece
+from unbroken.core.slots import places
 from unbroken.store.packs.parts import Part
 
-if TYPE_CHECKING:
-    from unbroken.state.tree import Item
+
+class Item(Protocol):
+    """A piece of a torch state or of a JAX pytree, with its size in bytes."""
+
+    @property
+    def piece(self) -> Piece: ...
+
+    @property
+    def nbytes(self) -> int: ...
 
 
 class CopyFailed(SaveFailed):
@@ -42,8 +51,6 @@ class Staging:
 
     def place(self, items: Sequence[Item]) -> list[Part]:
         """Allocate space for each item, in the order in which the save needs them. Nothing is copied yet."""
-        from unbroken.state.freeze import places
-
         self._turn += 1
         in_order = sorted(items, key=lambda item: item.piece.pointer)
         *starts, total = places([item.nbytes for item in in_order])
@@ -54,10 +61,12 @@ class Staging:
         self._num_copied, self._is_given_up = 0, False
         return [Part(item.piece, place, self._ready(n)) for n, (item, place) in enumerate(self._jobs)]
 
-    def copy(self) -> None:
-        """Copy the current bytes of all items, in one pass."""
-        from unbroken.state.tree import write_item
+    def copy(self, write_item: Callable[[Any, memoryview], None] | None = None) -> None:
+        """Copy the current bytes of all items, in one pass. The default `write_item` is that for torch states."""
+        if write_item is None:
+            from unbroken.state import tree
 
+            write_item = tree.write_item
         jobs, self._jobs = self._jobs, []
         for item, place in jobs:
             write_item(item, place)

@@ -1,26 +1,29 @@
 """`Store`: save and load checkpoints from a plain script.
 
-It needs no launcher, agent or process group. torch is imported at the first save or load.
+It needs no launcher, agent or process group. torch is imported at the first save or load, unless the state is a JAX pytree.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import os
+import sys
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from unbroken.checkpoint import reader, scratch
 from unbroken.checkpoint.background import Background
 from unbroken.checkpoint.replication import copies_of
 from unbroken.checkpoint.restore_plan import Found, PassedOver
-from unbroken.checkpoint.staging import Buffers, CopyFailed, Staging
+from unbroken.checkpoint.staging import Buffers, CopyFailed, Item, Staging
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed, saves_failed
 from unbroken.core.codec.metrics import Value, checked
 from unbroken.core.errors import CheckpointWarning, Refused, SaveFailed, StoreError
@@ -30,6 +33,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.core.records import MAIN_LINEAGE, CommitEntry
 from unbroken.core.values import as_int
+from unbroken.state.jax_pieces import MARKER, arrays_of
 from unbroken.store.commits.quantise import told
 from unbroken.store.commits.retention import rules
 from unbroken.store.copies.copying import Cadence
@@ -37,6 +41,9 @@ from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Part, Repository, naming
 from unbroken.store.tiers.choose import absolute, name_of, tier_at
+
+if TYPE_CHECKING:
+    from unbroken.integrations.jax.pytrees import Pytrees
 
 _MAX_STEP = 10**12 - 1
 
@@ -58,6 +65,28 @@ class _Save:
     parts: list[Part]
 
 
+def _is_installed(package: str) -> bool:
+    return sys.modules[package] is not None if package in sys.modules else importlib.util.find_spec(package) is not None
+
+
+def _flatten(state: Any) -> Sequence[Item]:
+    from unbroken.state import parameter_order
+    from unbroken.state.tree import flatten
+
+    return flatten(state) + parameter_order.record(state)
+
+
+def _load(repository: Repository, commit: CommitEntry, into: Any, *, strict: bool, cast: bool) -> Any:
+    from unbroken.state import parameter_order
+    from unbroken.state.tree import load_into, rebuild
+
+    if into is None:
+        return rebuild(reader.read_commit(repository, commit), adopt=True)
+    held = [pointer for pointer, _ in parameter_order.objects(into)]  # load_state_dict needs all of an object's state at once
+    pieces = reader.on_demand(repository, commit, also=parameter_order.POINTER, held=held)
+    return dataclasses.replace(load_into(pieces, into, strict=strict, cast=cast, adopt=True), step=commit.step)
+
+
 def _report_unseen(failures: list[tuple[int, Exception]]) -> None:
     for step, cause in failures:
         logger.warning(f"{save_failed(step, cause)}; reported at exit: nothing called wait() or close()")
@@ -76,7 +105,12 @@ class Store:
 
     A Store is for state that is the same on every rank: in a multi-process job save() writes on rank 0 only and returns at once
     elsewhere. One process writes a folder at a time; any number may read it. Use one Store from one thread.
+
+    It also takes JAX pytrees. If their arrays span processes, all processes call save() and load(), and each handles its own shards.
     """
+
+    _kind: ClassVar[str] = "store"
+    _facts: ClassVar[Mapping[str, Any] | None] = None
 
     def __init__(
         self,
@@ -132,6 +166,7 @@ class Store:
         self._failures: list[tuple[int, Exception]] = []
         self._loaded: CommitEntry | None = None
         self._damaged: list[PassedOver] = []
+        self._pytrees: dict[bool, Pytrees] = {}
         self._is_closed = False
         weakref.finalize(self, _report_unseen, self._failures)
 
@@ -142,7 +177,7 @@ class Store:
 
         Args:
             step: Must exceed the newest saved step. To roll back, `load` an earlier step first; later checkpoints are then discarded.
-            state: Nested containers of tensors, plain values and objects with `state_dict`.
+            state: Nested containers of tensors, plain values and objects with `state_dict`, or a JAX pytree.
             wait: Return only when the checkpoint is durable and retention is applied. Expired files are deleted just afterwards.
             milestone: Never remove this checkpoint.
             metrics: Values for `keep_best`.
@@ -159,23 +194,24 @@ class Store:
             raise ValueError(f"step={step!r}: give a whole number from 0 to {_MAX_STEP}")
         if self._is_closed:
             raise ValueError("save() on a closed Store: make a new one")
-        if environment("RANK", "0") not in ("", "0"):
+        pytrees = self._pytrees_for(state)
+        if environment("RANK", "0") not in ("", "0") if pytrees is None else pytrees.is_idle:
             return
         logged = checked(metrics or {})
-        self._raise_failures()
-        from unbroken.state import parameter_order
-        from unbroken.state.tree import flatten
 
-        items = flatten(state) + parameter_order.record(state)
-        saving = self._open(step)
-        base = self._base(saving, step)
+        def begin() -> tuple[Sequence[Item], CommitEntry | None]:
+            self._raise_failures()
+            items = _flatten(state) if pytrees is None else pytrees.flatten(state)
+            return items, self._base(self._open(step), step) if pytrees is None or pytrees.is_leader else None
+
+        items, base = begin() if pytrees is None else pytrees.processes.together(begin)
         staging = self._buffer()
         loaded_root = self._loaded.state_root if self._loaded is not None else ""
         save = _Save(step, bool(milestone) or self._is_scratch, base, loaded_root, logged, staging, staging.place(items))
         self._in_flight.append(save)
         try:
-            self._background.submit(lambda: self._write(saving, save))  # begins with what has been copied
-            staging.copy()
+            self._background.submit(lambda: self._write(save, pytrees))  # begins with what has been copied
+            staging.copy(None if pytrees is None else pytrees.write_item)
         except BaseException:  # raised again: whatever it was, the writing must not wait for the rest
             staging.give_up()
             with contextlib.suppress(ValueError):  # it was over already
@@ -194,13 +230,15 @@ class Store:
 
         Args:
             step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if damaged ones were skipped.
-            into: Dict, module or other state to load in place.
+            into: Dict, module or other state to load in place. A JAX pytree of arrays or `ShapeDtypeStruct`s is not changed: it gives
+                the structure and shardings of the result.
             strict: If False, load the values that fit `into` and skip the rest.
             cast: Convert tensors whose dtype differs.
             allow_lossy: Allow a quantised checkpoint, with a CheckpointWarning.
 
         Returns:
-            A `LoadReport` if `into` is given. Otherwise a new state with CPU tensors; large ones do not support `resize_`.
+            A `LoadReport` if `into` is given, or the new pytree if it is one of JAX. Otherwise a new state with CPU tensors; large ones
+            do not support `resize_`. In a process that has imported JAX, a pytree comes back with NumPy arrays instead.
 
         Raises:
             NoCheckpoint: No usable checkpoint matches. The message lists the candidates.
@@ -208,9 +246,7 @@ class Store:
             LayoutMismatch: With `strict`, values are missing, unexpected or mismatched. `into` is unchanged.
             Refused: The checkpoint of `step` is quantised and `allow_lossy` is False.
         """
-        from unbroken.state import parameter_order
-        from unbroken.state.tree import load_into, rebuild
-
+        pytrees = self._pytrees_for(into)
         self._background.join(DRAIN_TIMEOUT_S)
         self._arrive()
         with naming(self._place):
@@ -218,11 +254,10 @@ class Store:
             repository = Repository.open(tier_at(source) if self._is_scratch else self._tier, lineage)
 
             def use(commit: CommitEntry) -> Any:
-                if into is None:
-                    return rebuild(reader.read_commit(repository, commit), adopt=True)
-                held = [pointer for pointer, _ in parameter_order.objects(into)]  # load_state_dict needs all of an object's state at once
-                pieces = reader.on_demand(repository, commit, also=parameter_order.POINTER, held=held)
-                return load_into(pieces, into, strict=strict, cast=cast, adopt=True)
+                own = pytrees
+                if own is None and into is None and sys.modules.get("jax") and MARKER in reader.open_checked(repository, commit).pieces:
+                    own = self._pytrees_of(alone=True)
+                return (_load if own is None else own.load)(repository, commit, into, strict=strict, cast=cast)
 
             good = use if self._copies is None else self._copies.mending(use)
             found = reader.find(repository, step, good, lossy=allow_lossy)
@@ -230,7 +265,7 @@ class Store:
         self._show_notes()
         _warn(told(found.commit, self._place), 1)
         self._pass_over(found, repository.log.damage)
-        return found.value if into is None else dataclasses.replace(found.value, step=found.commit.step)
+        return found.value
 
     def latest(self) -> int | None:
         """Find the newest durable checkpoint whose files exist at full size. Reads no tensor data.
@@ -309,12 +344,30 @@ class Store:
             if error.__context__ is None:
                 error.__context__ = failure
 
+    def _pytrees_for(self, state: Any) -> Pytrees | None:
+        """Return the JAX support if the state has JAX arrays or only JAX is installed, and None if torch handles it."""
+        arrays = arrays_of(state)
+        if not arrays and (_is_installed("torch") or not _is_installed("jax")):
+            return None
+        from unbroken.integrations.jax.pytrees import spans_processes
+
+        return self._pytrees_of(alone=not spans_processes(arrays))
+
+    def _pytrees_of(self, *, alone: bool) -> Pytrees:
+        from unbroken.integrations.jax.pytrees import Pytrees
+
+        if alone not in self._pytrees:
+            self._pytrees[alone] = Pytrees(self._tier, self._lineage, alone=alone)
+        return self._pytrees[alone]
+
     def _open(self, step: int) -> CheckpointWriter:
         if self._saving is None:
             self._arrive()
             try:
                 with naming(self._place):
-                    self._saving = CheckpointWriter.open(self._tier, SystemClock(), SystemNonces(), self._lineage, keep=self._keep)
+                    self._saving = CheckpointWriter.open(
+                        self._tier, SystemClock(), SystemNonces(), self._lineage, kind=self._kind, facts=self._facts, keep=self._keep
+                    )
             except (OSError, StoreError) as error:
                 raise save_failed(step, error) from error
             self._saving.full_every = self._full_every
@@ -341,19 +394,26 @@ class Store:
             raise SaveFailed(f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s: this save was not begun")
         return staging
 
-    def _write(self, saving: CheckpointWriter, save: _Save) -> None:
+    def _write(self, save: _Save, pytrees: Pytrees | None) -> None:
         """Write one save in the background. A failure is raised by the caller's next call."""
+        saving = self._saving  # None on the processes of a JAX job that do not commit
         try:
             stays = save.staging.stays()
-            saving.save(save.step, save.parts, save.milestone, save.base, save.loaded_root, logged=save.metrics, stays=stays)
+            if pytrees is None:
+                assert saving is not None
+                write: Callable[..., None] = saving.save
+            else:
+                write = partial(pytrees.save, saving)
+            write(save.step, save.parts, save.milestone, base=save.base, loaded_root=save.loaded_root, logged=save.metrics, stays=stays)
         except CopyFailed:
             pass  # safe: nothing was written that stays, and the caller has met the error itself
         except Exception as error:  # noqa: BLE001  (whatever it is, it is raised as SaveFailed at the next call)
             self._failures.append((save.step, error))
         else:
-            saving.collect(later=lambda remove: self._background.submit(remove, awaited=False))
-            if self._copies is not None:
-                self._copies.go_on(saving)
+            if saving is not None:
+                saving.collect(later=lambda remove: self._background.submit(remove, awaited=False))
+                if self._copies is not None:
+                    self._copies.go_on(saving)
         finally:
             save.parts.clear()
             with contextlib.suppress(ValueError):  # given up

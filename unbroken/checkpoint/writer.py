@@ -27,6 +27,7 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.packs.deltas import FullEvery
+from unbroken.store.packs.parts import AnyPart
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.disk import DiskTier
@@ -34,7 +35,7 @@ from unbroken.store.tiers.single_writer import settled
 
 _MAX_NAMED = 8
 
-_WRITERS = {"store": "a Store", "dcp": "torch.distributed.checkpoint"}
+_WRITERS = {"store": "a Store", "dcp": "torch.distributed.checkpoint", "jax": "a JAX run"}
 
 
 def _foreign(root: str, there: str, kind: str) -> str:
@@ -163,7 +164,7 @@ class CheckpointWriter:
     def save(
         self,
         step: int,
-        parts: Sequence[Part],
+        parts: Sequence[AnyPart],
         milestone: bool,
         base: CommitEntry | None,
         loaded_root: str,

@@ -19,7 +19,7 @@ def command(
 ) -> None:
     """Import a checkpoint written by another tool.
 
-    Reads torch, DCP, safetensors, Hugging Face and Lightning checkpoints into a new folder. No code in the source is executed.
+    Reads torch, DCP, safetensors, Hugging Face, Lightning and Orbax checkpoints into a new folder. No code in the source is executed.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import import_checkpoint

@@ -16,17 +16,15 @@ import torch
 from xxhash import xxh3_128
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.limits import SMALL_PIECE_BYTES
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece, Placed, SlotIndex
-from unbroken.core.slots import Hashes, Slot, checksum, slot_bytes
+from unbroken.core.slots import Hashes, Slot, checksum, places, slot_bytes
 from unbroken.state.device_copy import DeviceCopy
 from unbroken.state.flatten import Item, view
 
 LARGE_BYTES = 16 << 10
 """Smaller pieces are stored by every rank in every snapshot."""
 
-_LINE_BYTES, _PAGE_BYTES = 64, 4096
 _BLOCK_BYTES = 256 << 10  # stays in a core's cache between the copy and the hash
 _THREAD_BYTES = 16 << 20
 _MAX_THREADS = 8
@@ -73,19 +71,6 @@ def left_to_others(items: Sequence[Item], rank: int, replicas: Replicas) -> set[
 def is_frozen(item: Item) -> bool:
     """Return True for a large parameter that is not trained."""
     return item.piece.kind == "frozen" and item.nbytes >= LARGE_BYTES
-
-
-def places(sizes: Sequence[int]) -> list[int]:
-    """Return the byte offset of each item, followed by the end of the last.
-
-    Items are aligned to 64 bytes, and large ones to 4096 so that direct I/O can write them without a copy.
-    """
-    starts, end = [], 0
-    for size in sizes:
-        start = end + -end % (_PAGE_BYTES if size > SMALL_PIECE_BYTES else _LINE_BYTES)
-        starts.append(start)
-        end = start + size
-    return [*starts, end]
 
 
 def plan_slot(

@@ -2,46 +2,21 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-from contextlib import suppress
 from typing import Any
 
 import torch
-from msgspec import Struct
 
 from unbroken.checkpoint.importing.files import short_name
+from unbroken.checkpoint.importing.folder import Imported, new_folder, write_folder
 from unbroken.checkpoint.importing.foreign import open_source
 from unbroken.checkpoint.importing.parts import Parts, understand
-from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import Refused
-from unbroken.core.os import sync_directory
-from unbroken.core.ports import Clock, Nonces, failpoint
+from unbroken.core.ports import Clock, Nonces
 from unbroken.state import tensors
 from unbroken.state.tree import flatten, view
 from unbroken.store.repository import Part
-from unbroken.store.tiers.disk import DiskTier
 
 _MAX_DEPTH = 60
-
-
-class Imported(Struct, frozen=True, kw_only=True):
-    """The result of an import: a checkpoint of `step` in the folder `path`.
-
-    `taken` lists the parts that `Run(start_from=)` can use, `left_over` those stored but not recognised, and `not_stored` the rest.
-    """
-
-    path: str
-    source: str
-    format: str
-    step: int
-    root: str
-    num_tensors: int
-    size_bytes: int
-    taken: list[str]
-    left_over: list[str]
-    not_stored: list[str]
-    notes: list[str]
 
 
 def import_into(source: str, directory: str, step: int | None, *, clock: Clock, nonces: Nonces) -> Imported:
@@ -51,7 +26,7 @@ def import_into(source: str, directory: str, step: int | None, *, clock: Clock, 
 
     Raises the errors of `open_source`, Refused if `directory` exists and is not an empty folder, and ValueError if its parent is missing.
     """
-    directory = _new_folder(directory)
+    directory = new_folder(directory)
     foreign = open_source(source, step)
     parts, not_stored = understand(foreign), list[str]()
     state = _storable(foreign.state, "state", not_stored, 0)
@@ -59,29 +34,14 @@ def import_into(source: str, directory: str, step: int | None, *, clock: Clock, 
         raise Refused(f"{foreign.path}: holds nothing that can be stored: {'; '.join(not_stored[:3])}")
     items = flatten(state)
     at = foreign.step if foreign.step is not None else step or 0
-    folder, name = os.path.split(directory)
-    temporary = os.path.join(folder, f".{name[:100]}.tmp-{nonces.nonce()}")
     origin = {"source": short_name(foreign.path), "format": foreign.format, "step": foreign.step, "root": foreign.root}
-    try:
-        saving = CheckpointWriter.open(DiskTier(temporary), clock, nonces, facts={"imported": origin})
-        try:
-            saving.save(at, [Part(item.piece, view(item)) for item in items], milestone=True, base=None, loaded_root="")
-            last = saving.last
-        finally:
-            saving.release()
-        assert last is not None
-        failpoint("import.written")
-        _publish(temporary, directory)
-    finally:
-        with suppress(FileNotFoundError):
-            shutil.rmtree(temporary)
-    sync_directory(folder)
+    root = write_folder(directory, at, [Part(item.piece, view(item)) for item in items], origin, clock=clock, nonces=nonces)
     return Imported(
         path=directory,
         source=foreign.path,
         format=foreign.format,
         step=at,
-        root=last.state_root,
+        root=root,
         num_tensors=sum(isinstance(item.data, torch.Tensor) for item in items),
         size_bytes=sum(item.nbytes for item in items),
         taken=_taken(parts),
@@ -89,24 +49,6 @@ def import_into(source: str, directory: str, step: int | None, *, clock: Clock, 
         not_stored=not_stored,
         notes=parts.notes,
     )
-
-
-def _new_folder(directory: str) -> str:
-    directory = os.path.abspath(directory)
-    if os.path.lexists(directory) and not (os.path.isdir(directory) and not os.path.islink(directory) and not os.listdir(directory)):
-        raise Refused(f"{directory}: already exists, and nothing is overwritten: choose a new folder")
-    if not os.path.isdir(os.path.dirname(directory)):
-        raise ValueError(f"{directory}: its folder {os.path.dirname(directory)} does not exist: make it first")
-    return directory
-
-
-def _publish(temporary: str, directory: str) -> None:
-    try:
-        os.rename(temporary, directory)  # replaces only an empty folder
-    except OSError as error:
-        if os.path.lexists(directory):
-            raise Refused(f"{directory}: has been made meanwhile, and nothing is overwritten: choose a new folder") from error
-        raise
 
 
 _NOTHING = object()

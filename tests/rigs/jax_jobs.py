@@ -1,0 +1,39 @@
+"""Start JAX processes for tests. JAX stays out of the test process, where its threads would make every later fork unsafe."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+PACKAGES = Path(sys.prefix) / "jax"
+"""Where `make test` installs JAX, Optax and Orbax, so that their dependencies cannot change what other tests import."""
+
+NO_TORCH = """
+import runpy, sys
+sys.modules["torch"] = None  # importing it now raises ModuleNotFoundError
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def jax_environment(devices=4):
+    flags = "--xla_backend_optimization_level=0"  # compiles faster
+    path = os.pathsep.join(map(str, (ROOT, PACKAGES)))
+    return os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices), "XLA_FLAGS": flags, "PYTHONPATH": path}
+
+
+def start(script, *args, devices=4, **options):
+    """Start a script in a process that cannot import torch."""
+    command = [sys.executable, "-c", NO_TORCH, str(ROOT / script), *map(str, args)]
+    return subprocess.Popen(command, env=jax_environment(devices), stdout=subprocess.PIPE, text=True, **options)
+
+
+def output_of(process):
+    try:
+        output = process.communicate(timeout=240)[0]
+    finally:
+        process.kill()
+    assert process.returncode == 0, output
+    return output
