@@ -312,6 +312,9 @@ def case_misuse_of_the_loop_is_explained(folder):
         saved(folder / "run", initial())
     with pytest.raises(unbroken.LayoutMismatch):
         follow(folder / "run", sample(1))
+    request = json.dumps({"directory": "run", "source": "main", "lineage": "replay", "step": 1, "report": "report"})
+    with mock.patch.dict(os.environ, UNBROKEN_REPLAY=request), pytest.raises(unbroken.Refused, match="materialize"):
+        follow(folder / "run", initial())
 
 
 def case_orbax_checkpoints_are_imported(folder):
@@ -327,7 +330,9 @@ def case_orbax_checkpoints_are_imported(folder):
         made = unbroken.import_checkpoint(folder / name, target := folder / f"{len(name)}-{step}", step)
         assert (made.format, made.step, made.not_stored) == ("orbax", wanted, [])
         assert bits(unbroken.Store(target).load(into=state(0))) == bits(state(wanted))
-    handler = ocp.CompositeCheckpointHandler(state=ocp.PyTreeCheckpointHandler(use_ocdbt=False, use_zarr3=True))
+    handler = ocp.CompositeCheckpointHandler(
+        state=ocp.PyTreeCheckpointHandler(use_ocdbt=False, use_zarr3=True), data=ocp.JsonCheckpointHandler()
+    )
     items = {"state": {"w": state(1)["params"]["half"], "name": "a"}, "data": {"shard": [1, 2]}}
     ocp.Checkpointer(handler).save(
         folder / "items", ocp.args.Composite(state=ocp.args.PyTreeSave(items["state"]), data=ocp.args.JsonSave(items["data"]))

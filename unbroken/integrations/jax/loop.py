@@ -21,12 +21,13 @@ from jax import numpy as jnp
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.cluster.preempt import StopRequest
 from unbroken.core.codec import metrics as metric_values
-from unbroken.core.errors import SaveWarning
+from unbroken.core.errors import Refused, SaveWarning
 from unbroken.core.frames import is_break
 from unbroken.core.intervals import parse_interval
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import EventRecord
+from unbroken.core.replay import replay_in_force
 from unbroken.integrations.jax.flatten import is_key
 from unbroken.integrations.jax.restore import sharding_of
 from unbroken.integrations.jax.run_store import RunStore
@@ -72,6 +73,8 @@ def follow(
     if resume not in ("auto", "must", "never"):
         raise ValueError(f'resume={resume!r}: pass "auto", "must" or "never"')
     use_exit_codes()
+    if replay_in_force() is not None:
+        raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a JAX loop")
     run = FollowedRun(RunStore(directory, **options), lose_at_most)
     return run, run._open(state, init, resume)
 
