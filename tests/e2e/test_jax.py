@@ -68,24 +68,25 @@ def test_three_processes_save_their_shares_and_two_restore_them(tmp_path):
 
 @pytest.mark.long
 def test_I13_the_example_killed_three_times_ends_in_the_bits_of_plain_jax(tmp_path):
-    lines = (ROOT / EXAMPLE).read_text().splitlines(keepends=True)
+    source = (ROOT / EXAMPLE).read_text().replace("step % 100 == 0", "True")  # print every loss
+    lines, example = source.splitlines(keepends=True), tmp_path / "example.py"
+    example.write_text(source)
     plain = "".join(line for line in lines if "# added" not in line).replace("run.steps(", "range(")
     assert "import follow" not in plain
     (tmp_path / "plain.py").write_text(plain)
-    folder, reached = tmp_path / "run", 0
+    folder = tmp_path / "run"
     for _ in range(3):
-        with start(EXAMPLE, folder, 10**6) as process:
+        with start(example, folder, 10**6) as process:
             try:
                 saved = unbroken.Store(folder).latest() or 0
-                for line in process.stdout:  # kill it some steps after a new checkpoint
-                    reached = max(reached, int(line.split()[1]))
-                    if saved < (unbroken.Store(folder).latest() or 0) < reached:
+                for line in process.stdout:  # kill it in a step after a new checkpoint
+                    if saved < (unbroken.Store(folder).latest() or 0) <= int(line.split()[1]):
                         break
             finally:
                 process.kill()
         assert process.returncode == -signal.SIGKILL
-    total = reached + 300
-    resumed, uninterrupted = (output_of(start(script, folder, total)).splitlines() for script in (EXAMPLE, tmp_path / "plain.py"))
+    total = unbroken.Store(folder).latest() + 50
+    resumed, uninterrupted = (output_of(start(script, folder, total)).splitlines() for script in (example, tmp_path / "plain.py"))
     assert 1 < len(resumed) < len(uninterrupted)
     assert resumed == uninterrupted[-len(resumed) :]
     found = unbroken.open(folder).certify()

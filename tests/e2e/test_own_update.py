@@ -17,8 +17,8 @@ from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import Tiny, loss_of, open_run, samples, train
 from tests.rigs.torture_runs import ROOT, finish, journal
 from tests.rigs.warm import unbroken_run
+from unbroken.core.codec.losses import NO_LOSS
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.update import NO_LOSS
 
 SCRIPT = str(ROOT / "tests/rigs/adversaries.py")
 GAN = str(ROOT / "examples/train_gan.py")

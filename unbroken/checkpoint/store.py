@@ -195,7 +195,8 @@ class Store:
         if self._is_closed:
             raise ValueError("save() on a closed Store: make a new one")
         pytrees = self._pytrees_for(state)
-        if environment("RANK", "0") not in ("", "0") if pytrees is None else pytrees.is_idle:
+        is_idle = environment("RANK", "0") not in ("", "0") if pytrees is None else pytrees.is_idle
+        if is_idle:
             return
         logged = checked(metrics or {})
 

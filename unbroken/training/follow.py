@@ -7,8 +7,6 @@ again, and its changes to the training state are undone.
 
 from __future__ import annotations
 
-import dis
-import inspect
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -22,6 +20,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.frames import is_break
 from unbroken.core.log import logger
 from unbroken.data.foreign import num_samples
 from unbroken.data.plain import PlainLoader
@@ -300,7 +299,7 @@ class FollowedRun:
 
     def _left(self, frame: FrameType | None) -> None:
         """Save after `break`, before the rest of the script can change the state. After an exception nothing is saved."""
-        if not _is_break(frame):
+        if not is_break(frame):
             self._loop.interrupt()
             return
         self._undo_repeated_code()
@@ -328,13 +327,3 @@ def _after_step(optimizer: Any, hook: Any) -> Any:
     if "_optimizer_step_post_hooks" in vars(optimizer) and getattr(type(optimizer).step, "hooked", False):
         return optimizer.register_step_post_hook(hook)
     return None
-
-
-def _is_break(frame: FrameType | None) -> bool:
-    """Return True if `frame` is dropping a loop's iterator because of `break` or `return`, and not because of an exception.
-
-    A generator gets GeneratorExit in both cases, so this looks at the current instruction, beyond wrappers such as tqdm.
-    """
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")

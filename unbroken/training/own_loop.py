@@ -32,6 +32,7 @@ from torch.nn.parallel import DistributedDataParallel
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.cluster.exitcode import use_exit_codes
+from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import GaveUp, Refused, SaveWarning, StepLost
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
@@ -56,7 +57,7 @@ from unbroken.training.startup import Startup, device_of
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.roles import Roles
-from unbroken.training.step.update import Applied, loss_bits
+from unbroken.training.step.update import Applied
 from unbroken.training.step_report import MAX_GATHERED_RANKS, StepReport, StepTotal, add_reports, gather_reports
 
 _NOT_OURS = ("total_steps", "reduce", "units")

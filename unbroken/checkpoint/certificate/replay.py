@@ -12,6 +12,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from unbroken.core.codec.losses import NO_LOSS
 from unbroken.core.errors import Damaged
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, CommitEntry, Generation, JournalLine, RootRecord, StepRecord
@@ -20,9 +21,6 @@ from unbroken.store import paths
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import reach
 from unbroken.store.repository import Repository
-
-NO_LOSS = "7ff8000000000000"
-"""The loss in a journal line when the loop did not report one."""
 
 
 class Replayable(Struct, frozen=True, kw_only=True):

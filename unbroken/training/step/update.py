@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from unbroken.core.codec.losses import loss_bits
 from unbroken.core.ports import failpoint
 from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
@@ -46,19 +47,6 @@ class Applied:
     num_samples: int
     units: tuple[str, ...]
     reason: str = ""
-
-
-NO_LOSS = "7ff8000000000000"
-"""The bits of the NaN that the journal stores when the loop did not report a loss."""
-
-_NAN = "7ff8000000000001"
-
-
-def loss_bits(loss: float | None) -> str:
-    """Encode a loss for the journal. A reported NaN has machine-independent bits that differ from those for None."""
-    if loss is None:
-        return NO_LOSS
-    return _NAN if math.isnan(loss) else bits(loss)
 
 
 @dataclass(frozen=True)

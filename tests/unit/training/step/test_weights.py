@@ -17,6 +17,7 @@ from torch import nn
 
 from tests.rigs.step_rank import CPU, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
+from unbroken.core.codec.losses import NO_LOSS, loss_bits
 from unbroken.core.limits import MAX_WEIGHT
 from unbroken.core.order.units import blocks
 from unbroken.data.source import Unit
@@ -25,7 +26,7 @@ from unbroken.training.step.facts import Flags, from_bits
 from unbroken.training.step.micro import Micro
 from unbroken.training.step.partial import NO_SHIFT, shift_of
 from unbroken.training.step.ring import RingUpdate
-from unbroken.training.step.update import NO_LOSS, Applied, Update, loss_bits
+from unbroken.training.step.update import Applied, Update
 
 WORLDS = (1, 2, 3, 4)
 TOKENS = [1007, 3, 0, 4096, 250, 1]
