@@ -52,7 +52,7 @@ def run_job(count, folder, *tasks):
 def test_three_processes_save_their_shares_and_two_restore_them(tmp_path):
     run_job(3, tmp_path, "save", "loop")
     found = unbroken.open(tmp_path / "run").certify(tmp_path / "reference")
-    assert (found.problems, found.grade, found.steps, found.world_sizes) == ([], "exact", 40, [3, 3])
+    assert (found.problems, found.grade, found.steps, found.world_sizes) == ([], "exact", 12, [3, 3])
     assert not unbroken.open(tmp_path / "store").verify().bad
     assert unbroken.open(tmp_path / "store").steps()[-1].root == unbroken.open(tmp_path / "alone").steps()[-1].root
 

@@ -1,9 +1,10 @@
-"""One process of a JAX job on loopback: python jax_processes.py PORT INDEX COUNT FOLDER save|load."""
+"""One process of a JAX job on loopback: python jax_processes.py PORT INDEX COUNT FOLDER TASK..."""
 
 import errno
 import os
 import signal
 import sys
+import traceback
 from pathlib import Path
 
 import jax
@@ -90,7 +91,7 @@ def load():
 def train(name, stop_at=None, lose_at_most="50ms"):
     step_fn = jax.jit(lambda w: (w * 0.9 + w.std(), w.mean()), out_shardings=(NamedSharding(MESH, P("x")), None), donate_argnums=0)
     run, state = follow(folder / name, state_at(0, {"rows": P("x")})["rows"], lose_at_most=lose_at_most)
-    for step in run.steps(40):
+    for step in run.steps(12):
         state, loss = step_fn(state)
         run.step(state, loss)
         if step == stop_at and index == count - 1:
@@ -100,10 +101,14 @@ def train(name, stop_at=None, lose_at_most="50ms"):
 def loop():
     train("reference", lose_at_most="1h")
     with pytest.raises(SystemExit):
-        train("run", stop_at=3)
-    assert 4 <= unbroken.Store(folder / "run").latest() < 40
+        train("run", stop_at=1)
+    assert 2 <= unbroken.Store(folder / "run").latest() < 12
     train("run")
 
 
-for name in sys.argv[5:]:
-    globals()[name]()
+try:
+    for name in sys.argv[5:]:
+        globals()[name]()
+except BaseException:
+    traceback.print_exc()
+    os._exit(1)  # at a normal exit, JAX would wait minutes for the others

@@ -105,6 +105,7 @@ class _Walk:
         self.items: list[Item] = []
         self.checksums: dict[str, bytes] = {}
         self._compares = compares
+        self._devices_per_process = jax.device_count() // jax.process_count()
         self._is_leader = is_leader
         self._loads: dict[int, dict[int, int]] = defaultdict(lambda: defaultdict(int))
 
@@ -174,6 +175,6 @@ class _Walk:
             return 0 if self._is_leader else None
         num_replicas = array.sharding.num_devices * math.prod(array.sharding.shard_shape(array.shape)) // array.size
         load = self._loads[num_replicas]
-        replica = min(range(num_replicas), key=load.__getitem__)
+        replica = min(range(num_replicas), key=lambda one: (load[one], one % self._devices_per_process))  # ties go to different processes
         load[replica] += array.nbytes
         return replica
