@@ -85,7 +85,8 @@ def load():
         check(unbroken.Store(folder / "store").load(into=template), 2)
     read = [spy(Chunks, name, lambda chunks, number: (chunks.refs[number].id, chunks.refs[number].raw_bytes)) for name in ("into", "_read")]
     unbroken.Store(folder / "store").load(2, into=template)
-    assert 0.5 <= sum(dict(read[0] + read[1]).values()) / (len(SPECS) * ARRAY_BYTES) < 0.7, "each of two processes reads about half"
+    # Half of the rows, in whole chunks: of 9 MiB, 5 if stored by rows, 6 by columns, and up to 8 if stored whole in chunks of 4 MiB.
+    assert 0.5 * len(SPECS) * ARRAY_BYTES <= sum(dict(read[0] + read[1]).values()) < (5 + 6 + 3 * 8 + 1) << 20
 
 
 def train(name, stop_at=None, lose_at_most="50ms"):
