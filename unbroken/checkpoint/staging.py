@@ -41,7 +41,7 @@ class Staging:
         self._changed = threading.Condition()
         self._num_copied = 0
         self._is_given_up = False
-        self._jobs: list[tuple[Item, memoryview]] = []
+        self._jobs: list[tuple[Any, memoryview]] = []
         self._turn = 0
 
     @property

@@ -42,7 +42,8 @@ class Processes:
     """
 
     def __init__(self, *, alone: bool) -> None:
-        self.index, self.count = (0, 1) if alone else (jax.process_index(), jax.process_count())
+        self.index: int = 0 if alone else jax.process_index()
+        self.count: int = 1 if alone else jax.process_count()
         self._prefix = f"unbroken/{next(_channels)}" if self.count > 1 else ""
         self._round = 0
         self._shared: Exception | None = None

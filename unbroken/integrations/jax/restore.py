@@ -66,7 +66,7 @@ def _match(
     leaves: list[tuple[str, Any]], pieces: Mapping[str, Piece], *, strict: bool, cast: bool
 ) -> tuple[dict[str, Any], dict[str, Piece]]:
     """Return the template's leaves that the checkpoint can replace, and the pieces that this needs."""
-    matched, used, missing, mismatched = {}, {}, [], {}
+    matched, used, missing, mismatched = {}, dict[str, Piece](), [], {}
     names = sorted(pieces)
     for pointer, leaf in leaves:
         piece = pieces.get(pointer)
