@@ -12,11 +12,11 @@ from contextlib import ExitStack
 import pytest
 
 import unbroken
-from tests.rigs.jax_jobs import PACKAGES, ROOT, jax_environment, output_of, start
+from tests.rigs.jax_jobs import ROOT, jax_environment, output_of, start
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
-pytestmark = pytest.mark.skipif(not (PACKAGES.is_dir() or importlib.util.find_spec("jax")), reason="jax is not installed: run `make test`")
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("jax"), reason="jax is not installed: run `make test`")
 
 CASES = re.findall(r"^def case_(\w+)", (ROOT / "tests/rigs/jax_cases.py").read_text(), re.M)
 EXAMPLE = "examples/train_jax.py"

@@ -7,9 +7,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-PACKAGES = Path(sys.prefix) / "jax"
-"""Where `make test` installs JAX, Optax and Orbax, so that their dependencies cannot change what other tests import."""
-
 NO_TORCH = """
 import runpy, sys
 sys.modules["torch"] = None  # importing it now raises ModuleNotFoundError
@@ -20,8 +17,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 def jax_environment(devices=4):
     flags = "--xla_backend_optimization_level=0"  # compiles faster
-    path = os.pathsep.join(map(str, (ROOT, PACKAGES)))
-    return os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices), "XLA_FLAGS": flags, "PYTHONPATH": path}
+    return os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices), "XLA_FLAGS": flags, "PYTHONPATH": str(ROOT)}
 
 
 def start(script, *args, devices=4, **options):
