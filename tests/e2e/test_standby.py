@@ -106,14 +106,18 @@ def test_standbys_of_a_script_with_its_own_process_group_wait_before_it(tmp_path
     assert_same(tmp_path / "job", tmp_path / "whole")
 
 
-def test_I13_the_standby_of_a_spare_replaces_a_node(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("stop", 1, 7, 0), workers=1) as cluster:
+def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole):  # noqa: F811
+    with job(tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", "--standby", "1")
         halted(cluster, tmp_path, 1)
         cluster.until(lambda: "a hot standby for" in nodes[2].stderr, "the spare's standby")
         standby = next(one for one in nodes[2].processes() if "hot standby" in " ".join(one.cmdline()))
+        (agent,) = nodes[2].agents()
         nodes[1].kill()
         cluster.until(lambda: "torture.py" in " ".join(standby.cmdline()), "the promotion")
+        worker = halted(cluster, tmp_path, 2)
+        assert nodes[2].agents() == [agent], "the spare had started its agent ahead of time"
+        worker.resume()
         assert [nodes[0].wait(), nodes[2].wait()] == [0, 0]
     assert "rank 1 started again" in nodes[0].stderr
     assert_exact(tmp_path, whole)

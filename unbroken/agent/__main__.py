@@ -1,12 +1,14 @@
-"""Run a node agent: `python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]`. Workers start it by themselves."""
+"""Run a node agent: `python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]`. Workers start it, or claim a `warm` one."""
 
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import sys
 from collections.abc import Sequence
 
+from unbroken.agent import warm
 from unbroken.agent.channel import address, listen
 from unbroken.agent.coordinator import Coordinator
 from unbroken.agent.folder import RunFolder
@@ -20,10 +22,18 @@ from unbroken.store.tiers.choose import identity_of
 LOCK_WAIT_S = 10.0
 """How long to wait for an agent that is shutting down."""
 
+_CLUSTER_MODULES = ("unbroken.agent.follower", "unbroken.agent.transfer")
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Serve one lineage of a run folder until it is no longer needed, and return the exit code."""
     args = list(sys.argv[1:] if argv is None else argv)
+    if len(args) == 2 and args[0] == warm.FLAG and args[1].isdecimal():
+        for name in _CLUSTER_MODULES:
+            importlib.import_module(name)
+        if (claimed := warm.wait_until_claimed(int(args[1]))) is None:
+            return 0
+        args = claimed
     if not 1 <= len(args) <= 3 or not all(map(str.isdecimal, args[2:])):
         print("usage: python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]", file=sys.stderr)
         return 2

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 import unbroken
+from unbroken.agent.warm import claim_warm
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.limits import CONNECT_TIMEOUT_S, MAX_MESSAGE_BYTES, REPLY_TIMEOUT_S
@@ -268,8 +269,9 @@ def _start(directory: str, lineage: str, first_rank: int, path: str, deadline_s:
     with contextlib.suppress(FileNotFoundError):
         if os.path.getsize(log) > MAX_LOG_BYTES:
             os.unlink(log)
+    args, env = [identity_of(directory), lineage, str(first_rank)], agent_environment()
     try:
-        pid = start_module(AGENT_MODULE, [identity_of(directory), lineage, str(first_rank)], agent_environment(), log)
+        pid = claim_warm(args, env, log) or start_module(AGENT_MODULE, args, env, log)
     except subprocess.SubprocessError as error:
         raise ConnectionRefusedError(f"the agent of {directory} could not be started; its log would be {log}: {error}") from error
     while _clock.monotonic() < deadline_s:

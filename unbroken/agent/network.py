@@ -1,18 +1,15 @@
 """The control connection between agents: ZeroMQ sockets, authenticated and encrypted by CurveZMQ.
 
-The coordinator writes a random secret into the run folder, readable only by its user, and both sides derive the server's key pair from
-it. The public key never travels, and the handshake fails without it. So only a process that can read the file can connect, or pose as the
-coordinator. Reading the file also proves that a node sees the same folder. In a bucket, its access policy protects the secret.
+Both sides derive the server's key pair from the job's secret (`agent.secret`). The public key never travels, and the handshake fails
+without it. So only a process that can read the secret can connect, or pose as the coordinator.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import secrets
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, cast
 
 import msgspec
@@ -21,20 +18,15 @@ from msgspec.structs import replace
 from zmq.utils import z85
 
 from unbroken.agent.peer_messages import CopyPart, Task, ToCoordinator, ToFollower
-from unbroken.core.errors import Permanent, Refused, StoreError, describe
+from unbroken.agent.secret import SECRET_BYTES, read_secret, write_secret
+from unbroken.core.errors import StoreError
 from unbroken.core.hosts import is_loopback, node_timeout_s
 from unbroken.core.limits import CONNECT_TIMEOUT_S
 from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.ports import Clock
-from unbroken.store.tiers.choose import is_object, tier_at
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""
-
-SECRET_BYTES = 32
-
-SECRET_WAIT_S = 10.0
-"""How long a network file system may take to show a new file on another host."""
 
 _connections = itertools.count()
 
@@ -104,39 +96,12 @@ class _Endpoint:
             yield frames[0], message
 
 
-def _write_secret(directory: str, lineage: str, secret: bytes) -> Path:
-    """Replace the lineage's secret in a run folder."""
-    for stale in Path(directory).glob(f".secret-{lineage}@*"):
-        stale.unlink(missing_ok=True)
-    path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")  # a new name is in no host's cache
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(secret)
-    return path
-
-
-class _SecretObject:
-    """Replaces the lineage's secret in a bucket, and stands in for its `Path`."""
-
-    def __init__(self, url: str, lineage: str, secret: bytes) -> None:
-        self._tier, self._prefix = tier_at(url), f".secret-{lineage}"
-        for stale in self._tier.list(self._prefix):
-            self._tier.delete(stale)
-        self.name = f"{self._prefix}/{secrets.token_hex(8)}"
-        self._tier.create(self.name, [secret])
-
-    def exists(self) -> bool:
-        return self.name in self._tier.list(self._prefix)
-
-    def unlink(self) -> None:
-        self._tier.delete(self.name)
-
-
 class CoordinatorSocket(_Endpoint):
     """Creates the secret and listens on a free port. Requires the writer's lease."""
 
     def __init__(self, directory: str, lineage: str, host: str) -> None:
         self.secret = secret = secrets.token_bytes(SECRET_BYTES)
-        self.secret_path = (_SecretObject if is_object(directory) else _write_secret)(directory, lineage, secret)
+        self.secret_path = write_secret(directory, lineage, secret)
         super().__init__(zmq.ROUTER)
         self._socket.router_mandatory = True
         self._routes: dict[str, bytes] = {}
@@ -214,31 +179,3 @@ class FollowerSocket(_Endpoint):
                 yield replace(message, parts=self._parts)
             else:
                 yield message
-
-
-def read_secret(directory: str, name: str, clock: Clock) -> bytes:
-    """Read the coordinator's secret from the run folder. Raises Refused if it does not appear."""
-    if is_object(directory):
-        try:
-            return tier_at(directory).read(name, 0, SECRET_BYTES)
-        except (FileNotFoundError, Permanent) as error:
-            raise Refused(
-                f"cannot read {directory}/{name}, which node 0 has written ({describe(error)}). Give all nodes the same endpoint, and "
-                "credentials for this bucket"
-            ) from error
-    path = Path(directory, os.path.basename(name))
-    deadline_s, cause = clock.monotonic() + SECRET_WAIT_S, "it is incomplete"
-    while clock.monotonic() < deadline_s:
-        try:
-            if len(secret := path.read_bytes()) == SECRET_BYTES:
-                return secret
-        except OSError as error:
-            cause = error.strerror or str(error)
-        for folder in reversed(path.parents):  # opening a directory makes NFS forget the names that it found missing there
-            with contextlib.suppress(OSError):
-                os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
-        clock.sleep(0.2)
-    raise Refused(
-        f"cannot read {path}, which node 0 has written ({cause}). Put the run folder on a file system that all nodes share, and run "
-        "as the same user on each"
-    )

@@ -12,13 +12,13 @@ import os
 import selectors
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Literal
 
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.os import peer_credentials
+from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.ports import environment
 
 SOCKET_VARIABLE = "UNBROKEN_LAUNCHER_SOCKET"
@@ -73,7 +73,7 @@ class WorkerLinks:
         self.reports: dict[int, Report] = {}
         self._connections: dict[int, socket.socket] = {}
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        with _short(path) as name:
+        with short_socket_path(path) as name:
             self._listener.bind(name)
         self._listener.listen(socket.SOMAXCONN)
         self._selector = selectors.EpollSelector()
@@ -178,7 +178,7 @@ class LauncherLink:
     def _connect(self, path: str) -> None:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
-            with _short(path) as name:
+            with short_socket_path(path) as name:
                 connection.connect(name)
         except OSError:  # for example in another container; this worker is then restarted with its peers
             connection.close()
@@ -204,13 +204,3 @@ def launcher_link() -> LauncherLink:
 @functools.cache
 def _link_of(pid: int, path: str) -> LauncherLink:
     return LauncherLink(path)
-
-
-@contextlib.contextmanager
-def _short(path: str) -> Iterator[str]:
-    """Yield another name for `path` that fits into the 108 bytes of a socket address."""
-    folder = os.open(os.path.dirname(path), os.O_PATH | os.O_CLOEXEC)
-    try:
-        yield f"/proc/self/fd/{folder}/{os.path.basename(path)}"
-    finally:
-        os.close(folder)

@@ -11,6 +11,8 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.agent.server.api import DEFAULT_ROLE, RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.multiprocessing import LogsSpecs
 
+from unbroken.agent.channel import AGENT_MODULE, agent_environment
+from unbroken.agent.warm import start_warm
 from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint
@@ -186,11 +188,19 @@ class MultiNodeAgent(ElasticAgent):
             self._say_once(f"waiting for other nodes at {self._meeting.endpoint}: {job.absent}")
         elif job.phase == "running" and job.index_of(node.id) is None and self._meeting.endpoint.rules.has_spares and not node.signal:
             self._say_once("this node is drained" if node.drain else "this node waits as a spare")
-            if self._around.server is not None:
-                self._around.server.stand_by(node.workers, [])
-            if (pool := self._around.hot_standbys) is not None and job.run and not node.drain and pool.is_short():
-                pool.fill(self._likely_environments(job), PER_ATTEMPT + PER_NODE)
+            self._prepare_spare(job)
         return None
+
+    def _prepare_spare(self, job: JobState) -> None:
+        """Start the processes that this node would need to replace another."""
+        node = self._meeting.node
+        if self._around.server is not None:
+            self._around.server.stand_by(node.workers, [])
+        if not job.run or node.drain:
+            return
+        start_warm(AGENT_MODULE, agent_environment())
+        if (pool := self._around.hot_standbys) is not None and pool.is_short():
+            pool.fill(self._likely_environments(job), PER_ATTEMPT + PER_NODE)
 
     def _likely_environments(self, job: JobState) -> list[dict[str, str]]:
         """Return what TorchElastic would give this spare's workers if it replaced a node, as far as that is known."""

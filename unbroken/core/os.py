@@ -224,18 +224,18 @@ def processes_with(entry: str) -> Iterator[tuple[int, int]]:
             os.close(fd)
 
 
-def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: str) -> int:
+def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: str, *, stdin: int = subprocess.DEVNULL) -> int:
     """Start `python -m module args` as a daemon in its own session, and return its pid.
 
     An intermediate process forks it, so the caller does not have to reap it.
     """
     code = (
         "import os,sys,subprocess;"
-        "p=subprocess.Popen(sys.argv[2:],stdin=subprocess.DEVNULL,stdout=open(sys.argv[1],'ab'),"
+        "p=subprocess.Popen(sys.argv[2:],stdout=open(sys.argv[1],'ab'),"
         "stderr=subprocess.STDOUT,start_new_session=True,close_fds=True);print(p.pid,flush=True);os._exit(0)"
     )
     command = [sys.executable, "-S", "-c", code, log, sys.executable, "-m", module, *args]
-    done = subprocess.run(command, env=dict(env), stdout=subprocess.PIPE, check=True, timeout=30)
+    done = subprocess.run(command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30)
     return int(done.stdout)
 
 
@@ -278,6 +278,16 @@ def host_memory_bytes() -> tuple[int, int]:
             if name in found:
                 found[name] = int(rest.split()[0]) * 1024
     return found["MemTotal"], found["MemAvailable"]
+
+
+@contextlib.contextmanager
+def short_socket_path(path: str) -> Iterator[str]:
+    """Yield another name for `path` that fits into the 108 bytes of a socket address."""
+    folder = os.open(os.path.dirname(path), os.O_PATH | os.O_CLOEXEC)
+    try:
+        yield f"/proc/self/fd/{folder}/{os.path.basename(path)}"
+    finally:
+        os.close(folder)
 
 
 def peer_credentials(connection: socket.socket) -> tuple[int, int]:

@@ -12,7 +12,8 @@ import zmq
 from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import FakeJob, FakeRank, kill, lives, open_run, run_folder, status, until
-from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket, read_secret
+from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
+from unbroken.agent.secret import read_secret
 from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
 from unbroken.core.ports import SystemClock

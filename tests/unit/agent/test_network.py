@@ -76,6 +76,6 @@ def test_a_wrong_or_missing_secret_and_garbage_deliver_nothing(tmp_path, coordin
 
 
 def test_a_folder_that_is_not_shared_is_refused(tmp_path, coordinator, monkeypatch):
-    monkeypatch.setattr(network, "SECRET_WAIT_S", 0.1)
+    monkeypatch.setattr("unbroken.agent.secret.SECRET_WAIT_S", 0.1)
     with pytest.raises(Refused, match="file system that all nodes share"):
         follow(tmp_path / "local", coordinator)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 import unbroken
 from unbroken.agent.channel import local_agents
 from unbroken.agent.peer_copy import complete_set
+from unbroken.agent.secret import read_secret
 from unbroken.core import os as host
 from unbroken.core.errors import NoCheckpoint, Refused, UnbrokenError
 from unbroken.core.hosts import ROUND_VARIABLE
@@ -145,8 +146,6 @@ class Nodes:
         """Find the planned step in the memory of all nodes. Parts of it may be there even if the plan names a checkpoint."""
         if not self.followers and (plan.source == "disk" or len(plan.slots) >= plan.stored_world_size):
             return InMemory(plan.slots)
-        from unbroken.agent.network import read_secret  # a single node does not load ZeroMQ
-
         question = FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone)
 
         def ask() -> tuple[FindSlots, bytes]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -71,17 +73,22 @@ class Snapshots:
         self.close()
         self._link, self._generation = link, generation
 
-    def reserve(self, size_bytes: int, *, shrink: bool = False) -> None:
-        """Get slots of at least this size, reusing those of an earlier process. With `shrink`, replace slots that are much larger."""
+    def reserve(self, size_bytes: int, *, shrink: bool = False, wait: bool = True) -> None:
+        """Get slots of at least this size, reusing those of an earlier process.
+
+        Args:
+            size_bytes: The size of a snapshot.
+            shrink: Replace slots that are much larger.
+            wait: If False, allocate the pages of new slots in the background. A snapshot then waits only for its own slot.
+        """
         most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
         if self._slots and size_bytes <= self.slot_bytes <= (most_bytes or self.slot_bytes):
             return
         is_growing = 0 < self.slot_bytes < size_bytes
         self._close_slots()
         spare, on_disk = spare_bytes(size_bytes) * (4 if is_growing else 1), self.memory.slots_on_disk
-        self._slots = self._request(
-            NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
-        )
+        request = NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
+        self._slots = self._request(request, wait=wait)
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
 
     def has_room(self) -> bool:
@@ -201,8 +208,9 @@ class Snapshots:
             finish()
 
     def _prepare(self, slot: Slot, items: Sequence[Item]) -> bool:
-        """Map a slot's pages before its first use, and pin them for an accelerator. Returns True if it is pinned."""
+        """Allocate and map a slot's pages before its first use, and pin them for an accelerator. Returns True if it is pinned."""
         if slot not in self._unpin:
+            slot.allocate()
             slot.populate()
             device = next((item.data.device for item in items if not isinstance(item.data, bytes) and not item.data.is_cpu), None)
             self._unpin[slot] = None if device is None or slot.is_on_disk else pin(slot.memory, device)
@@ -218,13 +226,16 @@ class Snapshots:
     def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
         return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
 
-    def _request(self, request: NeedSlots) -> list[Slot]:
+    def _request(self, request: NeedSlots, *, wait: bool = True) -> list[Slot]:
         answer, fds = self._link.ask(structs.replace(request, directory=self._directory, keeps_copies=self.memory.keeps_copies), Slots)
         slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
         if sum(slot.is_on_disk for slot in slots) > request.on_disk:
             logger.warning(
                 f"rank {self._rank}: host memory is short, so snapshots are staged on disk in {self._directory}, which is slower"
             )
+        if not wait:
+            _allocate_in_background(slots)
+            return slots
         try:
             for slot in slots:
                 slot.allocate()
@@ -252,3 +263,15 @@ class Snapshots:
             patience.look()
             self._clock.sleep(0.002)
         return slot
+
+
+def _allocate_in_background(slots: Sequence[Slot]) -> None:
+    """Allocate the slots' pages in a thread. It has its own descriptors, so the slots may be closed meanwhile."""
+
+    def allocate() -> None:
+        for slot in own:
+            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
+                slot.allocate()
+
+    if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
+        threading.Thread(target=allocate, name="unbroken-allocate", daemon=True).start()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 
-POLL_S = 0.02
+FIRST_POLL_S, POLL_S = 0.001, 0.02
 _CURRENT = "unbroken/round"
 
 
@@ -35,13 +35,14 @@ def agree(store: Any, rank: int, world_size: int) -> str:
         nonces = store.multi_get([f"{_CURRENT}/{nonce}/{other}" for other in range(1, world_size)])
         store.multi_set([f"{_CURRENT}/{other.decode()}" for other in nonces], [nonce] * len(nonces))
         return nonce
-    answered, deadline_s = "", clock.monotonic() + COLLECTIVE_TIMEOUT_S
+    answered, pause_s, deadline_s = "", FIRST_POLL_S, clock.monotonic() + COLLECTIVE_TIMEOUT_S
     while clock.monotonic() < deadline_s:
         proposed = store.get(_CURRENT).decode()
         if store.check([f"{_CURRENT}/{nonce}"]):  # after the read: rank 0 may already have made its next proposal
             return str(store.get(f"{_CURRENT}/{nonce}").decode())
         if proposed != answered:
             store.set(f"{_CURRENT}/{proposed}/{rank}", nonce)
-            answered = proposed
-        clock.sleep(POLL_S)
+            answered, pause_s = proposed, FIRST_POLL_S
+        clock.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_S)
     raise RuntimeError(f"the other ranks did not start within {COLLECTIVE_TIMEOUT_S:g} s")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from msgspec import structs
 
 from tests.rigs.agent_end import AgentEnd, HandClock, flip_bit
 from tests.rigs.step_rank import raw
+from tests.rigs.torture_runs import wait_until
 from unbroken.agent import allocator
 from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
 from unbroken.core.messages import NeedSlots
@@ -165,3 +167,20 @@ def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(no
     monkeypatch.setattr("unbroken.core.slots.available_memory_bytes", lambda: RESERVE_BYTES)
     with pytest.warns(SaveWarning, match="another process took the memory"):
         assert Snapshots(node.agent.link, HandClock(), 0, 1, 0).take(tensors(4), 1, milestone=False, wait_s=0) is None
+
+
+def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background_thread(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proceed, allocate = threading.Event(), Slot.allocate
+    is_background = lambda: threading.current_thread() is not threading.main_thread()  # noqa: E731
+    monkeypatch.setattr(Slot, "allocate", lambda slot: (is_background() and proceed.wait(60), allocate(slot)))
+    snapshots = Snapshots(node.agent.link, HandClock(), 0, 1, 0)
+    snapshots.reserve(5 * TENSOR_BYTES, wait=False)
+    slots = node.agent.table.need(0, 5 * TENSOR_BYTES, 2)
+    assert all(slot.unallocated_bytes for slot in slots)
+    assert snapshots.take(tensors(4), 0, milestone=False, wait_s=0)
+    assert [bool(slot.unallocated_bytes) for slot in slots] == [False, True]
+    snapshots.close()
+    proceed.set()
+    wait_until(lambda: not slots[1].unallocated_bytes, 60, "the second slot")

@@ -1,0 +1,97 @@
+"""Start the agent of a spare node ahead of time, so that a replacement does not wait for its imports.
+
+The agent's ranks are not known yet. The process therefore waits on a socket in the launcher's private folder, until the first worker
+that needs an agent sends it the arguments and the environment of an ordinary start.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from unbroken.core.limits import CONNECT_TIMEOUT_S
+from unbroken.core.os import pidfd, short_socket_path, start_module, wait_any
+from unbroken.core.ports import environment
+
+FLAG = "--warm"
+_POLL_S = 60.0
+
+
+class _Order(Struct, frozen=True):
+    args: Sequence[str]
+    env: dict[str, str]
+    log: str
+    umask: int
+    python: str
+
+
+def start_warm(module: str, env: Mapping[str, str]) -> None:
+    """Start an agent that waits for `claim_warm`, unless this launcher has one. Best effort. It exits with the launcher if unused."""
+    if not (path := _path()) or os.path.exists(path):
+        return
+    with contextlib.suppress(OSError, subprocess.SubprocessError), socket.socket(socket.AF_UNIX) as listener:
+        with short_socket_path(path) as name:
+            listener.bind(name)
+        listener.listen()
+        start_module(module, [FLAG, str(os.getpid())], env, os.devnull, stdin=listener.fileno())
+
+
+def claim_warm(args: Sequence[str], env: Mapping[str, str], log: str) -> int | None:
+    """Make this launcher's warm agent run with `args`, as `start_module` would. Returns its pid, or None if there is none that fits."""
+    if not (path := _path()) or not os.path.exists(path):
+        return None
+    with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(CONNECT_TIMEOUT_S / 2)  # the rest is left for an ordinary start
+        try:
+            with short_socket_path(path) as name:
+                connection.connect(name)
+        finally:
+            os.unlink(path)
+        connection.sendall(msgspec.json.encode(_Order(args, dict(env), log, _umask(), sys.executable)))
+        connection.shutdown(socket.SHUT_WR)
+        return int(connection.recv(32))
+    return None
+
+
+def wait_until_claimed(launcher_pid: int) -> list[str] | None:
+    """Wait for `claim_warm`, and adopt its environment and log. Returns the arguments, or None if this process should exit."""
+    with socket.socket(fileno=os.dup(0)) as listener, open(pidfd(launcher_pid), "rb", 0) as launcher, open(os.devnull, "rb") as null:
+        os.dup2(null.fileno(), 0)
+        while not (ready := wait_any([listener.fileno(), launcher.fileno()], _POLL_S)):
+            pass
+        if launcher.fileno() in ready:
+            return None
+        connection = listener.accept()[0]
+    connection.settimeout(CONNECT_TIMEOUT_S)
+    with connection, connection.makefile("rb") as stream:
+        order = msgspec.json.decode(stream.read(), type=_Order)
+        if (order.python, order.env.get("PYTHONPATH")) != (sys.executable, environment("PYTHONPATH")):  # it would import other modules
+            return None
+        os.environ.clear()
+        os.environ.update(order.env)
+        os.umask(order.umask)
+        with open(order.log, "ab") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        connection.sendall(b"%d" % os.getpid())
+    return list(order.args)
+
+
+def _path() -> str:
+    launch_file = environment("UNBROKEN_LAUNCH_FILE")
+    return launch_file and f"{launch_file}.agent"
+
+
+def _umask() -> int:
+    """Read the mask without changing it, which `os.umask` cannot."""
+    found = re.search(rb"^Umask:\s*(\d+)", Path("/proc/self/status").read_bytes(), re.MULTILINE)
+    return int(found[1], 8) if found else 0o022
