@@ -6,11 +6,11 @@ import os
 import sys
 import uuid
 from argparse import ArgumentParser, Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 import torch
-from msgspec import Struct
+from msgspec import Struct, structs
 from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
@@ -26,7 +26,7 @@ from unbroken.cluster.slurm import Step, fill_flags
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import environment, whole_environment
 from unbroken.core.restart_policy import Options
-from unbroken.core.settings import find_file, gather, read_file
+from unbroken.core.settings import Found, find_file, gather, read_file
 
 _LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard")
 
@@ -116,93 +116,123 @@ def parser() -> ArgumentParser:
 
 
 def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Command:
-    """Parse a command line or raise UsageError. Logs go to `scratch` unless --log-dir is given. See `fill_flags` for `is_one_job`."""
+    """Parse a command line, and combine it with the launcher settings.
+
+    Args:
+        argv: The arguments of `unbroken run`.
+        scratch: The folder for logs, unless --log-dir is given.
+        is_one_job: See `fill_flags`.
+
+    Raises:
+        UsageError: A flag or a setting is invalid.
+    """
     made = parser()
     args = made.parse_args(list(argv))
-    if args.steer:
-        os.environ["UNBROKEN_STEER"] = "true"
-    if args.run_path:
-        made.error("--run-path is not supported: give the script itself")
-    if not (args.module or args.no_python or os.path.exists(args.training_script)):
-        made.error(f"no such script: {args.training_script}")
-    try:
-        given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
-        settings = gather(LAUNCH, given, read_file(find_file()))
-        policy = policy_options(settings)
-        if dashboard := settings["dashboard"].value:
-            require_dashboard(dashboard[0])
-    except ValueError as error:
-        made.error(str(error))
-    is_hot = settings["standby"].value not in ("plain", "context", 0)
-    if is_hot and (args.no_python or not modules(settings["preload"].value)):
-        made.error("--standby N forks its workers, so it cannot be used with --no-python or an empty --preload")
-    budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
-    has_budget = budget is not None
-    args.max_restarts = budget if has_budget else Options().max_restarts
-    log_dir = args.log_dir
+    given, log_dir = _given_flags(made, argv), args.log_dir
     args.log_dir = log_dir or os.path.join(scratch, "logs")
-    end_signals = args.signals_to_handle
     try:
-        step = fill_flags(args, _given_flags(made, argv), whole_environment(), is_one_job=is_one_job)
-        least, args.nproc_per_node = _split_range(args.nproc_per_node)
-        if parse_min_max_nnodes(args.nnodes)[1] == 1 and not args.rdzv_endpoint and args.master_port is None:
-            args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = "c10d", "localhost:0", str(uuid.uuid4())
-            args.local_addr = args.local_addr or "127.0.0.1"  # torch would wait for minutes on a host name that does not resolve
-        args.master_port = args.master_port or 29500
-        local_world_size = determine_local_world_size(args.nproc_per_node)
-        if local_world_size < 1:
-            made.error(f"--nproc-per-node: at least 1 process, not {local_world_size}")
-        min_workers = local_world_size if least is None else int(least) if least.isdecimal() else 0
-        if not 1 <= min_workers <= local_world_size:
-            made.error(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
-        if local_world_size > 1 or is_hot:  # workers are only forked if it is set
-            os.environ.setdefault("OMP_NUM_THREADS", "1" if local_world_size > 1 else str(torch.get_num_threads()))
-        if least is not None and parse_min_max_nnodes(args.nnodes)[1] > 1:
-            made.error("--nproc-per-node: MIN:MAX works on one node")
-        named(end_signals)
+        program, settings = _program(args), _settings(args)
+        policy, timeouts = policy_options(settings), Timeouts(settings["node_timeout_s"].value)
+        step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
+        _fill_rendezvous(args)
+        options = _restart_options(args, settings)
+        named(args.signals_to_handle)
         config, _, _ = config_from_args(args)
-        script, timeouts = [args.training_script, *args.training_script_args], Timeouts(settings["node_timeout_s"].value)
-        endpoint = endpoint_of(config, script, timeouts, has_spares=":" in args.nnodes)
-        policy.require_workers(min_workers * config.min_nodes)
-        if policy.continues and (not settings["preload"].value or (config.max_nodes > 1 and endpoint is None)):
-            made.error(f"--policy {policy.name} needs the fork server (--preload) and the c10d or static rendezvous: use --policy barrier")
-        if policy.continues and args.survivors == "restart":
-            made.error(f"--policy {policy.name} keeps the survivors running: remove --survivors restart")
+        endpoint = endpoint_of(config, [args.training_script, *args.training_script_args], timeouts, has_spares=":" in args.nnodes)
+        policy.require_workers(options.min_workers * config.min_nodes)
+        survivors = _survivors(args, settings, policy, has_leader=config.max_nodes == 1 or endpoint is not None)
         leaves = endpoint.leaves_on_signal if endpoint else leaves_on_signal(config, default=False)
-    except UsageError:
-        raise
     except (ValueError, AssertionError, RuntimeError) as error:
         made.error(str(error))
-    devices = _devices(config.max_nodes, local_world_size, is_elastic=min_workers < local_world_size)
-    how = ["-m"] if args.module else ["--exec"] if args.no_python else []
-    python = [environment("PYTHON_EXEC", sys.executable), "-u", "-m", "unbroken.cluster.worker"]
+    devices = _devices(config.max_nodes, options.max_workers, is_elastic=options.min_workers < options.max_workers)
     return Command(
         config=config,
         endpoint=endpoint,
         slurm_step=step,
         timeouts=timeouts,
         leaves_on_signal=leaves,
-        program=(*python, *how, args.training_script, *args.training_script_args),
-        options=Options(
-            max_restarts=args.max_restarts,
-            same_start=None if has_budget else Options().same_start,
-            devices=len(devices.names),
-            min_workers=min_workers,
-            max_workers=local_world_size,
-        ),
-        end_signals=end_signals,
+        program=program,
+        options=structs.replace(options, devices=len(devices.names)),
+        end_signals=args.signals_to_handle,
         preload=modules(settings["preload"].value),
         learns_imports=settings["preload"].origin == "default",
         devices=devices,
         grace_s=settings["grace_s"].value,
-        survivors="stay" if policy.continues or (is_hot and settings["survivors"].origin == "default") else settings["survivors"].value,
+        survivors=survivors,
         policy=policy,
         standby=settings["standby"].value,
         health=health_options(settings),
-        dashboard=dashboard,
+        dashboard=settings["dashboard"].value,
         wants_json=args.json,
         log_dir=log_dir,
     )
+
+
+def _program(args: Namespace) -> tuple[str, ...]:
+    """Return a worker's command line."""
+    if args.run_path:
+        raise ValueError("--run-path is not supported: give the script itself")
+    if not (args.module or args.no_python or os.path.exists(args.training_script)):
+        raise ValueError(f"no such script: {args.training_script}")
+    how = ["-m"] if args.module else ["--exec"] if args.no_python else []
+    python = [environment("PYTHON_EXEC", sys.executable), "-u", "-m", "unbroken.cluster.worker"]
+    return (*python, *how, args.training_script, *args.training_script_args)
+
+
+def _settings(args: Namespace) -> dict[str, Found]:
+    """Resolve the launcher settings from flags, variables and the settings file."""
+    if args.steer:
+        os.environ["UNBROKEN_STEER"] = "true"
+    given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
+    settings = gather(LAUNCH, given, read_file(find_file()))
+    if dashboard := settings["dashboard"].value:
+        require_dashboard(dashboard[0])
+    if _has_hot_standbys(settings) and (args.no_python or not modules(settings["preload"].value)):
+        raise ValueError("--standby N forks its workers, so it cannot be used with --no-python or an empty --preload")
+    return settings
+
+
+def _has_hot_standbys(settings: Mapping[str, Found]) -> bool:
+    return settings["standby"].value not in ("plain", "context", 0)
+
+
+def _fill_rendezvous(args: Namespace) -> None:
+    """Let a single node meet on a free loopback port, unless it was given an address."""
+    if parse_min_max_nnodes(args.nnodes)[1] == 1 and not args.rdzv_endpoint and args.master_port is None:
+        args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = "c10d", "localhost:0", str(uuid.uuid4())
+        args.local_addr = args.local_addr or "127.0.0.1"  # torch would wait for minutes on a host name that does not resolve
+    args.master_port = args.master_port or 29500
+
+
+def _restart_options(args: Namespace, settings: Mapping[str, Found]) -> Options:
+    """Read --max-restarts and --nproc-per-node, and leave them in `args` in the form that torchrun accepts."""
+    budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
+    options = Options() if budget is None else Options(max_restarts=budget, same_start=None)
+    args.max_restarts = options.max_restarts
+    least, args.nproc_per_node = _split_range(args.nproc_per_node)
+    max_workers = determine_local_world_size(args.nproc_per_node)
+    if max_workers < 1:
+        raise ValueError(f"--nproc-per-node: at least 1 process, not {max_workers}")
+    min_workers = max_workers if least is None else int(least) if least.isdecimal() else 0
+    if not 1 <= min_workers <= max_workers:
+        raise ValueError(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
+    if least is not None and parse_min_max_nnodes(args.nnodes)[1] > 1:
+        raise ValueError("--nproc-per-node: MIN:MAX works on one node")
+    if max_workers > 1 or _has_hot_standbys(settings):  # workers are only forked if it is set
+        os.environ.setdefault("OMP_NUM_THREADS", "1" if max_workers > 1 else str(torch.get_num_threads()))
+    return structs.replace(options, min_workers=min_workers, max_workers=max_workers)
+
+
+def _survivors(args: Namespace, settings: Mapping[str, Found], policy: PolicyOptions, *, has_leader: bool) -> str:
+    """Return "stay" or "restart". `has_leader` is False if each node decides its own restarts."""
+    if policy.continues and not (settings["preload"].value and has_leader):
+        raise ValueError(
+            f"--policy {policy.name} needs the fork server (--preload) and the c10d or static rendezvous: use --policy barrier"
+        )
+    if policy.continues and args.survivors == "restart":
+        raise ValueError(f"--policy {policy.name} keeps the survivors running: remove --survivors restart")
+    chosen = settings["survivors"]
+    return "stay" if policy.continues or (_has_hot_standbys(settings) and chosen.origin == "default") else str(chosen.value)
 
 
 def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
