@@ -1,5 +1,6 @@
 """Spares, shrinking, growing and the loss of the leading launcher, with real launchers."""
 
+import contextlib
 import signal
 
 import pytest
@@ -48,19 +49,33 @@ def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path,
     assert_exact(tmp_path, whole)
 
 
-@pytest.mark.long
-def test_I16_a_frozen_leader_is_replaced_and_wakes_as_a_spare(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("stop", 1, 5, 0), fault("stop", 0, 12, 1), workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}) as cluster:
+@contextlib.contextmanager
+def frozen(node):
+    processes = node.freeze()
+    yield
+    signal_all(processes, signal.SIGCONT)
+
+
+def cut_off_the_leader(tmp_path, whole, outage, wrappers=(), **options):  # noqa: F811
+    """A spare must replace the leader during `outage(leader)`. The old leader then becomes a spare, and the run ends exactly."""
+    faults = fault("stop", 1, 5, 0), fault("stop", 0, 12, 1)
+    with job(tmp_path, *faults, workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}, **options) as cluster:
+        cluster.wrappers.update(enumerate(wrappers))
         nodes = start_in_order(cluster, 3, "2:2")
-        leased(cluster, tmp_path, 1)
-        frozen = nodes[0].freeze()
-        worker = halted(cluster, tmp_path, 2)
-        signal_all(frozen, signal.SIGCONT)
+        worker = leased(cluster, tmp_path, 1)
+        with outage(nodes[0]):
+            worker.resume()
+            worker = halted(cluster, tmp_path, 2)
         cluster.until(lambda: "waits as a spare" in nodes[0].stderr, "the old leader follows")
         worker.resume()
         assert [node.wait() for node in nodes] == [0, 0, 0]
     assert len(starts(tmp_path)) == 2
     assert_exact(tmp_path, whole)
+
+
+@pytest.mark.long
+def test_I16_a_frozen_leader_is_replaced_and_wakes_as_a_spare(tmp_path, whole):  # noqa: F811
+    cut_off_the_leader(tmp_path, whole, frozen)
 
 
 @pytest.mark.long

@@ -13,11 +13,11 @@ import pytest
 
 import unbroken
 from tests.contract.test_register import etcd  # noqa: F401
-from tests.e2e.test_elastic import leased, start_in_order
+from tests.e2e.test_elastic import cut_off_the_leader, frozen, start_in_order
 from tests.e2e.test_nodes import assert_exact, events, fault, halted, job, starts, whole  # noqa: F401
 from tests.rigs.certificates import tls_folder
 from tests.rigs.hosts import require
-from tests.rigs.nodes import Cluster, namespaces, signal_all
+from tests.rigs.nodes import Cluster, namespaces
 from tests.rigs.torture_runs import ROOT, SCRIPT, reference
 from tests.rigs.warm import search_path
 from unbroken.cluster.endpoint import lease_at
@@ -91,25 +91,12 @@ def test_twenty_short_outages_restart_nothing(tmp_path):
 def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(tmp_path, whole, kind):  # noqa: F811
     """The old leader keeps its access to the run folder. The wall clocks are days apart, and the monotonic clocks hours."""
     require()
-    env = {"UNBROKEN_NODE_TIMEOUT_S": "18"}
-    faults = fault("stop", 1, 5, 0), fault("stop", 0, 12, 1)
-    with namespaces(3) as spaces, job(tmp_path, *faults, workers=1, spaces=spaces, env=env) as cluster:
-        for index, days in enumerate((3, -3, 0)):
-            cluster.wrappers[index] = skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index)
-        nodes = start_in_order(cluster, 3, "2:2")
-        worker = leased(cluster, tmp_path, 1)
-        outgoing, incoming = [(0, 1), (0, 2)], [(1, 0), (2, 0)]
-        pairs = {"partition": outgoing + incoming, "leader unheard": outgoing, "leader deaf": incoming, "frozen": []}[kind]
-        with lost_packets(spaces, pairs):
-            frozen = nodes[0].freeze() if kind == "frozen" else ()
-            worker.resume()
-            worker = halted(cluster, tmp_path, 2)
-        signal_all(frozen, signal.SIGCONT)
-        cluster.until(lambda: "waits as a spare" in nodes[0].stderr, "the old leader follows")
-        worker.resume()
-        assert [node.wait() for node in nodes] == [0, 0, 0]
-    assert len(starts(tmp_path)) == 2
-    assert_exact(tmp_path, whole)
+    clocks = [skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index) for index, days in enumerate((3, -3, 0))]
+    outgoing, incoming = [(0, 1), (0, 2)], [(1, 0), (2, 0)]
+    pairs = {"partition": outgoing + incoming, "leader unheard": outgoing, "leader deaf": incoming}
+    with namespaces(3) as spaces:
+        outage = frozen if kind == "frozen" else lambda _: lost_packets(spaces, pairs[kind])
+        cut_off_the_leader(tmp_path, whole, outage, clocks, spaces=spaces)
 
 
 @pytest.mark.long
