@@ -28,7 +28,7 @@ class Maintenance:
         self,
         *,
         keep: int | None = None,
-        keep_every: str | None = None,
+        keep_every: int | str | None = None,
         keep_hours: int | None = None,
         keep_best: str | None = None,
         dry_run: bool = False,

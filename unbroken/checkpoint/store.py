@@ -117,7 +117,7 @@ class Store:
         url: str | os.PathLike[str],
         *,
         keep: int = KEEP_NEWEST,
-        keep_every: str | None = None,
+        keep_every: int | str | None = None,
         keep_hours: int | None = None,
         keep_best: str | None = None,
         full_every: str | timedelta | None = None,

@@ -41,15 +41,18 @@ def command(
 
 def _print(found: Diff) -> None:
     console().print(f"step {found.steps[0]} and step {found.steps[1]}: state roots {'equal' if found.state_equal else 'differ'}")
-    if found.differences:
+    counted = [one for one in found.differences if one.counts]
+    if counted:
         table = Table("variable", "role", "", "A", "B", "elements", "largest difference", "first at", box=None)
-        for one in found.differences:
+        for one in counted:
             table.add_row(*_row(one))
         console().print(table)
+    for one in found.differences:
+        if not one.counts and one.what == "value" and not one.rank:
+            console().print(f"recorded only: {one.name} is {one.before} and {one.after}")
     for name, step in (("samples", found.journal.samples), ("losses", found.journal.losses), ("roots", found.journal.roots)):
         console().print(_told(name, step, found.journal))
-    num = sum(one.counts for one in found.differences)
-    console().print(styled("equal", "green") if found.equal else styled("different", "red", f": {num} variables"))
+    console().print(styled("equal", "green") if found.equal else styled("different", "red", f": {len(counted)} variables"))
 
 
 def _row(one: Difference) -> tuple[str, ...]:

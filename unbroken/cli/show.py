@@ -108,6 +108,8 @@ def _show_overview(archive: Archive, place: Place, as_json: bool) -> None:
     for name, value in sorted(archive.facts.options.items()):
         if name == "grade":  # a property of the data loader; only `certify` grades the run
             table.add_row("data resumes", DATA_GRADES.get(str(value), str(value)))
+        elif isinstance(value, dict):
+            table.add_row(name, ", ".join(f"{key}={item}" for key, item in value.items() if item is not None))
         else:
             table.add_row(name, str(value))
     table.add_row("checkpoints", str(len(checkpoints)))

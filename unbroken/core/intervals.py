@@ -9,6 +9,8 @@ from datetime import timedelta
 from fractions import Fraction
 from typing import Any
 
+from unbroken.core.values import as_int
+
 _MAX_LENGTH = 100
 _UNITS_S = {
     name: seconds
@@ -25,7 +27,7 @@ _UNITS_S = {
 _NUMBER = r"\d{1,18}(?:\.\d{1,18})?|\.\d{1,18}"
 _TERM = re.compile(rf"({_NUMBER}) ?([a-z]+),? ?")
 _CLOCK = re.compile(r"(?:(\d{1,6})(?:-| days?, ))?(\d{1,6}):([0-5]\d):([0-5]\d(?:\.\d{1,6})?)")
-_STEPS = re.compile(rf"({_NUMBER}|[1-9]\d{{0,2}}(?:[,_]\d{{3}}){{1,5}})(k?) ?steps?")
+_STEPS = re.compile(rf"({_NUMBER}|[1-9]\d{{0,2}}(?:[,_]\d{{3}}){{1,5}})(k?)(?: ?steps?)?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +74,9 @@ def to_seconds(value: Any) -> float:
 
 
 def to_steps(value: Any) -> int:
-    """Parse a positive step count: "100 steps", "10,000 steps" or "10k steps". Raise ValueError for anything else."""
-    if match := _STEPS.fullmatch(_normalized(value)):
+    """Parse a positive step count: 100, "100", "10,000 steps" or "10k steps". Raise ValueError for anything else."""
+    value = as_int(value)
+    if match := _STEPS.fullmatch(str(value) if type(value) is int and 0 < value < 1 << 63 else _normalized(value)):
         steps = Fraction(match[1].replace(",", "")) * (1000 if match[2] else 1)
         if 1 <= steps < 1 << 63 and steps.denominator == 1:
             return int(steps)
@@ -81,10 +84,10 @@ def to_steps(value: Any) -> int:
 
 
 def to_interval(value: Any) -> Interval:
-    """Parse a positive step count or duration. Raise ValueError for anything else."""
+    """Parse a positive step count or duration. Raise ValueError for anything else, including a number without a unit."""
     with contextlib.suppress(ValueError):
-        return Interval(steps=to_steps(value))
-    with contextlib.suppress(ValueError):
+        if "step" in _normalized(value):
+            return Interval(steps=to_steps(value))
         if seconds := to_seconds(value):
             return Interval(seconds=seconds)
     raise ValueError('give a time such as "30s", "5 min", "1h", or "100 steps"')

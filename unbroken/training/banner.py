@@ -51,9 +51,20 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
     if (idle := startup.exchange.world_size - startup.num_units) > 0:
         ranks = f"{idle} of {startup.exchange.world_size} ranks"
         logger.info(f"{ranks} have nothing to compute: units={startup.num_units} was fixed when the run was created")
-    logger.info(f"{config.interval}; {describe_memory(memory)}")
+    if not startup.has_logged_settings:  # a process that rolls back or outlives another has logged them already
+        startup.has_logged_settings = True
+        _log_settings(startup, memory, local)
     if plan.source == "fresh":
         warn_of_unsaved_plateau(startup.stack.parts)
+    for note in (*plan.notes, *startup.start.notes, *startup.stack.notes):
+        logger.info(note)
+    for difference in startup.start.differences:
+        warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
+
+
+def _log_settings(startup: Startup, memory: MemoryPlan, local: str) -> None:
+    config = startup.config
+    logger.info(f"{config.interval}; {describe_memory(memory)}")
     if config.origins:
         logger.info(", ".join(config.origins))
     if strange := told_strange_variables():
@@ -68,10 +79,6 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
         logger.info(f"exact resume requires the same number of ranks ({startup.exchange.world_size})")
     elif startup.source.grade != "exact":
         logger.warning(f"exact resume is limited: {getattr(startup.source, 'limit', '') or GRADES[startup.source.grade]}")
-    for note in (*plan.notes, *startup.start.notes, *startup.stack.notes):
-        logger.info(note)
-    for difference in startup.start.differences:
-        warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
 
 
 def describe_memory(memory: MemoryPlan) -> str:

@@ -55,8 +55,8 @@ Reduce = Literal["ordered", "ring"]
 class Options(TypedDict, total=False):
     """Keyword options of `Run` and the framework integrations.
 
-    A duration is a string such as "30s", "1h30m" or "7d", or a `timedelta`. A step count is a string such as "1000 steps". `units`, `seed`,
-    `threads` and `reduce` are fixed when the run is created.
+    A duration is a string such as "30s", "1h30m" or "7d", or a `timedelta`. A step count is a string such as "1000 steps", or a
+    number if the option takes no duration. `units`, `seed`, `threads` and `reduce` are fixed when the run is created.
 
     Attributes:
         total_steps: Stop after this many steps. Default: when the data ends.
@@ -105,11 +105,11 @@ class Options(TypedDict, total=False):
     seed: int | None
     threads: int | None
     keep: int
-    keep_every: str | None
+    keep_every: int | str | None
     keep_hours: int | None
     keep_best: str | None
-    snapshot_every: str | None
-    milestone_every: str | None
+    snapshot_every: int | str | None
+    milestone_every: int | str | None
     peer_mb_per_s: int
     scrub_every: str | timedelta | None
     full_every: str | timedelta | None

@@ -75,6 +75,7 @@ class Startup:
     run_id: str = ""
     done: Once = field(default_factory=Once)
     room: Capacity | None = None
+    has_logged_settings: bool = False
     _stored_interleave: int = 0
     _has_saved: bool = False
     _owns_world: bool = False

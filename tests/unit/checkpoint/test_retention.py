@@ -199,7 +199,7 @@ def test_B10_b_a_rule_makes_milestones(tmp_path: Path) -> None:
     assert unbroken.open(tmp_path).certify().certified
 
 
-@pytest.mark.parametrize("text", ["1h", "0 steps", "often", 5])
+@pytest.mark.parametrize("text", ["1h", "0 steps", "often", 0, 2.5, True])
 def test_a_rule_for_milestones_counts_steps(text: Any) -> None:
     with pytest.raises(ValueError, match='such as "1000 steps"'):
         resolve("60s", "auto", {"milestone_every": text})

@@ -334,7 +334,9 @@ def test_diff_of_equal_runs_is_exit_0_and_of_different_ones_exit_1(run: Path, re
     assert lines[0] == "step 9 and step 12: state roots differ"
     assert "losses: equal in all 9 common steps" in lines
     assert lines[-1] == "different: 2 variables"
-    assert unbroken("diff", run, reference).stdout.splitlines()[-1] == "equal"
+    lines = unbroken("diff", run, reference).stdout.splitlines()
+    assert lines[-1] == "equal"
+    assert "/random/torch" not in "".join(lines), "the state of a rank that only one side has is not listed"
 
 
 def test_diff_without_a_checkpoint_is_exit_3_and_without_a_place_exit_2(run: Path) -> None:

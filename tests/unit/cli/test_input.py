@@ -30,7 +30,16 @@ def test_durations_and_step_counts() -> None:
     assert set(map(to_seconds, ["1h30m", "1 Hour, 30 mins", "1.5H", "01:30:00", timedelta(minutes=90)])) == {5400}
     assert set(map(to_seconds, ["7d", "1w", "7-00:00:00", str(timedelta(days=7))])) == {604800}
     assert set(map(to_seconds, ["500ms", ".5s"])) == {0.5}
-    assert set(map(to_steps, ["1500 Steps", "1,500 steps", "1_500steps", "1.5k steps"])) == {1500}
+    assert set(map(to_steps, ["1500 Steps", "1,500 steps", "1_500steps", "1.5k steps", 1500, "1500", "1.5k"])) == {1500}
+
+
+@pytest.mark.parametrize("value", [100, "100", "1k"])
+def test_a_bare_number_counts_steps_only_where_a_time_is_not_possible(value: Any) -> None:
+    config = configure("60s", "auto", dict.fromkeys(("keep_every", "milestone_every", "snapshot_every"), value))
+    assert config.keep_every == config.milestone_every == config.snapshot_every == (1000 if value == "1k" else 100)
+    for option in ("full_every", "copy_every"):
+        with pytest.raises(ValueError, match=f"{option}.*give"):
+            configure("60s", "auto", {option: value, "copy_to": "file:///backup"})
 
 
 @pytest.mark.parametrize("value", ["90", "1:30", "1,5h", "1h30", "1h-5m", "1 month", timedelta(seconds=-1)])

@@ -200,6 +200,10 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(cap
     err = capsys.readouterr().err
     assert "unbroken: needs up to 4.0 MiB on disk for 4 checkpoints" in err
     assert "does not fit" not in err
+    made.num_units = 1
+    announce(made, Plan(generation=1, step=4, source="memory", options={"threads": 1}), MEMORY)
+    assert len(capsys.readouterr().err.splitlines()) == 1, "after a rollback, only the step is logged"
+    made = startup()
     made.room = Capacity(available_bytes=1 << 20, held_bytes=0, free_bytes=3 << 20, stored_bytes=0)
     announce(made, plan, plan_memory(MEMORY.ranks, 1 << 20))
     err = capsys.readouterr().err
