@@ -209,7 +209,7 @@ def test_B38_when_all_are_bad_the_run_gives_up_and_the_newest_checkpoint_is_a_go
     case = Case(bad=dict.fromkeys(range(13, 21), kind), rules=rules)
     extras: dict[str, Any] = {}
     run = open_run(directory, case, extras)
-    words = "steps in a row could not be applied, the last is step 18" if not rules else "going back 3 times brought no new checkpoint"
+    words = "steps in a row could not be applied, the last is step 18" if not rules else "rolling back 3 times brought no new checkpoint"
     with pytest.raises(GaveUp, match=words) as gave_up, pytest.warns(unbroken.AnomalyWarning, match="step 13 is not applied"):
         train(run, case, extras)
     assert gave_up.value.exit_code == 5

@@ -56,7 +56,7 @@ def test_B36_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
         assert {mark["world"] for mark in job.marks("has") if mark["attempt"] == 2} == {len(after)}
         assert (outcome["restarts"], [failure["step"] for failure in outcome["failures"]]) == (2, [5, 9])
         assert [place.partition(" of ")[0] for place in outcome["evicted"]] == ["device b"]
-        assert "device b of" in job.stderr and f"is left out, {len(after)} workers go on" in job.stderr
+        assert "device b of" in job.stderr and f"is left out, {len(after)} workers continue" in job.stderr
         *_, recovery = events(tmp_path / "run", "recovery")
         assert recovery.facts["workers"] == len(after) and recovery.facts["evicted"].startswith("device b of ")
     assert last_root(tmp_path / "run") == expected

@@ -356,6 +356,6 @@ def test_I3_a_slot_whose_index_is_too_deep_is_damage() -> None:
     fd = memory_file("fuzz", 1 << 16)
     os.pwrite(fd, bytes(head) + raw, 0)
     slot = Slot(fd, 1 << 16)
-    with pytest.raises(Damaged, match="no SlotIndex"):
+    with pytest.raises(Damaged, match="index cannot be decoded"):
         slot.index()
     slot.close()

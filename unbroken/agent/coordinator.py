@@ -150,7 +150,7 @@ class Coordinator(NodeAgent):
         self._followers.close()
         self._server.close()
         self._folder.close()
-        say("ended" if is_durable else "ended, although a snapshot could not be made durable in time")
+        say("ended" if is_durable else "exiting, although a snapshot could not be committed in time")
         return 0 if is_durable else 1
 
     def _drained(self, outcome: Outcome) -> None:

@@ -192,7 +192,7 @@ class RunFolder:
             return start.plan
         self._notes += [note] * bool(note)
         if (message.step, message.stored_generation) != (start.choice.step, start.choice.generation):
-            raise UnbrokenError(f"step {message.step} was reported bad, but step {start.choice.step} was planned: begin anew")
+            raise UnbrokenError(f"step {message.step} was reported bad, but step {start.choice.step} was planned: start the job again")
         start.exclude[start.choice.key] = message.reason[:MAX_NOTE_CHARS]
         if start.choice.commit is not None and not message.is_unreadable:
             self._condemn(start.choice, message)

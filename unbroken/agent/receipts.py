@@ -46,7 +46,7 @@ def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     if writer.altered is None:
         return Report(receipt=receipt)
     step, pointers = writer.altered
-    return Report(receipt=receipt, altered=f"the snapshot of step {step} is not what was committed any more: {first_few(pointers)}")
+    return Report(receipt=receipt, altered=f"the snapshot of step {step} no longer matches its checkpoint: {first_few(pointers)}")
 
 
 def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:

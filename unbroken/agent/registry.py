@@ -305,7 +305,7 @@ class SnapshotRegistry:
             if generation == self.generation and stamp not in self._fates and rank in self.table.missing(generation, step, self.world_size):
                 self._set_fate(stamp, "failed")
                 self._announced.discard(stamp)
-                text = f"rank {rank} is gone before its part was whole" + (f": {why}" if why else "")
+                text = f"rank {rank} disconnected before its snapshot was complete" + (f": {why}" if why else "")
                 self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text))
 
     def _set_fate(self, stamp: Stamp, fate: str) -> None:

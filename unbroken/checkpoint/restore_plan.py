@@ -215,7 +215,7 @@ def lineage(state: LogState | None) -> dict[int, int | None]:
 def _off_lineage(cut: MemoryCut, state: LogState | None) -> str:
     limits = lineage(state)
     if cut.generation not in limits:
-        return "its generation is not one that this run stands on"
+        return "its generation is not in this run's history"
     limit = limits[cut.generation]
     if limit is not None and cut.step > limit:
         return f"a later generation resumed from step {limit}"

@@ -41,7 +41,7 @@ def command(
     if wants_json:
         print_json(outcome)
     if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
-        say(f"the whole error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
+        say(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
     if outcome.exit_code or outcome.end_signal:
         say(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
     gc.freeze()  # nothing here waits for a destructor, and to take torch apart object by object costs a second of the grace

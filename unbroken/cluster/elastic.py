@@ -211,7 +211,7 @@ class ElasticAgent(LocalElasticAgent):
         if self._around.hot_standbys is not None:
             self._around.hot_standbys.clear()
         group.workers = self._assign_worker_ranks(group.store, group.group_rank, group.group_world_size, group.spec)
-        self._around.say(f"{failure.place} is left out, {group.spec.local_world_size} workers go on")
+        self._around.say(f"{failure.place} is left out, {group.spec.local_world_size} workers continue")
 
     def _end_strays(self) -> None:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the next attempt."""

@@ -149,7 +149,7 @@ class WorkerReplacer:
             self.why_not = "a worker has finished before the replacement could join: all workers are started again"
         elif self._clock.monotonic() - self._since_s > STAY_S and (late := self._told & set(attempt.living.values()) - aware.keys()):
             named = ", ".join(str(local) for local, pid in attempt.pids.items() if pid in late)
-            self.why_not = f"local ranks {named} did not come back within {STAY_S:g} s: all workers are started again"
+            self.why_not = f"local ranks {named} did not rejoin within {STAY_S:g} s: all workers are started again"
         return bool(self.why_not)
 
     def reset(self, notice: Notice | None = None) -> None:

@@ -277,7 +277,7 @@ class Slot:
         try:
             index = msgspec.json.decode(encoded, type=SlotIndex)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise Damaged(name, f"index is no SlotIndex: {error}") from error
+            raise Damaged(name, f"its index cannot be decoded: {error}") from error
         if (index.generation, index.step, index.rank, index.world_size) != (generation, step, rank, world_size):
             raise Damaged(name, "index and header name different snapshots")
         if len(index.pieces) > MAX_PIECES or _data_bytes(index) != data_bytes:

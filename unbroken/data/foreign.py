@@ -91,7 +91,7 @@ class _Share:
                 f"so use units={-(-units // world_size) * world_size}, another number of ranks, or unbroken.Batches"
             )
         if (rank, world_size) != (self.rank, self.world_size):
-            raise ValueError(f"made for rank {self.rank} of {self.world_size}, bound to rank {rank} of {world_size}")
+            raise ValueError(f"created for rank {self.rank} of {self.world_size}, bound to rank {rank} of {world_size}")
         assert len(block) == units // world_size, "an equal share is a contiguous block"
         self.units_given = units
         self.block = block
@@ -231,7 +231,7 @@ class StatefulLoader(_Share):
         if step == self._step + 1 and len(self._held) == len(self.block):
             self._step, self._held = step, []
         if step != self._step:
-            raise ValueError(f"{type(self._loader).__name__} stands at step {self._step} and can go to step {step} only by load_state")
+            raise ValueError(f"{type(self._loader).__name__} is at step {self._step} and can go to step {step} only by load_state")
         self._handed_out = 0
         self._turn += 1
 

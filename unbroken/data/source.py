@@ -162,7 +162,7 @@ class Keyed(Dataset[Any]):
     def __getitem__(self, key: int) -> Any:
         if not isinstance(key, SampleKey):
             raise TypeError(
-                f"keyed() got the plain index {key!r}, which says nothing of the sample's place in the run: "
+                f"keyed() got the plain index {key!r}, which has no position in the run: "
                 "keyed(dataset) must be the DataLoader's own data set, and its sampler an unbroken.Sampler"
             )
         if get_worker_info() is None:

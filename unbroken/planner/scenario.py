@@ -72,7 +72,7 @@ class Scenario:
     takeover_s: float = _input(0.0, 0, DAY_S, "promoting a shadow replica; regroup_s, because the communicators are rebuilt")
     join_s: float = _input(0.0, 0, DAY_S, "pause when a replacement joins running replicas; regroup_s")
     recovery_sigma: float = _input(1.0, 0, 3, "lognormal spread of recovery times around their mean")
-    operator_s: float = _input(HOUR_S, 0, 1e7, "time until somebody resubmits a job that the launcher gave up")
+    operator_s: float = _input(HOUR_S, 0, 1e7, "time until a job is resubmitted after the launcher has given up")
 
     interval_s: float = _input(0.0, 0, DAY_S, "training time between snapshots; 0 chooses the best")
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")

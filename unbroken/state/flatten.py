@@ -61,7 +61,7 @@ def has_state(value: Any) -> bool:
 def _remedy(value: Any) -> str:
     if isinstance(value, (dict, list, tuple, set, int, float, str, bytes)):
         base = next(kind for kind in (dict, list, tuple, set, int, float, str, bytes) if isinstance(value, kind))
-        return f"a {type(value).__qualname__}, a subclass of {base.__name__} that would not come back as one; convert it first"
+        return f"a {type(value).__qualname__}, a subclass of {base.__name__} that would be restored as its base class; convert it first"
     return f"a value of type {type(value).__qualname__}; leave it out, or give its class state_dict() and load_state_dict()"
 
 

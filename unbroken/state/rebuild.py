@@ -55,10 +55,10 @@ class Builder:
             return pointer, piece, data
         other = bytes(data).decode("utf-8", "replace")
         if other not in self._pieces:
-            raise Damaged(pointer, f"stands for {other[:80]!r}, which is not there")
+            raise Damaged(pointer, f"refers to {other[:80]!r}, which is not there")
         found, data = self.node(other)
         if found.dtype not in tensors.DTYPES:
-            raise Damaged(pointer, f"stands for {other[:80]!r}, which is not a tensor")
+            raise Damaged(pointer, f"refers to {other[:80]!r}, which is not a tensor")
         return other, found, data
 
     def tokens(self, pointer: str) -> list[str]:

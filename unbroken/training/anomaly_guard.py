@@ -222,7 +222,7 @@ class AnomalyGuard:
             if self.rules.nan == "stop" and (self.rules.spike is None or back.window is None):
                 self._give_up(back.reason)
             if self._num_back > self.rules.max_rollbacks:
-                self._give_up(f"going back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
+                self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
             self._checkpointer.note("rollback", step=back.seen, reason=back.reason, at_most=str(back.at_most))
             plan, counters = startup.go_back(max(back.at_most, 0))
             while self.rules.nan != "ignore" and self._poison_anywhere(counters):  # it may have been committed unchecked

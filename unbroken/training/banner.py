@@ -100,7 +100,9 @@ def report_disk(room: Capacity, config: RunConfig, state_bytes: int) -> None:
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:
     """Describe the backups' destination, interval and maximum size."""
-    often = "every checkpoint, as far as it keeps up" if config.copy_every is None else str(config.copy_every).replace("snapshot", "copy")
+    often = (
+        "every checkpoint, unless copying falls behind" if config.copy_every is None else str(config.copy_every).replace("snapshot", "copy")
+    )
     each, total = mebibytes(slot_bytes), mebibytes(slot_bytes * (config.copy_keep + 1))
     return (
         f"copies in {config.copies_to}: {often}; at most {each} per checkpoint, {config.copy_keep} kept besides milestones: up to {total}"

@@ -256,7 +256,7 @@ def test_the_slots_of_the_cut_before_are_what_differences_are_made_from(folder: 
 def test_I3_a_slot_altered_after_its_commit_is_no_base_and_that_is_said(folder: RunFolder, num_bytes: int) -> None:
     live, read = two_steps(folder, lambda last: write_into(last.slots[0], 200_000, b"\x55" * num_bytes))
     assert read, "the store has it"
-    assert events(folder, live)["memory_altered"].endswith("of step 0 is not what was committed any more: /model/parameters/w")
+    assert events(folder, live)["memory_altered"].endswith("of step 0 no longer matches its checkpoint: /model/parameters/w")
 
 
 @pytest.mark.parametrize("how", ["taken", "rewritten", "closed"])

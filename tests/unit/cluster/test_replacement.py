@@ -91,7 +91,7 @@ def test_I11_a_survivor_that_does_not_notice_is_not_waited_for_without_end(node)
     node.start()
     node.report("joining", 1, 0)
     assert not node.has_failed(STAY_S)
-    assert node.has_failed(0.1) and "ranks 1 did not come back" in node.replacer.why_not
+    assert node.has_failed(0.1) and "ranks 1 did not rejoin" in node.replacer.why_not
 
 
 @pytest.mark.parametrize("state", ["joining", "stays"])

@@ -461,7 +461,7 @@ def test_an_object_with_state_dict_repeats_a_refused_step() -> None:
     assert [u.data.tolist() for u in seen] == whole
     assert [u.ids.tolist() for u in seen] == [[i] for i in range(24)]
     assert list(units) == []
-    with pytest.raises(ValueError, match="stands at step 6 and can go to step 3 only by load_state"):
+    with pytest.raises(ValueError, match="is at step 6 and can go to step 3 only by load_state"):
         source.seek(3)
     source.seek(7)
     assert next(source.units()).step == 7

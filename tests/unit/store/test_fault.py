@@ -81,7 +81,7 @@ def test_a_probe_sees_a_condition_that_holds_only_without_haste() -> None:
 
 
 def test_a_probe_sees_listings_that_lag_and_short_reads() -> None:
-    assert probe(FaultTier(MemoryTier(), [Fault("list", "lag")])).faults == ("an object just made is not listed: listings lag",)
+    assert probe(FaultTier(MemoryTier(), [Fault("list", "lag")])).faults == ("a new object is not listed: listings are not consistent",)
     assert probe(FaultTier(MemoryTier(), [Fault("read", "short", skip=2)])).faults == ("parts of an object cannot be read",)
 
 

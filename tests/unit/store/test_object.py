@@ -289,7 +289,7 @@ def test_a_long_append_is_all_or_nothing_and_read_back(monkeypatch: pytest.Monke
 def test_what_was_made_whole_is_not_added_to() -> None:
     tier = in_memory()
     tier.create("a", [b"whole"])
-    with pytest.raises(Permanent, match="made whole"):
+    with pytest.raises(Permanent, match="written in one piece"):
         tier.append("a", b"more")
     assert tier.read("a") == b"whole"
 

@@ -106,7 +106,7 @@ def test_rules_add_up_and_each_reason_is_given() -> None:
         30: ("milestone",),
         50: ("the best by m: 0.25",),
         100: ("the first from step 100 on",),
-        120: ("going back 70 steps may need it",),
+        120: ("rolling back 70 steps may need it",),
         170: ("the newest of the hour 2026-01-31T02Z",),
         180: ("among the newest 2",),
         190: ("among the newest 2", "the newest of the hour 2026-01-31T03Z"),

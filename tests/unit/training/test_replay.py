@@ -187,7 +187,7 @@ def test_B38_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypa
 def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
-    with pytest.raises(Refused, match="lineage 'again' holds step 4 made again and goes no further"):
+    with pytest.raises(Refused, match="lineage 'again' holds step 4 as a recomputation and cannot be trained"):
         averaged(directory, 6, lineage="again")
     again.run(lambda: averaged(directory, 5))
     unbroken.open(directory, "again").branch(4, "on")

@@ -252,7 +252,7 @@ class _Reader:
             if commit.journal_head != line.chain:
                 self._problem(f"{self._path} line {number}: not the head that the commit of step {commit.step} names")
             elif self._attempt.last < commit.step:
-                self._problem(f"{self._path} line {number}: the commit of step {commit.step} stands before that step's line")
+                self._problem(f"{self._path} line {number}: the commit of step {commit.step} precedes that step's record")
 
     def _take_begin(self, number: int, record: BeginRecord) -> None:
         generation = self._attempt.generation

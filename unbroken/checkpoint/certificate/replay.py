@@ -89,7 +89,7 @@ class Surviving:
                 elif isinstance(record, StepRecord) and max(self._after, generation.base_step) < record.step <= end:
                     at += 1
                     if record.step != at:
-                        raise Damaged(path, f"step {record.step} stands where step {at} must")
+                        raise Damaged(path, f"step {record.step} appears in place of step {at}")
                     yield record
         if at != self._last:
             raise Damaged(

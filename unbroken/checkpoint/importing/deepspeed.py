@@ -87,7 +87,7 @@ def _files(folder: str) -> tuple[list[str], list[str]]:
         matches = [match for name in names if (match := pattern.fullmatch(name))]
         if any(int(match[2]) for match in matches) or any(name.startswith(("layer_", "expert_")) for name in names):
             raise Refused(
-                f"{folder}: its model is cut by tensor, pipeline or expert parallelism; put it together where it was made, by DeepSpeed's "
+                f"{folder}: its model is split by tensor, pipeline or expert parallelism; merge it first with DeepSpeed's "
                 "ds_to_universal.py or the model's own script, and import that"
             )
         ranks = sorted((int(match[1] or 0), match[0]) for match in matches)

@@ -133,7 +133,7 @@ def _from_trainer(folder: str, names: list[str], lazy: bool) -> Foreign:
     """A Hugging Face Trainer's folder: weights, and a file each for optimizer, scheduler, scaler and random states, or DeepSpeed's."""
     trainer = read_json(member(folder, _TRAINER_STATE, named_by=folder))
     if not isinstance(trainer, dict):
-        raise Damaged(os.path.join(folder, _TRAINER_STATE), "is no JSON object")
+        raise Damaged(os.path.join(folder, _TRAINER_STATE), "is not a JSON object")
     place = tag_folder(folder)
     state: dict[str, Any] = {} if place is None else read_deepspeed(place, lazy=lazy)[0]
     weights: Any = state.get("model") or safetensors_files.weights_of(folder)

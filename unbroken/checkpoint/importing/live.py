@@ -172,7 +172,7 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
         if not found.pairs:
             plan.wrong.append("model: no name in the source is one of the live model's")
     else:
-        plan.report["missing"] += [f"weights {name}: not in the source, stay as they were made" for name in found.missing]
+        plan.report["missing"] += [f"weights {name}: not in the source, keep their initial values" for name in found.missing]
         plan.report["left_over"] += found.unexpected
         plan.report["notes"] += [f"not taken: {text}" for text in found.mismatched]
     bad = {text.partition(":")[0] for text in found.mismatched}

@@ -68,7 +68,7 @@ def _inside(state: Mapping[Any, Any], parts: Parts) -> Mapping[Any, Any]:
             and name not in _MODEL
             and any(key in value for key in (*_MODEL, *_OPTIMIZER))
         ):
-            parts.notes.append(f"everything lies under {str(name)!r}")
+            parts.notes.append(f"all entries are under {str(name)!r}")
             return value
     return state
 

@@ -143,7 +143,7 @@ def _check_zip(infos: list[zipfile.ZipInfo], size: int, path: str) -> None:
     last = 0
     for info in sorted(infos, key=lambda info: info.header_offset):
         if info.header_offset < last:
-            raise Damaged(path, f"its member {info.filename[:100]!r} lies inside another one")
+            raise Damaged(path, f"its member {info.filename[:100]!r} overlaps another one")
         last = info.header_offset + 30 + info.file_size
     if last > size:
         raise Damaged(path, f"is cut short: {size} bytes where at least {last} must be")

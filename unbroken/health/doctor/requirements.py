@@ -36,7 +36,7 @@ def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Fin
 def judge_disk(needs: Needs, free_bytes: int, stored_bytes: int = 0) -> Finding:
     """Check that the checkpoints fit on disk. `stored_bytes` already in the folder count as free, up to the amount needed."""
     room = free_bytes + min(stored_bytes, needs.disk_bytes)
-    seen = f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (milestones come on top), {size(room)} are free"
+    seen = f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (plus milestones), {size(room)} are free"
     remedy = (
         "this does not fit: free space, or keep fewer checkpoints (keep=); a save that finds no room is reported and training continues"
     )

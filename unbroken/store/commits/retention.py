@@ -136,7 +136,7 @@ def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
         exact = [commit for commit in seen if is_exact(commit)]
         old = [commit for commit in exact if commit.step <= seen[-1].step - keep.reach_back]
         for commit in old[-1:] or exact[:1]:
-            why[key_of(commit)].append(f"going back {keep.reach_back} steps may need it")
+            why[key_of(commit)].append(f"rolling back {keep.reach_back} steps may need it")
 
 
 # What people write

@@ -161,7 +161,7 @@ class ObjectTier:
                 return
             size = self._bucket.size(path)
         if size:
-            raise Permanent(f"{path}: an object of {size} bytes that was made whole; an object store cannot add to it")
+            raise Permanent(f"{path}: an object of {size} bytes that was written in one piece; an object store cannot append to it")
 
     def _put_part(self, path: str, n: int, data: bytes) -> None:
         part = _part(path, n)
@@ -200,7 +200,7 @@ class ObjectTier:
                 break
             known.append(size)
         if max(listed, default=0) > len(known):
-            raise Permanent(f"{path}: part {len(known)} is missing, and later ones are there: somebody removed it")
+            raise Permanent(f"{path}: part {len(known)} is missing, but later parts exist, so it was deleted")
         self._sizes[path] = tuple(known)
         return tuple(known)
 

@@ -43,7 +43,7 @@ def _again(tier: Tier, path: str) -> list[str]:
     try:
         tier.create(path, [b"later"])
     except FileExistsError:
-        return [] if tier.read(path) == b"first" else ["put-if-absent says that an object is there, but replaces it anyway"]
+        return [] if tier.read(path) == b"first" else ["put-if-absent reports an existing object, but replaces it anyway"]
     return ["put-if-absent does not hold: a second create of one name succeeds, so two writers would overwrite each other"]
 
 
@@ -81,14 +81,14 @@ def _reading(tier: Tier, path: str) -> list[str]:
 
 
 def _listing(tier: Tier, folder: str) -> list[str]:
-    return [] if tier.list(folder) == [f"{folder}/again", f"{folder}/race"] else ["an object just made is not listed: listings lag"]
+    return [] if tier.list(folder) == [f"{folder}/again", f"{folder}/race"] else ["a new object is not listed: listings are not consistent"]
 
 
 def _appending(tier: Tier, path: str) -> list[str]:
     tier.append(path, b"one")
     tier.append(path, b"two")
     if tier.read(path) != b"onetwo":
-        return ["what is appended is not read back"]
+        return ["appended data cannot be read back"]
     tier.delete(path)
     return (
         []

@@ -115,7 +115,7 @@ def _remedy(error: BaseException, codes: set[str], raw: str, scheme: str) -> str
     if isinstance(error, (InvalidPathError, UnknownConfigurationKeyError, ValueError)):
         return "not accepted: correct the name or the setting"
     if "builder error" in raw:
-        return "the endpoint cannot be asked like this: http:// is used only where the endpoint itself says http://"
+        return "the request is not allowed: plain HTTP needs an endpoint that starts with http://"
     return ""
 
 

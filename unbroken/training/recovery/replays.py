@@ -20,6 +20,6 @@ def require_place(tier: Tier, directory: str, lineage: str, replay: Replay | Non
     step = replay_of(Log.open(tier, lineage).state)
     if replay is None and step is not None:
         raise Refused(
-            f"lineage {lineage!r} holds step {step} made again and goes no further: "
-            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` begins one that does"
+            f"lineage {lineage!r} holds step {step} as a recomputation and cannot be trained: "
+            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` creates a branch that can"
         )

@@ -304,7 +304,7 @@ class Restorer:
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
             raise CheckFailed(
-                f"{len(wrong)} pieces are not what was stored, first {wrong[:3]}: an object changed its state while being loaded "
+                f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object changed its state while being loaded "
                 "(a load_state_dict that casts or re-initialises)"
             )
 

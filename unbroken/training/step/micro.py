@@ -125,8 +125,8 @@ class Batch:
     def __iter__(self) -> Iterator[Micro]:
         if self.begun:
             raise RuntimeError(
-                f"the batch of step {self.step} was iterated before: its units come once, so do all with a unit in one pass, "
-                "or open `with run.update() as update:`, where they come again after update.reduce()"
+                f"the batch of step {self.step} was iterated before: each unit is yielded once. Do all its work in one pass, "
+                "or use `with run.update() as update:` and call update.reduce() after each pass"
             )
         self.begun = True
         return self._units()

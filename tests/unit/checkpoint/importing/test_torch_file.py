@@ -257,7 +257,7 @@ def test_B39_members_with_bad_names_twice_or_inside_each_other(tmp_path: Path) -
     entry = raw.rindex(b"PK\x01\x02")
     raw[entry + 42 : entry + 46] = raw.index(record).to_bytes(4, "little")
     (tmp_path / "c.pt").write_bytes(raw)
-    with pytest.raises(Damaged, match=r"c\.pt: its member 'a/data/1' lies inside another one"):
+    with pytest.raises(Damaged, match=r"c\.pt: its member 'a/data/1' overlaps another one"):
         read_torch_file(str(tmp_path / "c.pt"))
 
 

@@ -318,7 +318,7 @@ def test_I3_a_tensor_that_changes_during_a_memory_restore_is_found(
     stack.parts.optimizers[""].register_load_state_dict_post_hook(lambda _: model.layer.weight.data.add_(1))
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
-    with pytest.raises(CheckFailed, match=rf"1 pieces are not what was stored, first \['{WEIGHT}'"):
+    with pytest.raises(CheckFailed, match=rf"1 pieces differ from the checkpoint, first \['{WEIGHT}'"):
         start.open(agent.link, plan, items_of(stack, 3))
 
 
@@ -444,7 +444,7 @@ def test_I3_an_object_that_changes_its_state_while_being_loaded_is_found(tmp_pat
     agent, plan = agents(), plan_for(commit)
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
-    with pytest.raises(CheckFailed, match=r"1 pieces are not what was stored, first \['/extras/counter/calls'\]"):
+    with pytest.raises(CheckFailed, match=r"1 pieces differ from the checkpoint, first \['/extras/counter/calls'\]"):
         start.open(agent.link, plan, items_of(stack, 1))
     assert not agent.heard, "no generation may have been opened"
 
