@@ -45,6 +45,8 @@ from unbroken.core.restart_policy import Options
 from unbroken.core.snapshot import NodeSnapshot
 
 STEPS_PER_S, WINDOW_S, CHECKPOINTS, TIMEOUT_S = 10, 3, 3, 200
+USUAL_FILES_LIMIT = 1024, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+"""The measured processes start with this limit, and must raise it themselves."""
 
 
 def cpu_s(pid: int, action: Callable[[], object]) -> float:
@@ -61,6 +63,7 @@ class LightAgents:
     def __init__(self, directory: str, size: int, stack: contextlib.ExitStack) -> None:
         self.first, self.step, self._size = FakeRank(directory, 0, size), 0, size
         self.pid = self.first.hello(keeper_pid=os.getpid()).pid
+        resource.prlimit(self.pid, resource.RLIMIT_NOFILE, USUAL_FILES_LIMIT)
         plan = self.first.begin(followers={str(rank): (rank,) for rank in range(1, size)}, rules=m.Rules(peer_bytes_per_s=1e9))
         invitation = self.first.ask(m.Listen(host="localhost"), m.Join)
         connect = lambda rank: stack.enter_context(contextlib.closing(FollowerSocket(directory, invitation, str(rank), SystemClock())))  # noqa: E731
@@ -145,13 +148,23 @@ def measure_coordinator(size: int) -> dict[str, float]:
         return {"coordinator_cores": cores, "checkpoint_cpu_s": checkpoint_s, "checkpoint_cpu_ms_per_node": 1000 * checkpoint_s / size}
 
 
+class CountingRole(FollowerRole):
+    """Counts its polls, which shows whether this process keeps up with the rate of real launchers."""
+
+    polls = 0
+
+    def _pause(self) -> None:
+        self.polls += 1
+        super()._pause()
+
+
 class LightLauncher:
     """A launcher without workers or an election, which follows the leader."""
 
     def __init__(self, endpoint: Endpoint, index: int) -> None:
         self.endpoint, self.clock = endpoint, SystemClock()
         self.node = replace(endpoint.node, id=f"launcher{index}", index=index, store_port=0)
-        self.role = FollowerRole(self, Leader(host=endpoint.host, port=endpoint.port))
+        self.role = CountingRole(self, Leader(host=endpoint.host, port=endpoint.port))
         self.role.thread.start()
 
     def publish(self, **changes: object) -> None:
@@ -163,6 +176,7 @@ class LightLauncher:
 
 def lead(endpoint: Endpoint) -> None:
     """Lead a job until this process is killed."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, USUAL_FILES_LIMIT)
     Rendezvous(endpoint, Options(), SystemClock()).open()
     threading.Event().wait()
 
@@ -171,13 +185,16 @@ def measure_leader(endpoint: Endpoint, pid: int) -> dict[str, float]:
     """Return the leader's load while the job runs."""
     launchers = [LightLauncher(endpoint, index) for index in range(1, endpoint.rules.max_nodes)]
     until(lambda: time.sleep(0.1) or all(one.role.job and one.role.job.phase == "running" for one in launchers), "a round", TIMEOUT_S)
-    cores = cpu_s(pid, lambda: time.sleep(WINDOW_S)) / WINDOW_S
+    time.sleep(1)  # the start of the round is over
+    began_s, polls = time.monotonic(), sum(one.role.polls for one in launchers)
+    used_s = cpu_s(pid, lambda: time.sleep(WINDOW_S))
+    seconds, polls = time.monotonic() - began_s, sum(one.role.polls for one in launchers) - polls
     for launcher in launchers:
         assert launcher.role.job.phase == "running"
         launcher.role.stop()
     for launcher in launchers:
         launcher.role.thread.join()
-    return {"leader_cores": cores}
+    return {"leader_cores": used_s / seconds, "leader_polls_per_s": polls / seconds}
 
 
 def main() -> None:
@@ -200,6 +217,7 @@ def main() -> None:
         until(lambda pid=leader.pid: len(psutil.Process(pid).net_connections()) > 2, "the leader listens")
         results[size] = measure_leader(endpoint, leader.pid)
         leader.kill()
+        print(size, results[size], file=sys.stderr, flush=True)
     for size in args.nodes if args.only != "leader" else ():
         results[size] |= measure_coordinator(size)
         print(size, results[size], file=sys.stderr, flush=True)

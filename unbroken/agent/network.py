@@ -23,6 +23,7 @@ from unbroken.core.errors import StoreError
 from unbroken.core.hosts import is_loopback, node_timeout_s
 from unbroken.core.limits import CONNECT_TIMEOUT_S
 from unbroken.core.messages import Join, SnapshotPart
+from unbroken.core.os import raise_open_files_limit
 from unbroken.core.ports import Clock
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
@@ -100,6 +101,7 @@ class CoordinatorSocket(_Endpoint):
     """Creates the secret and listens on a free port. Requires the writer's lease."""
 
     def __init__(self, directory: str, lineage: str, host: str) -> None:
+        raise_open_files_limit()
         self.secret = secret = secrets.token_bytes(SECRET_BYTES)
         self.secret_path = write_secret(directory, lineage, secret)
         super().__init__(zmq.ROUTER)

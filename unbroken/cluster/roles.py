@@ -24,6 +24,7 @@ from unbroken.cluster.endpoint import Endpoint
 from unbroken.cluster.job_state import JobState, Leader, NodeState
 from unbroken.cluster.membership import BEAT_S, Membership
 from unbroken.core.hosts import Timeouts, is_loopback, listen
+from unbroken.core.os import raise_open_files_limit
 from unbroken.core.ports import Clock
 
 POLL_S = 0.05
@@ -238,6 +239,7 @@ class _ExitWatch:
 
 def serve(host: str, port: int, timeouts: Timeouts) -> Any:
     """Start a store that listens as `listen` does. Raises OSError if the port is taken."""
+    raise_open_files_limit()
     listener, timeout = listen(host, port), timedelta(seconds=timeouts.node_s)
     host, port = host if is_loopback(host) else "127.0.0.1", listener.getsockname()[1]
     store: Any = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout, master_listen_fd=listener.detach())

@@ -10,6 +10,7 @@ import faulthandler
 import fcntl
 import glob
 import os
+import resource
 import select
 import signal
 import socket
@@ -23,6 +24,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from unbroken.core.cgroups import limits
+
+MAX_OPEN_FILES = 1 << 16
+"""A hard limit can be a billion, and some child processes close every possible descriptor."""
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -166,6 +170,13 @@ def wait_any(fds: Sequence[int], timeout_s: float) -> list[int]:
     for fd in fds:
         poll.register(fd, select.POLLIN)
     return [fd for fd, _ in poll.poll(max(0.0, timeout_s) * 1000)]
+
+
+def raise_open_files_limit() -> None:
+    """Raise this process's soft limit towards the hard one. The usual 1,024 is too low for a server with a connection per node or rank."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MAX_OPEN_FILES)), hard))
 
 
 def die_with_parent(sig: int = signal.SIGKILL) -> None:

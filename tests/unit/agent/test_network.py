@@ -1,6 +1,7 @@
 """The authenticated connection between agents, on loopback."""
 
 import contextlib
+import resource
 import socket
 
 import msgspec
@@ -13,6 +14,7 @@ from unbroken.agent.network import CoordinatorSocket, FollowerSocket
 from unbroken.agent.peer_messages import CopyPart, Directive, Inventory
 from unbroken.agent.slot_table import SnapshotId
 from unbroken.core.errors import Refused
+from unbroken.core.hosts import Timeouts
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.ports import SystemClock
 
@@ -79,3 +81,19 @@ def test_a_folder_that_is_not_shared_is_refused(tmp_path, coordinator, monkeypat
     monkeypatch.setattr("unbroken.agent.secret.SECRET_WAIT_S", 0.1)
     with pytest.raises(Refused, match="file system that all nodes share"):
         follow(tmp_path / "local", coordinator)
+
+
+@pytest.mark.parametrize("server", ["leader", "coordinator"])
+def test_the_servers_of_a_job_raise_a_low_limit_on_open_files(tmp_path, server):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
+    try:
+        if server == "leader":
+            from unbroken.cluster.roles import serve  # imports torch
+
+            serve("127.0.0.1", 0, Timeouts())
+        else:
+            network.CoordinatorSocket(str(tmp_path), "main", "localhost").close()
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (min(hard, 65536), hard)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
