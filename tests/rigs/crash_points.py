@@ -236,12 +236,6 @@ RUN: dict[str, Callable[..., None]] = {
 }
 
 
-def run_point(name: str) -> None:
-    """One point, in this process and its children. Raises what is wrong."""
-    kind, *words = name.split("/")
-    RUN[kind](*words)
-
-
 def points(kind: str, count: int, seed: int) -> list[str]:
     """So many points of a kind, drawn from the seed; fewer where there are no more."""
     chance = random.Random(f"{kind} {seed}")

@@ -1,11 +1,33 @@
-"""Tell a user's training hooks from those that come with a framework."""
+"""What the callbacks for the Hugging Face Trainer and for Lightning share."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Unpack
+
+from unbroken.training.config import Options
 
 _FRAMEWORKS = ("lightning.", "transformers.", "unbroken.")
+
+
+class CallbackOptions:
+    """The constructor of both callbacks, which document its arguments."""
+
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        *,
+        extras: dict[str, Any] | None = None,
+        milestones: bool = False,
+        lose_at_most: str | None = None,
+        resume: str | None = None,
+        **options: Unpack[Options],
+    ) -> None:
+        self._directory = directory
+        self._extras = {} if extras is None else {"own": extras}
+        self._milestones = milestones
+        self._options: dict[str, Any] = {"lose_at_most": lose_at_most, "resume": resume, **options}
 
 
 def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Unpack
+from typing import Any
 
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.errors import Refused
@@ -19,12 +19,11 @@ from unbroken.core.log import logger
 from unbroken.data.foreign import num_samples
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import has_user_hooks
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
 from unbroken.integrations.huggingface_state import NEEDED, Progress, RankPart
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts
-from unbroken.training.config import Options
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 
 VERSIONS = (5, 3), (6,)
@@ -42,7 +41,7 @@ _OURS = "unbroken"
 """Stands where a Trainer expects the path of the checkpoint that it resumes from."""
 
 
-class UnbrokenCallback(TrainerCallback):  # type: ignore[misc]
+class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
     """Resume an interrupted training at the same step, batch and random state.
 
     `start_from="out/checkpoint-500"` continues one of the Trainer's own checkpoints, including its data position. With
@@ -60,21 +59,7 @@ class UnbrokenCallback(TrainerCallback):  # type: ignore[misc]
         Refused: From `train()`, for DeepSpeed, `ignore_data_skip`, `auto_find_batch_size` and hyperparameter searches.
     """
 
-    def __init__(
-        self,
-        directory: str | os.PathLike[str],
-        *,
-        extras: dict[str, Any] | None = None,
-        milestones: bool = False,
-        lose_at_most: str | None = None,
-        resume: str | None = None,
-        **options: Unpack[Options],
-    ) -> None:
-        self._directory = directory
-        self._extras = {} if extras is None else {"own": extras}
-        self._milestones = milestones
-        self._options: dict[str, Any] = {"lose_at_most": lose_at_most, "resume": resume, **options}
-        self._loop: TrainerLoop | None = None
+    _loop: TrainerLoop | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:  # the last one was left by an error

@@ -13,7 +13,7 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from typing import Any, Unpack
+from typing import Any
 
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
@@ -21,12 +21,11 @@ from unbroken.core.ports import environment
 from unbroken.data.foreign import num_samples
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import has_user_hooks
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.config import Options
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 
 VERSIONS = (2, 5), (3,)
@@ -50,7 +49,7 @@ _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
 """Callbacks that train on the side."""
 
 
-class UnbrokenCallback(Callback):  # type: ignore[misc]
+class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
     """Resume an interrupted training at the same step, batch and random state.
 
     If a ModelCheckpoint monitors a metric, the best checkpoint is kept. A restart with another batch split or process count is marked as
@@ -68,21 +67,7 @@ class UnbrokenCallback(Callback):  # type: ignore[misc]
         Refused: From `fit()`, for DeepSpeed, spawned processes, several training loaders and unsupported callbacks.
     """
 
-    def __init__(
-        self,
-        directory: str | os.PathLike[str],
-        *,
-        extras: dict[str, Any] | None = None,
-        milestones: bool = False,
-        lose_at_most: str | None = None,
-        resume: str | None = None,
-        **options: Unpack[Options],
-    ) -> None:
-        self._directory = directory
-        self._extras = {} if extras is None else {"own": extras}
-        self._milestones = milestones
-        self._options: dict[str, Any] = {"lose_at_most": lose_at_most, "resume": resume, **options}
-        self._loop: FittedLoop | None = None
+    _loop: FittedLoop | None = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         # This runs before ModelCheckpoint chooses a folder, and before configure_optimizers(), which may create the loader.

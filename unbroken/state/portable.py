@@ -26,6 +26,7 @@ import numpy as np
 import torch
 
 from unbroken.core.errors import MissingExtra
+from unbroken.core.records import StoredPiece
 from unbroken.state import generators, pointers, structured, tensors
 from unbroken.state.rebuild import Pieces
 from unbroken.state.select import assemble
@@ -45,6 +46,11 @@ class Exported(NamedTuple):
 
     files: tuple[str, ...]
     notes: tuple[str, ...]
+
+
+def is_needed(stored: StoredPiece) -> bool:
+    """Return True for the pieces that `state_dicts` uses: the shared state, and `NAMES`."""
+    return (stored.rank is None and stored.piece.role == "restored") or stored.piece.pointer.endswith(NAMES)
 
 
 def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None) -> tuple[dict[str, Any], list[str]]:

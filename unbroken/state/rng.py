@@ -55,25 +55,24 @@ class Streams:
     def leave(self) -> None:
         """Restore the rank's own RNG state."""
         if self._own is not None:
-            (python, legacy, cpu, device), self._own = self._own, None
-            random.setstate(python)
-            np.random.set_state(legacy)
-            torch.set_rng_state(cpu)
-            if device is not None:
-                _device_module(self.device).set_rng_state(device, self.device)
+            own, self._own = self._own, None
+            self._set_raw(*own)
 
     @contextmanager
     def aside(self) -> Iterator[None]:
         """Restore the RNG state on exit from the block."""
-        python, legacy, cpu, device = self._raw()
+        before = self._raw()
         try:
             yield
         finally:
-            random.setstate(python)
-            np.random.set_state(legacy)
-            torch.set_rng_state(cpu)
-            if device is not None:
-                _device_module(self.device).set_rng_state(device, self.device)
+            self._set_raw(*before)
+
+    def _set_raw(self, python: Any, legacy: Any, cpu: torch.Tensor, device: torch.Tensor | None) -> None:
+        random.setstate(python)
+        np.random.set_state(legacy)
+        torch.set_rng_state(cpu)
+        if device is not None:
+            _device_module(self.device).set_rng_state(device, self.device)
 
     def _raw(self) -> tuple[Any, Any, torch.Tensor, torch.Tensor | None]:
         module = _device_module(self.device)

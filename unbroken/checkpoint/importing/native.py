@@ -15,7 +15,7 @@ from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.reference import parse_place
 from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged, ForeignFolder, NoCheckpoint
-from unbroken.core.records import CommitEntry, Loss, Piece, StoredPiece
+from unbroken.core.records import CommitEntry, Loss, Piece
 from unbroken.state import portable, tensors
 from unbroken.state.rebuild import raw
 from unbroken.state.select import assemble
@@ -70,19 +70,15 @@ def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool =
     return Own(parts, commit.step, commit.state_root, notes, lost, wanted is None)
 
 
-def _is_wanted(stored: StoredPiece) -> bool:
-    return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
-
-
 def _read_whole(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
-    return reader.read_commit(repository, commit, _is_wanted), {}
+    return reader.read_commit(repository, commit, portable.is_needed), {}
 
 
 def _open_lazily(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
     """Return the pieces, and deferred tensors for the large ones, whose pieces have no bytes."""
     state = reader.open_checked(repository, commit)
     tree = DcpTree(state) if is_dcp(state) else None
-    stored_as = {at: at for at, stored in state.pieces.items() if _is_wanted(stored)} if tree is None else tree.stored_as
+    stored_as = {at: at for at, stored in state.pieces.items() if portable.is_needed(stored)} if tree is None else tree.stored_as
     structures = tuple(at.removesuffix(CLASS_KEY) for at in state.pieces if at.endswith(f"/{CLASS_KEY}"))  # such as sparse tensors
 
     def read(piece: Piece, box: Box) -> torch.Tensor:
