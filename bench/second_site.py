@@ -1,6 +1,6 @@
 """Measure the work lost with a site, and the time to resume at another.
 
-One rank trains and copies to an S3 server. `unbroken replicate --follow` feeds a second server over a throttled link. The link is cut at
+One rank trains and copies to an S3 server. `unbroken replicate --watch` feeds a second server over a throttled link. The link is cut at
 a seeded random time, the copy is promoted, and three new ranks resume from it.
 """
 
@@ -78,7 +78,7 @@ def measure(servers: tuple[S3Server, S3Server], folder: Path, size_mb: int, link
     with closing(SlowLink(servers[1], link_mb_s * 1e6)) as link, background([sys.executable, *script("east", 10**6)], east, steps):
         config.write_text(profile("west", servers[1], link.endpoint))
         wait_until(lambda: len(records(steps.read_text())) >= CHECKPOINT_STEPS, 600, "training")
-        with background([*UNBROKEN, "replicate", url, url, "--dst-profile", "west", "--follow", "--keep", "2", "--json"], east, lags):
+        with background([*UNBROKEN, "replicate", url, url, "--dst-profile", "west", "--watch", "--keep", "2", "--json"], east, lags):
             wait_until(lambda: any(lag["copy_step"] for lag in records(lags.read_text())), 600, "the first copy")
             time.sleep(delay_s)
             link.cut_at, cut_s = 0, time.time()

@@ -10,10 +10,11 @@ from typing import Literal, get_args
 from msgspec import Struct
 
 from unbroken.checkpoint import reader
+from unbroken.core import progress
 from unbroken.core.errors import Permanent, Refused
 from unbroken.core.os import publish, sync_directory
 from unbroken.core.ports import Nonces, failpoint
-from unbroken.core.records import CommitEntry, Loss, StoredPiece
+from unbroken.core.records import CommitEntry, Loss
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.log import is_exact
 from unbroken.store.repository import Repository
@@ -39,13 +40,12 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
     target = _checked_target(target, root)
     from unbroken.state import portable
 
-    def wanted(stored: StoredPiece) -> bool:
-        return reader.logical(stored) or stored.piece.pointer.endswith(portable.NAMES)
-
     def use(commit: CommitEntry) -> reader.Pieces:
-        return reader.read_commit(repository, commit, wanted)
+        progress.begin(f"Reading step {commit.step}", commit.size_bytes, "bytes")
+        return reader.read_commit(repository, commit, portable.is_needed)
 
     found = reader.find(repository, step, use, lossy=lossy)
+    progress.begin(f"Writing {os.path.basename(target)}")
     parts, notes = portable.state_dicts(found.value)
     notes += [f"passed over: {bad}" for bad in found.passed_over]
     commit = found.commit

@@ -11,6 +11,7 @@ from msgspec import Struct
 from unbroken.checkpoint.compact import ALL
 from unbroken.checkpoint.prune import Judged, begin, verified_newest, writing
 from unbroken.checkpoint.reader import sizes
+from unbroken.core import progress
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.ports import Clock, Nonces, failpoint
 from unbroken.core.records import CommitEntry, Loss
@@ -61,15 +62,15 @@ def quantise(tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock
         fates = choose(repository.log.state, rules, OtherLineages(tier, lineage).bases())
         quantiser = Quantiser(tier, repository.log, repository.holds, generation, rules=rules, writer=writer, clock=clock, nonces=nonces)
         made: list[CommitEntry] = []
-        for fate in fates:
-            if fate.goes:
-                try:
-                    made.append(quantiser.run(fate.commit))
-                except Damaged as error:
-                    raise Refused(
-                        f"the checkpoint of step {fate.commit.step} is damaged, so it and later ones were not quantised: {error}. "
-                        "`unbroken repair` restores it from a copy"
-                    ) from error
+        chosen = [fate.commit for fate in fates if fate.goes]
+        for commit in progress.track("Quantising checkpoints", chosen, len(chosen)):
+            try:
+                made.append(quantiser.run(commit))
+            except Damaged as error:
+                raise Refused(
+                    f"the checkpoint of step {commit.step} is damaged, so it and later ones were not quantised: {error}. "
+                    "`unbroken repair` restores it from a copy"
+                ) from error
         repository.collect(ALL, writer=writer, clock=clock)
         freed = before - sum(sizes(tier))
     return _quantisation(lineage, rules, fates, made, freed)

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
@@ -21,7 +22,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     settings: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="KEY=VALUE", help="A hyper-parameter to change: lr=1e-4, or 1.lr=1e-4 in group 1.", show_default=False
+            "--set", metavar="NAME=VALUE", help="A hyper-parameter to change: lr=1e-4, or 1.lr=1e-4 in group 1.", show_default=False
         ),
     ] = None,
     remove: Annotated[
@@ -50,7 +51,8 @@ def command(  # noqa: PLR0917  (typer reads the signature)
             raise ValueError("give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run requires --remove")
         from unbroken.checkpoint.archive import open as open_run
 
-        made = open_run(directory, lineage).branch(step, name, _pairs(settings or []))
+        with showing_progress("Branching", as_json):
+            made = open_run(directory, lineage).branch(step, name, _pairs(settings or []))
         if as_json:
             print_json(made)
             return

@@ -8,6 +8,7 @@ import typer
 from rich.table import Table
 
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
@@ -39,17 +40,18 @@ def command(
         str | None, typer.Option(metavar="DIR", help="An uninterrupted run to compare with, step by step.", show_default=False)
     ] = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    against_lineage: Annotated[str, typer.Option(metavar="NAME", help="Which history of the reference.")] = MAIN_LINEAGE,
+    against_lineage: Annotated[str, typer.Option(metavar="NAME", help="Branch of the reference to use.")] = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove from stored bytes that every step and every sample happened once; exit code 1 when it cannot be proven."""
+    """Check from the stored bytes that every step and every sample counted once. Exits with 1 if that cannot be shown."""
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open as open_run
         from unbroken.checkpoint.reference import chosen_lineage
 
         if against is not None:
             against, against_lineage = chosen_lineage(against, against_lineage)
-        certificate = open_run(*chosen_lineage(directory, lineage)).certify(against, against_lineage)
+        with showing_progress("Certifying", as_json):
+            certificate = open_run(*chosen_lineage(directory, lineage)).certify(against, against_lineage)
         if as_json:
             print_json(certificate)
         else:

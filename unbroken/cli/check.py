@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.progress import showing_progress
 
 ADVICE = {
     "lost-state": "Two resumes agree with each other, so some state is not saved. Look for counters, iterators and generators that change "
@@ -18,7 +19,7 @@ ADVICE = {
 
 def command(
     args: Annotated[list[str], typer.Argument(metavar="[torchrun flags] SCRIPT [ARGS]", show_default=False)],
-    steps: Annotated[int, typer.Option(min=2, help="Steps to train. The restart comes after half of them.")] = 8,
+    steps: Annotated[int, typer.Option(min=2, metavar="N", help="Steps to train. The restart comes after half of them.")] = 8,
     scratch: Annotated[str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -32,7 +33,8 @@ def command(
     with errors_as_exit_codes(as_json):
         from unbroken.training.check import check
 
-        result = check(args, steps, say, scratch)
+        with showing_progress("Training", as_json):
+            result = check(args, steps, say, scratch)
     if as_json:
         print_json(result)
     elif result.verdict == "exact":

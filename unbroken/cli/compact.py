@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import typer
-
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import DirArgument, DryRunOption, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
 def command(
     directory: DirArgument,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")] = False,
+    dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
@@ -27,7 +24,8 @@ def command(
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)
-        made = open_run(directory, lineage).compact(dry_run=dry_run)
+        with showing_progress("Compacting", as_json):
+            made = open_run(directory, lineage).compact(dry_run=dry_run)
         if as_json:
             print_json(made)
             return

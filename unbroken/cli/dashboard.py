@@ -7,10 +7,9 @@ from typing import Annotated
 import typer
 
 from unbroken.cli import planning
-from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say
+from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say, seconds
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
-from unbroken.core.intervals import to_seconds
 from unbroken.core.os import die_with_parent, parent_pid, yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import MAIN_LINEAGE
@@ -26,7 +25,7 @@ StallOption = Annotated[
 def command(
     directory: DirArgument,
     *,
-    port: Annotated[int, typer.Option(min=0, max=65535, metavar="P", help="Port to listen on. 0 takes a free one.")] = 8470,
+    port: Annotated[int, typer.Option(min=0, max=65535, metavar="PORT", help="Port to listen on. 0 takes a free one.")] = 8470,
     host: HostOption = "127.0.0.1",
     stall_after: StallOption = None,
     price: planning.PriceOption = None,
@@ -52,7 +51,7 @@ def command(
         token, clock = dashboard_token(host), SystemClock()
         folder, lineage = chosen_lineage(directory, lineage)
         per_hour, limit = planning.price_and_budget(price, budget)
-        stall_s = None if stall_after is None else planning.parsed("--stall-after", stall_after, to_seconds)
+        stall_s = None if stall_after is None else seconds("--stall-after", stall_after)
         options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps, stall_after_s=stall_s)
         watcher = Watcher(folder, options, clock)
         try:

@@ -8,6 +8,7 @@ import typer
 from rich.table import Table
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.progress import showing_progress
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import Diff
@@ -31,7 +32,8 @@ def command(
         from unbroken.checkpoint.reference import parse_place
 
         one, two = parse_place(a), parse_place(b)
-        found = open_run(one.directory, one.lineage).diff(open_run(two.directory, two.lineage), one.step, two.step)
+        with showing_progress("Comparing", as_json):
+            found = open_run(one.directory, one.lineage).diff(open_run(two.directory, two.lineage), one.step, two.step)
         if as_json:
             print_json(found)
         else:

@@ -8,6 +8,7 @@ import typer
 from rich.table import Table
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock, whole_environment
 
 if TYPE_CHECKING:
@@ -45,10 +46,11 @@ def command(
         from unbroken.store.tiers.choose import is_object
         from unbroken.store.tiers.disk import local_path
 
-        if directory is not None and is_object(directory):
-            report = examine_place(directory, SystemClock())
-        else:
-            report = examine(local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts()])
+        with showing_progress("Checking", as_json):
+            if directory is not None and is_object(directory):
+                report = examine_place(directory, SystemClock())
+            else:
+                report = examine(local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts()])
         if as_json:
             print_json(report)
         else:

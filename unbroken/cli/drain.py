@@ -11,7 +11,8 @@ import typer
 from msgspec.structs import replace
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json
+from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds
+from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock
 
 if TYPE_CHECKING:
@@ -28,21 +29,22 @@ def command(
     reason: Annotated[str, typer.Option(metavar="TEXT", help="Recorded in the journal and the scheduler.")] = "requested by the user",
     undo: Annotated[bool, typer.Option("--undo", help="Let the job, and the scheduler, use the node again.")] = False,
     cordon: Annotated[Literal["slurm", "kubernetes"] | None, typer.Option(help="Also keep new jobs off the node.")] = None,
-    wait: Annotated[float, typer.Option(metavar="SECONDS", min=0, help="How long to wait for the move.")] = 600,
+    wait: Annotated[str, typer.Option(metavar="TIME", help="How long to wait for the move.")] = "10min",
     as_json: JsonOption = False,
 ) -> None:
     """Move a job off a node at a step boundary, without losing a step. Exits with 1 if the node still has ranks."""
     with errors_as_exit_codes(as_json):
         from unbroken.health.drains import read_drains
 
-        base = _base(directory)
+        base, wait_s = _base(directory), seconds("--wait", wait, allow_zero=True)
         if node is None:
             if undo or cordon:
                 raise ValueError(f"name a node. `unbroken drain {shlex.quote(directory)}` lists them.")
             _list(base, as_json)
             return
         name = _resolve(node, _roster(base), read_drains(base), must_exist=undo)
-        state, text = _undo(base, name, cordon) if undo else _drain(base, name, reason, cordon, wait)
+        with showing_progress(f"Waiting for {name}", as_json):
+            state, text = _undo(base, name, cordon) if undo else _drain(base, name, reason, cordon, wait_s)
         if as_json:
             print_json({"node": name, "state": state, "text": text})
         else:

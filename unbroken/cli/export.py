@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say
+from unbroken.cli.output import DirArgument, JsonOption, LineageOption, StepOption, console, errors_as_exit_codes, print_json, say
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
@@ -14,7 +15,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
     to: Annotated[str, typer.Option("--to", metavar="PATH", help="A new folder (safetensors) or a new file (torch).", show_default=False)],
     format_: Annotated[str, typer.Option("--format", metavar="safetensors|torch", help="Output format.")] = "safetensors",
-    step: Annotated[int | None, typer.Option(min=0, help="Step of the checkpoint. Default: the newest.", show_default=False)] = None,
+    step: StepOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     allow_lossy: Annotated[bool, typer.Option("--allow-lossy", help="Allow a quantised (inexact) checkpoint.")] = False,
     as_json: JsonOption = False,
@@ -28,7 +29,8 @@ def command(  # noqa: PLR0917  (typer reads the signature)
         from unbroken.checkpoint.reference import chosen
 
         place = chosen(directory, lineage, step)
-        made = open_run(place.directory, place.lineage).export(to, place.step, format_, allow_lossy=allow_lossy)
+        with showing_progress("Exporting", as_json):
+            made = open_run(place.directory, place.lineage).export(to, place.step, format_, allow_lossy=allow_lossy)
         for note in made.notes:
             say(note)
         if as_json:

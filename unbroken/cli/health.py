@@ -10,8 +10,8 @@ import typer
 from rich.table import Table
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
-from unbroken.core.intervals import to_seconds
+from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemClock
 
@@ -36,7 +36,6 @@ HEADLINE_READINGS = {
     "mem_available_pct": "{:.0f} % memory available",
 }
 MAX_DEVICES_NAMED = 8
-MAX_DURATION_H = 480
 DEFAULT_COSTS_S = (120.0, 600.0)
 DEFAULT_MODEL = Path("health-model.json")
 
@@ -93,8 +92,8 @@ def command(
             sample = merge(map(read_saved, saved))
             show(report := build_report(sample, predictor.assess(0, sample)))
         else:
-            interval_s, timeout_s = _seconds("--interval", interval), _seconds("--timeout", timeout)
-            collectors = node_collectors(clock, timeout_s=timeout_s, since_s=_seconds("--since", since), dcgm_url=dcgm, checks=check or ())
+            interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
+            collectors = node_collectors(clock, timeout_s=timeout_s, since_s=seconds("--since", since), dcgm_url=dcgm, checks=check or ())
             monitor = Monitor(clock, predictor, Recorder(record, hostname(), record_mib * MIB) if record else None, model)
             show(report := monitor.update(collect(collectors, clock, timeout_s)))
             with contextlib.suppress(KeyboardInterrupt):
@@ -111,7 +110,8 @@ def train(
     telemetry: TelemetryArgument,
     *,
     failures: FailuresOption = None,
-    model: Annotated[Path, typer.Option("--model", "--out", metavar="FILE", help="Where to write the model.")] = DEFAULT_MODEL,
+    model: Annotated[Path, typer.Option(metavar="FILE", help="Where to write the model.")] = DEFAULT_MODEL,
+    out: Annotated[Path | None, typer.Option(hidden=True, help="The same as --model.")] = None,
     alarm_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by acting on an alarm. Default: 2min.")] = None,
     failure_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by an unexpected failure. Default: 10min.")] = None,
     gpus: Annotated[str | None, typer.Option(metavar="N", help="Take both costs from the planner, for a job of this size.")] = None,
@@ -126,10 +126,11 @@ def train(
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
 
-        data = load_dataset(telemetry, failures, time_unit)
-        trained = learning.train(data, threshold)
-        score = learning.evaluate(trained, data)
-        trained.save(model)
+        with showing_progress("Reading telemetry", as_json):
+            data = load_dataset(telemetry, failures, time_unit)
+            trained = learning.train(data, threshold)
+            score = learning.evaluate(trained, data)
+        trained.save(model := out or model)
         if not as_json:
             console().print(f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the held-out period:")
         (print_json if as_json else _print_score)(score)
@@ -148,7 +149,8 @@ def evaluate(
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
 
-        score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit))
+        with showing_progress("Reading telemetry", as_json):
+            score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit))
         (print_json if as_json else _print_score)(score)
 
 
@@ -156,19 +158,11 @@ def _threshold(alarm_cost: str | None, failure_cost: str | None, inputs: dict[st
     from unbroken.planner.policies import alarm_costs_s
 
     alarm_s, failure_s = alarm_costs_s(planning.scenario_of(inputs, run, "meta-rsc1")) if inputs or run else DEFAULT_COSTS_S
-    alarm_s = alarm_s if alarm_cost is None else _seconds("--alarm-cost", alarm_cost)
-    failure_s = failure_s if failure_cost is None else _seconds("--failure-cost", failure_cost)
+    alarm_s = alarm_s if alarm_cost is None else seconds("--alarm-cost", alarm_cost)
+    failure_s = failure_s if failure_cost is None else seconds("--failure-cost", failure_cost)
     if alarm_s >= failure_s:
         raise ValueError(f"--alarm-cost {alarm_s:g}s must be below --failure-cost {failure_s:g}s, or no alarm is worth acting on.")
     return alarm_s / failure_s
-
-
-def _seconds(option: str, text: str) -> float:
-    with contextlib.suppress(ValueError):
-        seconds = to_seconds(f"{text}s" if text.replace(".", "").isdigit() else text)
-        if 0 < seconds <= MAX_DURATION_H * 3600:
-            return seconds
-    raise ValueError(f"{option} {text!r} must be a positive time of at most {MAX_DURATION_H}h, such as 30s, 5min or 1h.")
 
 
 def _problems(report: Report) -> set[tuple[object, ...]]:

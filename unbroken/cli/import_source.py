@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, size
+from unbroken.cli.progress import showing_progress
 
 _STEP_HELP = "Step to import if SOURCE has several, or the number to assign if SOURCE records none."
 
@@ -14,7 +15,7 @@ _STEP_HELP = "Step to import if SOURCE has several, or the number to assign if S
 def command(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="Checkpoint file or folder.", show_default=False)],
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A new folder.", show_default=False)],
-    step: Annotated[int | None, typer.Option(min=0, help=_STEP_HELP, show_default=False)] = None,
+    step: Annotated[int | None, typer.Option(min=0, metavar="STEP", help=_STEP_HELP, show_default=False)] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Import a checkpoint written by another tool.
@@ -25,7 +26,8 @@ def command(
         from unbroken.checkpoint.archive import import_checkpoint
         from unbroken.checkpoint.importing.files import printable
 
-        made = import_checkpoint(source, directory, step)
+        with showing_progress("Reading the source", as_json):
+            made = import_checkpoint(source, directory, step)
         for note in (*made.notes, *(f"not stored: {text}" for text in made.not_stored)):
             say(printable(note))
         if as_json:

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 SinkOption = Annotated[
@@ -27,7 +28,8 @@ def command(directory: DirArgument, to: SinkOption = "jsonl", lineage: LineageOp
 
         directory, lineage = chosen_lineage(directory, lineage)
         (target,) = targets(to)
-        before, now = complete(target, named(directory), lineage)
+        with showing_progress("Sending steps", as_json):
+            before, now = complete(target, named(directory), lineage)
         if as_json:
             print_json({"sink": str(target), "held": before, "written": now - before, "holds": now})
         else:

@@ -24,7 +24,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
         str | None, typer.Option("--as", metavar="NAME", help="Branch to store it in. Default: replay-STEP.", show_default=False)
     ] = None,
     num_ranks: Annotated[
-        int | None, typer.Option("--nproc-per-node", min=1, help="Number of workers. Default: as in the run.", show_default=False)
+        int | None, typer.Option("--nproc-per-node", min=1, metavar="N", help="Workers. Default: as in the run.", show_default=False)
     ] = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,

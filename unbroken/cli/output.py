@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
 import msgspec
@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.text import Text
 
 from unbroken.core.errors import MissingExtra, UnbrokenError
+from unbroken.core.intervals import to_seconds
 from unbroken.core.log import terminal_safe
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -26,9 +27,22 @@ LineagesOption = Annotated[
     str | None,
     typer.Option("--lineage", metavar="NAME", help="Branch to use. Default: all branches.", show_default=False),
 ]
+StepOption = Annotated[
+    int | None, typer.Option("--step", min=0, metavar="STEP", help="Step of the checkpoint. Default: the newest.", show_default=False)
+]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
 
 PIPE_COLUMNS = 4096
 """Width used for pipes and files, where lines must not be truncated."""
+
+
+def seconds(option: str, text: str, *, at_most_h: int = 480, allow_zero: bool = False) -> float:
+    """Parse the value of a TIME option: a duration such as "5min", or a number of seconds. Raises ValueError otherwise."""
+    with suppress(ValueError):
+        value = to_seconds(f"{text}s" if text.replace(".", "").isdigit() else text)
+        if (value or allow_zero) and value <= at_most_h * 3600:
+            return value
+    raise ValueError(f"{option} {text[:80]!r} must be a positive time of at most {at_most_h}h, such as 30s, 5min or 1h.")
 
 
 def histories(directory: str, lineage: str | None) -> tuple[str, list[str]]:

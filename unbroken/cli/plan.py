@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, size, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money, duration, to_money
 
@@ -44,8 +45,9 @@ def command(
             return
         if node_risks is not None:
             raise ValueError("--node-risks assigns nodes to jobs: also pass --jobs FILE")
-        scenario = planning.scenario_of(given, run, preset)
-        plan = make_plan(scenario, planning.parsed("--price", price, to_money))
+        with showing_progress("Planning", as_json):
+            scenario = planning.scenario_of(given, run, preset)
+            plan = make_plan(scenario, planning.parsed("--price", price, to_money))
         if as_json:
             print_json(asdict(plan) | {"inputs": scenario.inputs(), "formulas": FORMULAS})
             return

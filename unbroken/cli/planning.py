@@ -25,7 +25,7 @@ ParamsOption = Annotated[str | None, typer.Option(metavar="N", help="Model param
 DaysOption = Annotated[str | None, typer.Option(metavar="D", help="Wall time of the job. Default: 30.")]
 PresetOption = Annotated[str, typer.Option(metavar="NAME", help="Published failure rate: good, meta-rsc2, llama3 or meta-rsc1.")]
 FromOption = Annotated[str | None, typer.Option("--from", metavar="DIR", help="Use the values measured in this run.")]
-SetOption = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Set an input that --explain lists. Repeatable.")]
+SetOption = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Set a planner input; see plan --explain.")]
 ExplainOption = Annotated[bool, typer.Option("--explain", help="Show every input and whether it is measured, published or assumed.")]
 PriceOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")]
 BudgetOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k.")]

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import DirArgument, DryRunOption, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.progress import showing_progress
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -32,7 +33,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     orphans: Annotated[
         bool, typer.Option("--orphans", help="Instead, remove the files of branches that were deleted from runs/ by hand.")
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be removed.")] = False,
+    dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
@@ -55,9 +56,10 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 
         if keep_every is not None and keep_every.isdecimal():
             keep_every += " steps"
-        made = open_run(directory, lineage).prune(
-            keep=keep, keep_every=keep_every, keep_hours=keep_hours, keep_best=keep_best, dry_run=dry_run
-        )
+        with showing_progress("Pruning", as_json):
+            made = open_run(directory, lineage).prune(
+                keep=keep, keep_every=keep_every, keep_hours=keep_hours, keep_best=keep_best, dry_run=dry_run
+            )
         if as_json:
             print_json(made)
         else:
@@ -68,7 +70,8 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 def _remove_orphans(directory: str, *, dry_run: bool, as_json: bool) -> None:
     from unbroken.checkpoint.remove import remove_orphans
 
-    gone = remove_orphans(directory, dry_run=dry_run)
+    with showing_progress("Looking for orphans", as_json):
+        gone = remove_orphans(directory, dry_run=dry_run)
     if as_json:
         print_json(gone)
         return

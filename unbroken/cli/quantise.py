@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import DirArgument, DryRunOption, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.progress import showing_progress
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -21,7 +22,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     moments: Annotated[str, typer.Option(metavar="fp8|int8|int7|int4|int3", help="Format for optimizer moments.")] = "int4",
     keep_exact: Annotated[int, typer.Option(metavar="N", help="Keep the newest N checkpoints exact.")] = KEEP_NEWEST,
     milestones: Annotated[bool, typer.Option("--milestones", help="Also quantise milestones.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show which checkpoints would be quantised.")] = False,
+    dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
@@ -38,9 +39,10 @@ def command(  # noqa: PLR0917  (typer reads the signature)
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)
-        made = open_run(directory, lineage).quantise(
-            weights=weights, moments=moments, keep_exact=keep_exact, milestones=milestones, dry_run=dry_run
-        )
+        with showing_progress("Quantising", as_json):
+            made = open_run(directory, lineage).quantise(
+                weights=weights, moments=moments, keep_exact=keep_exact, milestones=milestones, dry_run=dry_run
+            )
         if as_json:
             print_json(made)
         else:

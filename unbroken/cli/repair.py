@@ -6,7 +6,18 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size, styled
+from unbroken.cli.output import (
+    DirArgument,
+    DryRunOption,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    size,
+    styled,
+)
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
@@ -15,7 +26,7 @@ def command(
     source: Annotated[
         str, typer.Option("--from", metavar="URL", help="A copy of the run: s3://bucket/run or a folder.", show_default=False)
     ],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be repaired.")] = False,
+    dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
@@ -28,7 +39,8 @@ def command(
         from unbroken.checkpoint.repair import repair_place
 
         directory, lineage = chosen_lineage(directory, lineage)
-        report = repair_place(directory, source, lineage, dry_run=dry_run)
+        with showing_progress("Repairing", as_json):
+            report = repair_place(directory, source, lineage, dry_run=dry_run)
         if as_json:
             print_json(report)
         else:

@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
@@ -36,7 +37,8 @@ def command(
         per_hour, limit = planning.price_and_budget(price, budget)
         folder, lineage = chosen_lineage(directory, lineage)
         options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps)
-        history = read_history(folder, options, with_metrics=html is not None)
+        with showing_progress("Reading the journal", as_json):
+            history = read_history(folder, options, with_metrics=html is not None)
         ledger, cost = history.ledger, history.cost
         if html is not None:
             html.write_text(report_page(directory, history), encoding="utf-8")

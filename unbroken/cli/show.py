@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import DirArgument, JsonOption, LineageOption, StepOption, console, errors_as_exit_codes, print_json, size
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -27,7 +27,7 @@ def command(
     *,
     variables: Annotated[bool, typer.Option("--variables", help="List every variable of the checkpoint.")] = False,
     clock: Annotated[bool, typer.Option("--clock", help="Show each rank's generation and step.")] = False,
-    step: Annotated[int | None, typer.Option(min=0, help="Step of the checkpoint. Default: the newest.", show_default=False)] = None,
+    step: StepOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.progress import showing_progress
 from unbroken.planner.formulas import DAY_S
 from unbroken.planner.quantities import duration
 
@@ -31,7 +32,7 @@ def command(
     preset: planning.PresetOption = "meta-rsc1",
     policy: Annotated[str | None, typer.Option(metavar="NAME", help="full, incremental (default), barrier, async or shadow.")] = None,
     spares: Annotated[str | None, typer.Option(metavar="N", help="Spare nodes. Default: enough for 99% of the time.")] = None,
-    seed: Annotated[int, typer.Option(min=0, metavar="S", help="Equal seeds give equal results.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, metavar="N", help="Equal seeds give equal results.")] = 0,
     replications: Annotated[int, typer.Option(metavar="N", help="Independent runs to average.")] = 20,
     trace: Annotated[str | None, typer.Option(metavar="FILE", help="Replay faults: CSV, Slurm events, InfiniteHBD or spot.")] = None,
     trace_nodes: Annotated[int | None, typer.Option(min=1, max=1 << 20, metavar="N", help="Nodes of the traced cluster.")] = None,
@@ -66,7 +67,8 @@ def command(
             _sweep(name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json)
             return
         scenario = planning.scenario_of(given, run, preset, traced)
-        result = run_one(scenario, (policy or "incremental").lower())
+        with showing_progress("Simulating", as_json):
+            result = run_one(scenario, (policy or "incremental").lower())
         if as_json:
             print_json(asdict(result) | {"trace": summary} | ({"inputs": scenario.inputs()} if explain else {}))
             return
@@ -100,7 +102,8 @@ def _sweep(
 
     has_replicas = all(scenario.replicas > 1 for scenario in scenarios.values())
     policies = [policy.lower()] if policy else [one for one in POLICIES if has_replicas or one not in NEED_REPLICAS]
-    results = {one: [run_one(scenario, one) for scenario in scenarios.values()] for one in policies}
+    with showing_progress("Simulating", as_json):
+        results = {one: [run_one(scenario, one) for scenario in scenarios.values()] for one in policies}
     html.write_text(sweep_page(name, list(scenarios), results), encoding="utf-8")
     if as_json:
         print_json({"input": name, "values": [getattr(scenario, name) for scenario in scenarios.values()], "results": results})

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, seconds, size
+from unbroken.cli.progress import showing_progress
+from unbroken.core import progress
 from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
     from unbroken.store.copies.replica import Lag
-
-_MAX_SECONDS = 3600
 
 _Profile = Annotated[str | None, typer.Option(metavar="NAME", help="AWS profile with this site's endpoint_url, region and keys.")]
 
@@ -23,12 +23,13 @@ def replicate(
     source: Annotated[str, typer.Argument(metavar="SRC", help="Run folder or URL. SRC@NAME selects a branch.", show_default=False)],
     destination: Annotated[str, typer.Argument(metavar="DST", help="Folder or URL of the copy.", show_default=False)],
     *,
-    follow: Annotated[bool, typer.Option("--follow", help="Keep copying new checkpoints, and retry after outages.")] = False,
-    interval: Annotated[float, typer.Option(metavar="SECONDS", help="With --follow: time between polls.")] = 2.0,
+    watch: Annotated[bool, typer.Option("--watch", help="Keep copying new checkpoints, and retry after outages.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", hidden=True, help="The same as --watch.")] = False,
+    interval: Annotated[str, typer.Option(metavar="TIME", help="With --watch: time between polls.")] = "2s",
     keep: Annotated[int | None, typer.Option(metavar="N", min=1, help="Keep only milestones and the newest N checkpoints in DST.")] = None,
     keep_as: Annotated[str | None, typer.Option(metavar="NAME", help="Fail back: keep DST's diverged history as this branch.")] = None,
     spool: Annotated[str | None, typer.Option(metavar="DIR", help="Hold each checkpoint in this directory during its upload.")] = None,
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Time limit for an object store call, with retries.")] = 60.0,
+    timeout: Annotated[str, typer.Option(metavar="TIME", help="Time limit for an object store call, with retries.")] = "60s",
     src_profile: _Profile = None,
     dst_profile: _Profile = None,
     lineage: LineageOption = MAIN_LINEAGE,
@@ -43,26 +44,23 @@ def replicate(
         from unbroken.checkpoint.sites import open_replica, site_at
         from unbroken.store.tiers.choose import identity_of, named
 
-        for option, value in (("--interval", interval), ("--timeout", timeout)):
-            if not 0 < value <= _MAX_SECONDS:
-                raise ValueError(f"{option} {value:g} must be above 0 and at most {_MAX_SECONDS} seconds.")
+        interval_s, timeout_s = seconds("--interval", interval, at_most_h=1), seconds("--timeout", timeout, at_most_h=1)
         if spool is not None and not os.path.isdir(spool):
             raise ValueError(f"--spool {spool} is not a directory. Create it first.")
         source, lineage = chosen_lineage(source, lineage)
         outer, inner = sorted(Path(identity_of(named(url))) for url in (source, destination))
         if src_profile == dst_profile and inner.is_relative_to(outer):
             raise ValueError(f"SRC {source} and DST {destination} overlap. Choose separate locations.")
-        sites = site_at(source, src_profile, timeout), site_at(destination, dst_profile, timeout)
+        sites = site_at(source, src_profile, timeout_s), site_at(destination, dst_profile, timeout_s)
         replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
         previous = None
-        for lag in replica.follow(interval) if follow else [replica.sync()]:
-            if lag == previous:
-                continue
-            previous = lag
-            if as_json:
-                print_json(lag)
-            else:
-                console().print(_describe(lag))
+        with showing_progress("Copying", as_json) as display:
+            for lag in replica.follow(interval_s) if watch or follow else [replica.sync()]:
+                progress.begin("Waiting for the next checkpoint")
+                if lag != previous:
+                    with display.hidden():
+                        print_json(lag) if as_json else console().print(_describe(lag))
+                previous = lag
 
 
 def failover(
@@ -77,7 +75,8 @@ def failover(
         from unbroken.checkpoint.sites import fail_over, site_at
 
         directory, lineage = chosen_lineage(directory, lineage)
-        promotion = fail_over(site_at(directory, profile), lineage)
+        with showing_progress("Promoting the copy", as_json):
+            promotion = fail_over(site_at(directory, profile), lineage)
         if as_json:
             print_json(promotion)
         else:

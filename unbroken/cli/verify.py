@@ -5,6 +5,7 @@ from __future__ import annotations
 import typer
 
 from unbroken.cli.output import DirArgument, JsonOption, LineagesOption, console, errors_as_exit_codes, histories, print_json, styled
+from unbroken.cli.progress import showing_progress
 
 
 def command(directory: DirArgument, lineage: LineagesOption = None, as_json: JsonOption = False) -> None:
@@ -16,7 +17,8 @@ def command(directory: DirArgument, lineage: LineagesOption = None, as_json: Jso
         from unbroken.checkpoint.archive import open as open_run
 
         directory, names = histories(directory, lineage)
-        report = open_run(directory, names[0]).verify(*names[1:])
+        with showing_progress("Verifying", as_json):
+            report = open_run(directory, names[0]).verify(*names[1:])
         if as_json:
             print_json(report)
         else:

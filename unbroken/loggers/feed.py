@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 
+from unbroken.core import progress
 from unbroken.core.errors import Refused, SaveFailed, describe
 from unbroken.core.ports import failpoint
 from unbroken.core.records import MAIN_LINEAGE
@@ -33,6 +34,7 @@ def catch_up(sink: Sink, rows: Rows, held: int) -> int:
     while batch := list(itertools.islice(missing, _BATCH_ROWS)):
         sink.write(batch)
         held = batch[-1].step
+        progress.advance(len(batch))
         failpoint("log.written")
     return held
 

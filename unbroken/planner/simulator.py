@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
+from unbroken.core import progress
 from unbroken.core.restart_policy import DEFAULT_OPTIONS, Failure, decide
 from unbroken.planner.faults import Fault, Trace, arrivals, require_few, resample, spares_for, synthesize
 from unbroken.planner.formulas import DAY_S, memory_loss_probability
@@ -65,7 +66,7 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
             f"--days {scenario.days:g}: the trace covers {trace.span_s / DAY_S:.2f} days; leave --days out to replay all of it"
         )
     chosen, spares, jobs = policy_for(policy, scenario), spares_for(scenario, trace), []
-    for replication in range(replications):
+    for replication in progress.track(f"Simulating {policy} on {scenario.gpus:,} GPUs", range(replications), replications):
         rng = np.random.default_rng([seed, replication])
         faults = synthesize(scenario, scenario.wall_s, rng) if trace is None else resample(trace, scenario.nodes, rng)
         faults += [Fault(at_s, at_s, 0) for at_s in arrivals(scenario.crashes_per_day / DAY_S, scenario.wall_s, rng).tolist()]

@@ -215,7 +215,7 @@ def test_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     start(DiskTier(str(tmp_path / "a"))).save(7)
     assert "overlap" in run("replicate a a/b", 2)
-    assert "--interval nan" in run("replicate a b --interval nan", 2)
+    assert "--interval 'nan'" in run("replicate a b --interval nan", 2)
     assert "not a directory" in run("replicate a b --spool missing", 2)
     assert "s3://" in run("replicate a b --dst-profile west", 2)
     run("replicate a b --keep-as main", 2)
@@ -225,4 +225,5 @@ def test_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "copy at step 7, lag 0 steps and 0.0 s" in run("replicate a b")
     assert json.loads(run("replicate a b --json"))["sent_bytes"] == 0
     assert "Promoted b at step 7" in run("failover b")
+    assert "was promoted" in run("replicate a b --watch --interval 1min --timeout 30", 4)
     assert "was promoted" in run("replicate a b --follow", 4)

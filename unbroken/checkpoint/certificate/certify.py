@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Approximation, Attempt, History, read_history
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
+from unbroken.core import progress
 from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
 from unbroken.core.order.scaling import BatchScaling
@@ -162,6 +163,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
     superseded_equal = _superseded_equal(history)
     losses_equal = root_equal = None
     if against is not None:
+        progress.begin("Comparing with the reference")
         losses_equal, root_equal, found = _compare(history, repository, Repository.open(against, against_lineage))
         problems += found
         if superseded_equal is False:
@@ -210,6 +212,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
 def _examine(repository: Repository) -> tuple[History, list[str]]:
     """Run the checks that need no reference: first the stored bytes, then the history."""
     report = repository.verify()
+    progress.begin("Checking steps and samples")
     history = read_history(repository, expected_units(repository.facts.options, stored_skips(repository)))
     stored = [f"{path}: {reason}" for path, reason in report.bad]
     told = [problem for problem in history.problems if problem not in stored]

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from unbroken.checkpoint.writer import CheckpointWriter
+from unbroken.core import progress
 from unbroken.core.errors import Refused
 from unbroken.core.os import sync_directory
 from unbroken.core.ports import Clock, Nonces, failpoint
@@ -41,6 +42,7 @@ def write_folder(directory: str, step: int, parts: Sequence[AnyPart], origin: Ma
     """Create `directory` with one milestone of `step`, and return its state root. A failure leaves nothing."""
     folder, name = os.path.split(directory)
     temporary = os.path.join(folder, f".{name[:100]}.tmp-{nonces.nonce()}")
+    progress.begin(f"Writing {name}", unit="bytes")
     try:
         saving = CheckpointWriter.open(DiskTier(temporary), clock, nonces, facts={"imported": origin})
         try:

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
+from unbroken.core import progress
 from unbroken.health.learning.tables import find_tables, read_table
 from unbroken.health.learning.times import YEAR_2000_S, AmbiguousTimes, TimeUnit
 
@@ -76,7 +77,8 @@ def load_dataset(paths: list[Path], failures_path: Path | None = None, time_unit
 def _read_tables(paths: list[Path], failures_path: Path | None, unit: TimeUnit | None) -> Iterator[pd.DataFrame]:
     """Yield the telemetry and the failures. A table with ambiguous times counts seconds only if the other telemetry does."""
     ambiguous, inferred = [], unit
-    for path in (path for path in paths if not failures_path or path.resolve() != failures_path.resolve()):
+    telemetry = [path for path in paths if not failures_path or path.resolve() != failures_path.resolve()]
+    for path in progress.track("Reading tables", telemetry, len(telemetry)):
         try:
             table = read_table(path, unit)
         except AmbiguousTimes:

@@ -14,6 +14,7 @@ import pandas as pd
 from scipy.optimize import minimize
 from scipy.special import expit
 
+from unbroken.core import progress
 from unbroken.health.formats.text import read_text
 from unbroken.health.learning.dataset import KEYS, LAGS_S, STEP_S, Dataset, Flags, Floats, add_trends, summarize
 from unbroken.health.learning.scoring import Score, score_alarms
@@ -99,7 +100,9 @@ def train(data: Dataset, threshold: float, horizon_s: float = HORIZON_S, lead_s:
     past = Dataset(data.rows[data.rows["time"] <= trained_until - horizon_s], data.failures)
     columns = past.rows.drop(columns=KEYS)
     features, labels = columns.to_numpy(float), past.labels(horizon_s, lead_s)
+    progress.begin("Calibrating")
     slope, intercept = calibrate(out_of_fold_margins(features, labels, past.rows["time"].to_numpy(), horizon_s), labels)
+    progress.begin("Fitting the model")
     trees = fit_trees(features, labels).model_to_string()
     return Model(1, list(columns), horizon_s, lead_s, float(trained_until), threshold, slope, intercept, _digest(trees), trees)
 

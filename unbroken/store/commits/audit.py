@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from msgspec import UNSET, Struct
 
+from unbroken.core import progress
 from unbroken.core.codec.digest import join_leaves
 from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Damaged
@@ -70,9 +71,10 @@ def _verify(tier: Tier, lineage: str, read: _Read) -> VerifyReport:
     audit = _Audit(tier, lineage, read)
     audit.facts()
     log = audit.log()
+    progress.begin("Verifying the journals")
     audit.journals(log.state)
-    for commit in log.state.commits:
-        audit.commit(commit)
+    for number, commit in enumerate(log.state.commits, 1):
+        audit.commit(commit, f"Verifying checkpoint {number} of {len(log.state.commits)}")
     now = Log.open(tier, lineage).state if audit.by_commit else log.state
     bad, seen = audit.result(now), visible(now, lossy=True)
     return VerifyReport(
@@ -129,8 +131,8 @@ class _Audit:
             except Damaged as e:
                 self._lasting[e.path] = e.reason
 
-    def commit(self, commit: CommitEntry) -> None:
-        """One commit's manifests, packs, pieces and roots."""
+    def commit(self, commit: CommitEntry, label: str) -> None:
+        """Check one commit's manifests, packs, pieces and roots, and report the progress under `label`."""
         if key_of(commit) in self._condemned or self._was_pruned(commit):
             return
         found: dict[str, str] = {}
@@ -140,6 +142,8 @@ class _Audit:
                 manifests.append(load_manifest(self._tier, ref, commit))
             except Damaged as e:
                 found[e.path] = e.reason
+        unread = (chunk for manifest in manifests for chunk in manifest.chunks if chunk.pack not in self._read.packs)
+        progress.begin(label, sum(chunk.stored_bytes for chunk in unread), "bytes")
         for manifest in manifests:
             found |= self._manifest(manifest)
         if not found:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from unbroken.core import progress
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import IDENTITY, encode
 from unbroken.core.errors import Damaged, Fenced
@@ -184,7 +185,8 @@ class Compactor:
     def run(self, plan: Plan) -> int:
         """Copy, then commit again, the oldest first; bytes written. Damaged, with nothing changed, where what it copies is damaged."""
         origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
-        new = self._writing.store(self._chunks(plan), origin, ENCODED_FORMAT if _has_codecs(plan) else PLAIN_FORMAT)
+        chunks = progress.track("Copying chunks", self._chunks(plan), len(plan.copied) + len(plan.whole))
+        new = self._writing.store(chunks, origin, ENCODED_FORMAT if _has_codecs(plan) else PLAIN_FORMAT)
         failpoint("compact.copied")
         places = [*plan.copied, *plan.whole]
         moved = {places[number]: ref for number, ref in new.items()}

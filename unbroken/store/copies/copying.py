@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from unbroken.core import progress
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent, Refused
 from unbroken.core.ports import Buffer, Clock, Tier, failpoint
 from unbroken.core.records import (
@@ -227,10 +228,12 @@ class Carrier:
             if paths.pack_origin(path) is None:
                 return [path] * self.carry_file(path, read_bounded(self.source.tier, path))
             found = [path] * self.carry_pack(path, manifests)
+            progress.advance()
             failpoint("copying.pack")
             return found
 
         packs = sorted({chunk.pack for manifest in manifests for chunk in manifest.chunks})
+        progress.begin(f"Copying the packs of step {commit.step}", len(packs))
         written = []
         for kind in (packs, [ref.path for ref in commit.manifests]):  # a manifest is there only after its packs
             written += [path for found in side_by_side(kind, carried, num) for path in found]

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
+from unbroken.core import progress
 from unbroken.core.codec.digest import digest, join_leaves, leaf_digest
 from unbroken.core.codec.halves import halve
 from unbroken.core.codec.lossy import unpack
@@ -202,6 +203,7 @@ class Chunks:
             for ref in _chain(self.refs, number):
                 self._apply(ref, target)
         leaves = chunk_leaves(target)
+        progress.advance(len(target), "bytes")
         if join_leaves(leaves) == self.refs[number].id:
             return leaves
         read = self._each_verified(_chain(self.refs, number))
@@ -222,6 +224,7 @@ class Chunks:
     def _read(self, number: int) -> Read:
         ref = self.refs[number]
         if ref.codec == IDENTITY or not (0 < ref.raw_bytes <= MAX_CHUNK_BYTES):
+            progress.advance(ref.raw_bytes, "bytes")
             return read_chunk(self._tier, ref)
         target = memoryview(bytearray(ref.raw_bytes))
         return Read(target, self.into(number, target))

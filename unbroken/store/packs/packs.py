@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import UNSET, Struct
 
+from unbroken.core import progress
 from unbroken.core.codec.digest import join_leaves, leaf_digest, text_digest
 from unbroken.core.codec.lossy import decode
 from unbroken.core.codec.planes import IDENTITY, NEEDS_BASE
@@ -145,6 +146,7 @@ class _Body:
             yield bytes(gap)
             yield data
             offset += len(data)
+            progress.advance(chunk.num_raw, "bytes")
             self.left_over = next(self._others, None)
         raw = msgspec.json.encode(footer)
         if self._number >= SQUEEZED_FORMAT:
@@ -239,6 +241,7 @@ def _verified(tier: Tier, path: str, frame: _Frame, at_once: int = 1) -> Iterato
             leaves = chunk_leaves(stored)
             if join_leaves(leaves) != line.id:
                 raise Damaged(path, f"chunk at {line.offset} does not match its digest {line.id[:16]}")
+            progress.advance(line.stored_bytes, "bytes")
             yield line, Read(stored, leaves)
 
 
