@@ -1,1 +1,1 @@
-"""The end-to-end demo: train a model through kills, corruption and a change of world size, and verify a bit-identical result."""
+"""The end-to-end demo: train a model through five kinds of fault, and verify a bit-identical result."""

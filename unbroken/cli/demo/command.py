@@ -1,4 +1,4 @@
-"""`unbroken demo`: train, kill, continue, prove."""
+"""`unbroken demo`: train through faults, and certify the result."""
 
 from __future__ import annotations
 
@@ -7,30 +7,26 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.markup import escape
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say
+from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.progress import Display, showing_progress
+from unbroken.core import progress
 from unbroken.core.errors import MissingExtra
-from unbroken.core.ports import SystemClock
 
 if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.status import Status
-
     from unbroken.cli.demo.narrator import Told
 
-STYLES = {"save": "dim", "strike": "red", "bad": "red", "start": "cyan", "good": "green"}
-SIGNS = {"save": "·", "strike": "✕", "bad": "!", "start": "▶", "good": "✓"}
+SIGNS = {"strike": ("✕", "red"), "bad": ("!", "red"), "good": ("✓", "green")}
 
 
 def command(
     directory: Annotated[str, typer.Option("--dir", metavar="DIR", help="Where to write; must be empty or missing.")] = "demo-run",
-    seed: Annotated[int, typer.Option(min=0, help="Of the data, the model and the moments of the faults.")] = 0,
-    ranks: Annotated[int, typer.Option(min=2, max=4, help="Training processes.")] = 3,
+    seed: Annotated[int, typer.Option(min=0, metavar="N", help="Seed of the data, the model and the faults.")] = 0,
+    ranks: Annotated[int, typer.Option(min=2, max=4, metavar="N", help="Training processes.")] = 3,
     policy: Annotated[str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")] = "barrier",
     as_json: JsonOption = False,
 ) -> None:
-    """Train a small GPT, kill it again and again, and prove that the result has the same bits as without faults."""
+    """Train a small GPT through five kinds of fault, and certify that the result has the same bits as without them."""
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it
             raise MissingExtra("torch", "torch")
@@ -48,9 +44,8 @@ def command(
             result = run(_say)
             print_json(result)
         else:
-            people = console()
-            with people.status("") as status:
-                result = run(_show(people, status))
+            with showing_progress("Starting", as_json) as display:
+                result = run(lambda told: _show(told, display))
     raise typer.Exit(0 if result.certified else 1)
 
 
@@ -59,23 +54,15 @@ def _say(told: Told) -> None:
         say(told.text)
 
 
-def _show(people: Console, status: Status) -> Callable[[Told], None]:
-    """Return a callback that prints lines with the elapsed time and, on a terminal, a progress line below them."""
-    clock = SystemClock()
-    begin_s = clock.monotonic()
-
-    def show(told: Told) -> None:
-        if told.kind == "progress":
-            status.update(f"[dim]{escape(told.text)}[/dim]")
-            return
-        if told.kind in ("act", "strike"):
-            status.update("[dim]…[/dim]")
-        elapsed_s = int(clock.monotonic() - begin_s)
-        clock_time = f"[dim]{elapsed_s // 60}:{elapsed_s % 60:02d}[/dim]"
+def _show(told: Told, display: Display) -> None:
+    if told.kind == "progress":
+        progress.begin(told.text)
+        return
+    with display.hidden():
         if told.kind == "act":
-            people.print(f"\n{clock_time} [bold]{escape(told.text)}[/bold]", markup=True)
+            console().print(styled(f"\n{told.text}", "bold"))
+        elif told.kind in SIGNS:
+            sign, style = SIGNS[told.kind]
+            console().print(styled(f"   {sign} ", style, told.text))
         else:
-            sign, style = SIGNS.get(told.kind, " "), STYLES.get(told.kind, "default")
-            people.print(f"{clock_time}  [{style}]{sign} {escape(told.text)}[/{style}]", markup=True)
-
-    return show
+            console().print(f"   {told.text}")

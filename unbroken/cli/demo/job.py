@@ -1,152 +1,148 @@
-"""Launch the demo's training script, and inject external faults."""
+"""Run the demo's training script with `unbroken run`, on nodes that are groups of processes of this machine."""
 
 from __future__ import annotations
 
-import contextlib
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
+import psutil
 
-from unbroken.agent.channel import connect
-from unbroken.cli.demo.narrator import Narrator, Tell
-from unbroken.cli.demo.story import POWER, PowerLoss
+from unbroken.cli.demo.narrator import Tell, Told
 from unbroken.core.errors import GaveUp
-from unbroken.core.faults import Fault, Struck, read_strikes, record_strike
-from unbroken.core.messages import Hello, Status, StatusReply, Welcome
-from unbroken.core.os import descendants, is_alive
+from unbroken.core.faults import Fault, Struck, read_strikes
+from unbroken.core.os import is_alive, processes_with, signal_process
 from unbroken.core.ports import SystemClock, whole_environment
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
-JOB_TIMEOUT_S = 600.0
-QUIET_TIMEOUT_S = 60.0
-POLL_S = 0.05
-LOG_TAIL_BYTES = 4000
+TIMEOUT_S = 600.0
+POLL_S = 0.1
+TAIL_BYTES = 4000
+
+_STEP_LINE = re.compile(rb"step (\d+) loss (\S+)\n")
+_DIE_WITH_DEMO = "import os, sys; from unbroken.core.os import die_with_parent; die_with_parent(); os.execv(sys.argv[1], sys.argv[1:])"
+_USER_SETTINGS = ("UNBROKEN_", "PET_", "SLURM")
+"""These must not reach the job. With them, a synthetic fault could page someone or cordon a real node."""
+
+T = TypeVar("T")
 
 
-class Job:
-    """Runs the demo's script with `unbroken run` on one folder, once or several times, and reports events to `tell`.
+class Job(ExitStack):
+    """The launchers of one run folder. Leaving the context kills whatever is left of them.
 
-    Call `start`, then `finish` or `wait_for_stop`. As a context manager it kills leftover processes. `fault_log` and `output`, which
-    captures all launchers and ranks, are written next to the folder.
+    Attributes:
+        output: The file with the output of all launchers and workers. It and `fault_log` are next to the run folder.
+        nodes: The live launchers by name.
+        step: The step that rank 0 has printed last.
     """
 
-    def __init__(self, directory: Path, *, steps: int, seed: int, interval: str, tell: Tell) -> None:
+    def __init__(self, directory: Path, script_args: Sequence[str], tell: Tell) -> None:
+        super().__init__()
         self.directory = directory
         self.fault_log = directory.with_name(f"{directory.name}-faults.jsonl")
         self.output = directory.with_name(f"{directory.name}-output.txt")
-        self.narrator = Narrator(directory, self.fault_log, self.output, tell)
-        self._script = ["--steps", str(steps), "--seed", str(seed), "--lose-at-most", interval]
-        self._clock = SystemClock()
-        self._launchers: list[subprocess.Popen[bytes]] = []
+        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
+        self.step = 0
+        self._script = ["-m", "unbroken.cli.demo.train", str(directory), *script_args]
+        self._tell, self._clock, self._read_bytes = tell, SystemClock(), 0
+        self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="demo", dir="/tmp")))  # socket paths must be short
+        (self._scratch / "unbroken.toml").touch()
+        self.callback(lambda: self.kill(self.nodes))
 
-    def start(self, ranks: int, faults: Sequence[Fault] = (), nodes: int = 1, policy: str = "barrier") -> None:
-        """Start `ranks` workers with this fault plan, divided among `nodes` launchers on loopback."""
-        environment = whole_environment() | {
-            "UNBROKEN_FAULTS": msgspec.json.encode(list(faults)).decode(),
-            "UNBROKEN_FAULT_LOG": str(self.fault_log),
-            "OMP_NUM_THREADS": "1",
-        }
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
-        self._launchers = []
-        for node in range(nodes):
-            flags = ["--policy", policy, "--nnodes", str(nodes), "--nproc-per-node", str(len(range(node, ranks, nodes)))]
-            if nodes > 1:
-                flags += ["--node-rank", str(node), "--master-addr", "127.0.0.1", "--master-port", str(port)]
-            command = [sys.executable, "-m", "unbroken", "run", *flags, "-m", "unbroken.cli.demo.train", str(self.directory), *self._script]
-            with open(self.output, "ab") as output:
-                self._launchers.append(
-                    subprocess.Popen(
-                        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment, start_new_session=True
-                    )
-                )
+    def start(self, node: str, flags: Sequence[str], faults: Sequence[Fault] = (), settings: Mapping[str, str] | None = None) -> None:
+        """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings."""
+        (self._scratch / node).mkdir(mode=0o700, exist_ok=True)
+        given = {"faults": msgspec.json.encode(faults).decode(), "fault_log": self.fault_log, "config": self._scratch / "unbroken.toml"}
+        environment = {name: value for name, value in whole_environment().items() if not name.startswith(_USER_SETTINGS)}
+        environment |= {f"UNBROKEN_{name.upper()}": str(value) for name, value in {**given, **(settings or {})}.items()}
+        environment |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR"), str(self._scratch / node)) | {"OMP_NUM_THREADS": "1"}
+        command = [sys.executable, "-c", _DIE_WITH_DEMO, sys.executable, "-m", "unbroken", "run", *flags, *self._script]
+        with open(self.output, "ab") as output:
+            self.nodes[node] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment, start_new_session=True
+            )
 
-    def finish(self) -> None:
-        """Wait for the job to finish. Raises GaveUp, with the end of its output, if it fails or hangs."""
-        self._wait(lambda: all(process.poll() is not None for process in self._launchers), JOB_TIMEOUT_S, "did not end")
-        self.narrator.look()
-        if code := next((process.returncode for process in self._launchers if process.returncode), 0):
-            raise GaveUp(f"the job in {self.directory} ended with exit code {code}; {self._tail()}")
+    def kill(self, nodes: Iterable[str]) -> int:
+        """Kill all processes of these nodes as a power failure does: none sees another one die. Returns their number."""
+        names, frozen = list(nodes), dict[int, int]()
+        count = -1
+        while count < len(frozen):  # a process may fork before it is frozen
+            count = len(frozen)
+            for name in names:
+                for pid, fd in processes_with(f"XDG_RUNTIME_DIR={self._scratch / name}"):
+                    signal_process(pid, fd, signal.SIGSTOP)
+                    if frozen.setdefault(pid, fd) != fd:
+                        os.close(fd)
+        for pid, fd in frozen.items():
+            signal_process(pid, fd, signal.SIGKILL)
+            os.close(fd)
+        for launcher in map(self.nodes.pop, names):
+            launcher.kill()  # one that is just starting is not listed
+            launcher.wait()
+        deadline_s = self._clock.monotonic() + TIMEOUT_S
+        while any(map(is_alive, frozen)) and self._clock.monotonic() < deadline_s:
+            self._clock.sleep(POLL_S / 10)
+        return len(frozen)
 
-    def wait_for_stop(self) -> Struck:
-        """Wait until a "stop" fault has fired. Raises GaveUp if the job ends first."""
-        process = self._launchers[0]
+    def until(self, what: str, condition: Callable[[], T | None]) -> T:
+        """Wait until `condition` returns a true value, and return it.
 
-        def stopped() -> bool:
-            return process.poll() is not None or any(s.action == "stop" for s in read_strikes(str(self.fault_log)))
-
-        self._wait(stopped, JOB_TIMEOUT_S, "did not reach the step where it was to stop")
-        if process.poll() is not None:
-            raise GaveUp(f"the job in {self.directory} ended too early with exit code {process.returncode}; {self._tail()}")
-        return next(s for s in read_strikes(str(self.fault_log)) if s.action == "stop")
-
-    def fail_power(self, stop: Struck, damage: Callable[[Path], str]) -> PowerLoss:
-        """Apply `damage` to a stopped job's folder, then kill the launcher, ranks and agent together.
-
-        The agent first finishes persisting and all processes are frozen, so that no newer checkpoint can appear after the damage.
+        Raises:
+            GaveUp: A launcher has failed, all have exited, or the time is up. The message has the end of their output.
         """
-        self._wait(lambda: self._agent()[1] == "idle", QUIET_TIMEOUT_S, "its agent never came to rest")
-        agent, _ = self._agent()
-        launcher = self._launchers[0].pid
-        pids = [launcher, *descendants(launcher), agent]
-        try:
-            _send(signal.SIGSTOP, pids)
-            self.narrator.look()
-            self.narrator.tell("strike", damage(self.directory))
-            now_s = self._clock.monotonic()
-            struck = Struck(at=POWER, step=stop.step, rank=stop.rank, generation=stop.generation, action="kill", time_s=now_s, pid=launcher)
-            record_strike(str(self.fault_log), struck)
-        finally:
-            _send(signal.SIGKILL, pids)
-        self._launchers[0].wait(QUIET_TIMEOUT_S)
-        self._wait(lambda: not any(map(is_alive, pids)), QUIET_TIMEOUT_S, "some of its processes survived SIGKILL")
-        self.narrator.look()
-        self.narrator.power = PowerLoss(num_killed=len(pids), noticed_s=self._clock.monotonic())
-        return self.narrator.power
-
-    def __enter__(self) -> Job:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """End what is left of launcher and ranks; the agent follows when its last client is gone."""
-        for process in self._launchers:
-            if process.poll() is None:
-                _send(signal.SIGKILL, [*descendants(process.pid), process.pid])
-                process.wait(QUIET_TIMEOUT_S)
-
-    def _wait(self, done: Callable[[], bool], timeout_s: float, failure: str) -> None:
-        deadline = self._clock.monotonic() + timeout_s
-        while not done():
-            if self._clock.monotonic() > deadline:
-                raise GaveUp(f"the job in {self.directory} {failure} within {timeout_s:.0f} s; {self._tail()}")
-            self.narrator.look()
+        deadline_s = self._clock.monotonic() + TIMEOUT_S
+        while True:
+            codes = [launcher.poll() for launcher in self.nodes.values()]
+            self.read_progress()
+            if not any(codes) and (result := condition()):
+                return result
+            if any(codes) or None not in codes or self._clock.monotonic() > deadline_s:
+                why = f"ended with exit code {next(filter(None, codes), 0)}" if any(codes) or None not in codes else "timed out"
+                tail = self.output.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
+                raise GaveUp(f"The job in {self.directory} {why} while the demo waited for {what}. The end of {self.output}:\n{tail}")
             self._clock.sleep(POLL_S)
 
-    def _agent(self) -> tuple[int, str]:
-        """(pid, phase) of the agent."""
-        channel = connect(str(self.directory), start=False)
-        try:
-            channel.send(Hello(role="observer", pid=os.getpid()))
-            welcome, _ = channel.receive(QUIET_TIMEOUT_S)
-            channel.send(Status())
-            reply, _ = channel.receive(QUIET_TIMEOUT_S)
-        finally:
-            channel.close()
-        if not isinstance(welcome, Welcome) or not isinstance(reply, StatusReply):
-            raise GaveUp(f"the agent of {self.directory} answered {welcome} and {reply} instead of its state")
-        return welcome.pid, reply.phase
+    def finish(self) -> None:
+        """Wait until all launchers have exited with code 0. Raises GaveUp otherwise."""
+        self.until("its end", lambda: all(launcher.poll() == 0 for launcher in self.nodes.values()))
 
-    def _tail(self) -> str:
-        raw = self.output.read_bytes() if self.output.exists() else b""
-        return f"the end of {self.output}:\n{raw[-LOG_TAIL_BYTES:].decode(errors='replace')}"
+    def is_idle(self, node: str) -> bool:
+        """Return True if none of the processes that a launcher has started is computing, as while it imports torch."""
+        with suppress(psutil.NoSuchProcess):
+            states = {child.status() for child in psutil.Process(self.nodes[node].pid).children()}
+            return not states & {psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP}
+        return False
+
+    def repository(self) -> Repository:
+        """Open the run as it is now."""
+        return Repository.open(DiskTier(str(self.directory)))
+
+    def strikes(self) -> list[Struck]:
+        """Return the faults so far."""
+        return read_strikes(str(self.fault_log))
+
+    def read_progress(self) -> None:
+        """Update `step` from the output, and report it."""
+        with open(self.output, "rb") as file:
+            file.seek(self._read_bytes)
+            fresh = file.read()
+        self._read_bytes += fresh.rfind(b"\n") + 1
+        for step, loss in _STEP_LINE.findall(fresh)[-1:]:
+            self.step = int(step)
+            self._tell(Told("progress", f"step {self.step}, loss {loss.decode()}"))
 
 
-def _send(sign: int, pids: Sequence[int]) -> None:
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, sign)
+def free_port() -> int:
+    """Return a port on loopback that is not in use."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])

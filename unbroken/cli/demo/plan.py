@@ -1,4 +1,4 @@
-"""Generate the demo's fault schedule from a seed. Every seed gives a valid schedule."""
+"""Choose the targets of the demo's faults from a seed."""
 
 from __future__ import annotations
 
@@ -6,66 +6,53 @@ import random
 
 from msgspec import Struct
 
-from unbroken.core.faults import DRAIN, Fault
+from unbroken.core.faults import Fault
 
 INTERVAL_STEPS = 5
 """Steps between snapshots."""
 
-TOTAL_STEPS = 80
-
-_IN_STEP = ("step.forward", "step.backward", "step.reduce", "step.optimizer")
-_AT_BOUNDARY = ("capture.copied", DRAIN)
-
-_KILLS = (range(11, 19), range(24, 32), range(37, 45))
-_POWER = range(50, 58)
-_PREEMPTION = range(66, 73)
-"""The step range of each fault, spaced so that a recovery and a checkpoint complete before the next."""
+MOMENTS = {
+    "step.forward": "the forward pass",
+    "step.backward": "the backward pass",
+    "step.reduce": "the gradient reduction",
+    "step.optimizer": "the optimizer update",
+    "exchange.scatter": "the gradient scatter",
+    "exchange.gather": "the gradient gather",
+}
+"""The failpoints at which the demo kills a worker."""
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """Three kills, a power failure and a preemption, each in its own generation.
+    """The faults of one demo. Each node has one rank.
 
-    `power` only pauses a rank; the driver then damages the folder and kills all processes. `preemption` sends SIGTERM to the launcher,
-    after which the job runs on `ranks_after` ranks.
+    Attributes:
+        kill: Kills a worker, some steps after a snapshot.
+        lost_rank: The rank whose node dies.
+        failing_rank: The rank whose node reports memory errors.
+        flips: Flip a bit just before the third snapshot of the node that is given them, whichever rank it has.
     """
 
     seed: int
     ranks: int
-    ranks_after: int
-    total_steps: int
-    kills: tuple[Fault, ...]
-    power: Fault
-    preemption: Fault
-
-    @property
-    def faults(self) -> tuple[Fault, ...]:
-        """All faults in order."""
-        return (*self.kills, self.power, self.preemption)
+    kill: Fault
+    lost_rank: int
+    failing_rank: int
+    flips: tuple[Fault, ...]
 
 
 def plan_faults(seed: int, ranks: int) -> Plan:
-    """The plan of `seed` for `ranks` ranks: three different moments out of forward, backward, reduce, optimizer, capture and drain.
-
-    At least one kill loses steps: it hits a step's middle, two or more steps after the last snapshot. ValueError for ranks not 2, 3 or 4.
-    """
-    others = {2: (3,), 3: (2, 4), 4: (3,)}
-    if ranks not in others:
+    """Return the plan of a seed. Raises ValueError unless `ranks` is 2, 3 or 4."""
+    if ranks not in (2, 3, 4):
         raise ValueError(f"the demo runs with 2, 3 or 4 ranks, not {ranks}")
     dice = random.Random(f"unbroken demo {seed} {ranks}")
-    moments = dice.sample(_IN_STEP + _AT_BOUNDARY, len(_KILLS))
-
-    def fault(at: str, steps: list[int] | range, generation: int, action: str = "kill") -> Fault:
-        return Fault(at=at, step=dice.choice(steps), rank=dice.randrange(ranks), generation=generation, action=action)  # type: ignore[arg-type]
-
-    kills = tuple(fault(at, _sensible(at, steps), i) for i, (at, steps) in enumerate(zip(moments, _KILLS, strict=True)))
-    power = fault("step.forward", _POWER, len(kills), "stop")
-    preemption = fault("step.forward", _PREEMPTION, len(kills) + 1, "preempt")
-    ranks_after = dice.choice(others[ranks])
-    return Plan(seed=seed, ranks=ranks, ranks_after=ranks_after, total_steps=TOTAL_STEPS, kills=kills, power=power, preemption=preemption)
-
-
-def _sensible(at: str, steps: range) -> list[int]:
-    """Return the snapshot steps for a fault during a snapshot, otherwise the steps well after a snapshot."""
-    if at in _AT_BOUNDARY:
-        return [step for step in steps if step % INTERVAL_STEPS == 0]
-    return [step for step in steps if step % INTERVAL_STEPS not in (0, 1, 2)]
+    at = dice.choice([name for name in MOMENTS if name.startswith("step.")])
+    step = dice.choice((3, 4)) * INTERVAL_STEPS + dice.choice((3, 4))
+    victims = dice.sample(range(1, ranks), ranks - 1)
+    return Plan(
+        seed=seed,
+        ranks=ranks,
+        kill=Fault(at=at, step=step, rank=dice.randrange(ranks), generation=0),
+        lost_rank=victims[0],
+        failing_rank=victims[-1],
+        flips=tuple(Fault(at="capture.begin", step=0, skip=2, rank=rank, action="flip", seed=seed) for rank in range(ranks)),
+    )

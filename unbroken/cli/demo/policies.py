@@ -9,9 +9,10 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.certify import certify
 from unbroken.cli.demo.job import Job
-from unbroken.cli.demo.main import require_empty
+from unbroken.cli.demo.main import claim_lines, require_empty, train_reference
 from unbroken.cli.demo.narrator import Tell, Told
-from unbroken.core.faults import Fault, read_strikes
+from unbroken.cli.demo.plan import MOMENTS
+from unbroken.core.faults import Fault, Struck
 from unbroken.planner.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -47,24 +48,22 @@ def run_policy_demo(directory: str, seed: int, ranks: int, policy: str, tell: Te
     root, dice = require_empty(directory), random.Random(f"unbroken demo {seed} {ranks} {policy}")
     root.mkdir(parents=True, exist_ok=True)
     faults = [Fault(at=at, step=dice.choice(steps), rank=dice.randrange(ranks), generation=i) for i, (at, steps) in enumerate(_KILLS)]
-    tell(Told("act", f"1. The reference: {TOTAL_STEPS} steps of a small GPT on {ranks} ranks, and nothing goes wrong"))
-    with _job(root / "reference", seed, tell) as job:
-        job.start(ranks)
+    script_args = ["--steps", str(TOTAL_STEPS), "--seed", str(seed), "--lose-at-most", "10 min"]
+    tell(Told("act", f"A small GPT trains on {ranks} ranks with --policy {policy}. Ranks are killed, and the others keep training."))
+    with Job(root / "interrupted", script_args, tell) as job:
+        job.start("node0", ["--policy", policy, "--nproc-per-node", str(ranks)], faults)
+        for number in range(len(faults)):
+            for struck in _await_kill(job, number):
+                tell(Told("strike", f"Rank {struck.rank} is killed in {MOMENTS[struck.at]} of step {struck.step}."))
         job.finish()
-    tell(Told("act", f"2. The same run with --policy {policy}: ranks are killed, and the others keep training"))
-    with _job(root / "interrupted", seed, tell) as job:
-        job.start(ranks, faults, policy=policy)
-        job.finish()
-    tell(Told("act", "3. The certificate, recomputed from the stored bytes"))
-    return _prove(root, policy, len(read_strikes(str(job.fault_log))), tell)
+    train_reference(root / "reference", script_args, TOTAL_STEPS, tell)
+    return _prove(root, policy, len(job.strikes()), tell)
 
 
-def _job(directory: Path, seed: int, tell: Tell) -> Job:
-    def show(told: Told) -> None:
-        if told.kind in ("progress", "strike"):
-            tell(told)
-
-    return Job(directory, steps=TOTAL_STEPS, seed=seed, interval="10 min", tell=show)
+def _await_kill(job: Job, number: int) -> list[Struck]:
+    """Return the kill with this index, or nothing if the job has ended before it."""
+    job.until("a kill", lambda: job.strikes()[number:] or job.nodes["node0"].poll() == 0)
+    return job.strikes()[number : number + 1]
 
 
 def _prove(root: Path, policy: str, kills: int, tell: Tell) -> PolicyDemoResult:
@@ -74,19 +73,12 @@ def _prove(root: Path, policy: str, kills: int, tell: Tell) -> PolicyDemoResult:
         read_ledger(Repository.open(interrupted)).failures,
     )
     restarts = (root / "interrupted-output.txt").read_text(errors="replace").count("workers started again")
+    own = {"No survivor was restarted.": not restarts, "No completed step was lost.": not certificate.steps_lost_total}
+    for told in claim_lines(certificate, own):
+        tell(told)
+    tell(Told("act", "The cost"))
     for failure in failures:
-        tell(Told("note", f"step {failure.step + 1}: {failure.detail}; they lost {failure.outage_s:.2f} s"))
-    claims = (
-        ("no survivor was restarted", not restarts),
-        ("no completed step was lost", not certificate.steps_lost_total),
-        (f"every loss has the reference's bits ({certificate.steps} steps)", certificate.losses_equal),
-        (f"the final state has the reference's root ({certificate.final_root[:8]}…)", certificate.state_root_equal),
-        ("every sample was used exactly once", certificate.samples_exactly_once),
-    )
-    for text, holds in claims:
-        tell(Told("good" if holds else "bad", f"{'yes' if holds else 'NO':3}  {text}"))
-    for problem in certificate.problems:
-        tell(Told("bad", f"problem: {problem}"))
+        tell(Told("note", f"Step {failure.step + 1}, {failure.detail}. They paused for {failure.outage_s:.2f} s."))
     return PolicyDemoResult(
         certified=certificate.certified,
         grade=certificate.grade,

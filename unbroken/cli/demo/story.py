@@ -1,10 +1,11 @@
-"""Read the demo's measurements from its run folder: loss curves by generation, and the phases of each recovery."""
+"""Read the demo's measurements from its run folder: loss curves, the phases of each recovery and the cost of each fault."""
 
 from __future__ import annotations
 
 import contextlib
 import statistics
 import struct
+from bisect import bisect
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 
@@ -15,22 +16,21 @@ from unbroken.checkpoint.certificate.history import History
 from unbroken.core.errors import Damaged
 from unbroken.core.faults import Struck
 from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
+from unbroken.planner.ledger import Ledger
+from unbroken.planner.timeline import to_unix
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 
 PHASES = ("detect", "respawn", "rendezvous", "rollback", "align", "compensate", "first_step")
-"""What a recovery is made of, in order; each ends where the next begins."""
+"""The phases of a recovery, in order. Each ends where the next begins."""
 
-POWER = "power"
-"""The value of `Struck.at` for the simulated power failure."""
+NODE, POWER = "node", "power"
+"""The values of `Struck.at` for the loss of one node, and of all."""
 
 
 class Curve(Struct, frozen=True, kw_only=True):
     """The losses of one generation: `losses[i]` is that of step `first_step + i`; steps after `survives_to` were done again later."""
 
-    generation: int
-    world_size: int
-    source: str
     first_step: int
     losses: list[float]
     survives_to: int
@@ -53,13 +53,6 @@ class Account(Struct, kw_only=True):
             self.events.append(record)
         elif isinstance(record, StepRecord):
             self.applied[record.step] = record.time_s
-
-
-class PowerLoss(Struct, frozen=True, kw_only=True):
-    """The number of processes that were killed together, and when that was noticed. No launcher survived to record it."""
-
-    num_killed: int
-    noticed_s: float
 
 
 class Spread(Struct, frozen=True, kw_only=True):
@@ -96,18 +89,41 @@ class Recovery(Struct, frozen=True, kw_only=True):
         return [(name, float(getattr(self, f"{name}_s"))) for name in PHASES]
 
 
-def moment(at: str) -> str:
-    """Return the display name of a failpoint."""
-    return at.removeprefix("step.").removesuffix(".copied")
+class Episode(Struct, kw_only=True):
+    """One fault: the step that it interrupted, its Unix time, and the lines that were reported about it."""
+
+    title: str
+    step: int = 0
+    time_s: float = 0.0
+    lines: list[str] = []
+
+
+class FaultCost(Struct, frozen=True, kw_only=True):
+    """The steps that a fault made the run repeat, and the time that it cost, including those steps."""
+
+    title: str
+    step: int
+    steps_redone: int
+    lost_s: float
+
+
+def costs(episodes: Sequence[Episode], ledger: Ledger) -> list[FaultCost]:
+    """Charge each of the ledger's incidents to the last fault before the end of its outage."""
+    times_s = [episode.time_s - to_unix(ledger.started) for episode in episodes]
+    found = []
+    for index, episode in enumerate(episodes, 1):
+        own = [one for one in ledger.incidents if bisect(times_s, one.at_s + one.outage_s) == index]
+        last_step = max([episode.step - 1, *(one.step for one in own)])  # a power failure also loses the journal's last lines
+        redone = last_step - min((one.resumed_step for one in own), default=last_step)
+        lost_s = sum(sum(one.lost_s.values()) for one in own)
+        found.append(FaultCost(title=episode.title, step=episode.step, steps_redone=redone, lost_s=lost_s))
+    return found
 
 
 def curves(history: History) -> list[Curve]:
     """One curve per generation, in order of their numbers."""
     return [
         Curve(
-            generation=attempt.generation.number,
-            world_size=attempt.generation.world_size,
-            source=attempt.begin.source if attempt.begin else "unknown",
             first_step=attempt.base + 1,
             losses=[struct.unpack("<d", struct.pack("<Q", bits))[0] for bits in attempt.losses],
             survives_to=attempt.end,
@@ -134,38 +150,37 @@ def spread(accounts: Mapping[int, Account], name: str, fact: str) -> Spread:
     return Spread(median=statistics.median(values) if values else 0.0, max=max(values, default=0.0), n=len(values))
 
 
-def recoveries(strikes: Sequence[Struck], accounts: Mapping[int, Account], power: PowerLoss | None = None) -> list[Recovery]:
-    """Time each recovery from the fault log and the next generation's journal. One cut short by another fault is omitted."""
-    found = []
-    for struck in strikes:
-        account = accounts.get(struck.generation + 1)
-        if struck.action != "kill" or account is None:
-            continue
-        lost = power if power is not None and struck.at == POWER else None
-        moments = _moments(account, struck.step, lost)
-        if any(name not in moments for name in PHASES):
-            continue
-        times = [struck.time_s, *(moments[name] for name in PHASES)]
-        seconds = {f"{name}_s": later - earlier for name, (earlier, later) in zip(PHASES, pairwise(times), strict=True)}
-        found.append(
-            Recovery(
+def recovery_from(struck: Struck, accounts: Mapping[int, Account], kills: int = 1, noticed_s: float | None = None) -> Recovery | None:
+    """Time the recovery from a kill, or return None if the journal does not have all of it.
+
+    Args:
+        struck: The kill.
+        accounts: The run's generations.
+        kills: The number of killed processes.
+        noticed_s: When the kill was noticed, if no launcher survived to record that.
+    """
+    for account in (account for number, account in accounts.items() if number > struck.generation):
+        step = max(struck.step, account.base_step + 1)  # a node's death may let the step in progress complete
+        moments = _moments(account, step, noticed_s)
+        if all(name in moments for name in PHASES):
+            times = list(accumulate([struck.time_s, *(moments[name] for name in PHASES)], max))  # an empty phase may seem negative
+            return Recovery(
                 at=struck.at,
-                step=struck.step,
+                step=step,
                 rank=struck.rank,
-                kills=1 if lost is None else lost.num_killed,
+                kills=kills,
                 source=account.source,
                 base_step=account.base_step,
                 world_size=account.world_size,
                 total_s=times[-1] - times[0],
-                **seconds,
+                **{f"{name}_s": later - earlier for name, (earlier, later) in zip(PHASES, pairwise(times), strict=True)},
             )
-        )
-    return found
+    return None
 
 
-def _moments(account: Account, step: int, lost: PowerLoss | None) -> dict[str, float]:
+def _moments(account: Account, step: int, noticed_s: float | None) -> dict[str, float]:
     """Return when each recovery phase ended on the monotonic clock, from the launcher's and the trainer's events."""
-    at = {} if lost is None else {"detect": lost.noticed_s}
+    at = {} if noticed_s is None else {"detect": noticed_s}
     for event in account.events:
         if event.name in ("recovery", "start"):
             at |= event.at
@@ -173,7 +188,4 @@ def _moments(account: Account, step: int, lost: PowerLoss | None) -> dict[str, f
         at["respawn"] = at["process"]
     if step in account.applied:
         at |= {"compensate": account.applied.get(step - 1, 0.0), "first_step": account.applied[step]}
-    ends = [(name, at[name]) for name in PHASES if name in at]
-    # noted by different ranks: a phase without work may seem to end before it began
-    latest = accumulate((moment for _, moment in ends), max)
-    return {name: moment for (name, _), moment in zip(ends, latest, strict=True)}
+    return at

@@ -18,6 +18,7 @@ from unbroken.cli.demo.model import ByteGPT
 from unbroken.cli.demo.text import ByteWindows, library_text
 
 WARM_UP_STEPS = 10
+DECAY_STEPS = 100
 
 
 def learning_rate(step: int, total_steps: int) -> float:
@@ -31,7 +32,7 @@ def learning_rate(step: int, total_steps: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", help="the run's folder; if it holds a run already, that run continues")
-    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--steps", type=int, default=100, help="0 trains until the job is stopped")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lose-at-most", default="30s")
     args = parser.parse_args()
@@ -41,7 +42,7 @@ def main() -> None:
     matrices = [p for p in model.parameters() if p.dim() >= 2]
     vectors = [p for p in model.parameters() if p.dim() < 2]
     optimizer = torch.optim.AdamW([{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}], lr=2e-3)
-    scheduler = LambdaLR(optimizer, lambda step: learning_rate(step, args.steps))
+    scheduler = LambdaLR(optimizer, lambda step: learning_rate(step, DECAY_STEPS))
     ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.98))  # type: ignore[no-untyped-call]
     data = unbroken.Batches(ByteWindows(library_text()), global_batch=16, seed=args.seed)
 
@@ -53,7 +54,7 @@ def main() -> None:
         data=data,
         extras={"ema": ema},
         lose_at_most=args.lose_at_most,
-        total_steps=args.steps,
+        total_steps=args.steps or None,
         units=4,
         seed=args.seed,
     )
@@ -63,7 +64,7 @@ def main() -> None:
         if run.step(clip_grad_norm=1.0):
             ema.update_parameters(model)
             if os.environ.get("RANK", "0") == "0":
-                print(f"step {run.completed} loss {run.loss:.4f}")
+                print(f"step {run.completed} loss {run.loss:.4f}", flush=True)
 
 
 if __name__ == "__main__":
