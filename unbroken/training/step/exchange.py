@@ -13,7 +13,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -32,12 +32,28 @@ from unbroken.training.step.rounds import launch_round
 DIRECT_RANKS = 16
 """Up to this many CPU ranks use point-to-point sends. Gloo's all-gather makes two extra copies and takes 5 times the CPU time."""
 
+SEND_GRACE_S = 5.0
+SLOWEST_BYTES_PER_S = 1e6
+
 _times_named: Counter[str] = Counter()
 """Connections per group name in this process, so that a script's second run does not read the first one's addresses."""
 
 
 class ExchangeFailed(RuntimeError):
     """A collective did not complete on this rank. It may have completed on others."""
+
+
+class _AwaitedSend(NamedTuple):
+    """A send to a peer whose own data has arrived. That peer has therefore posted its receive, and only the transfer remains.
+
+    Gloo never completes or fails a send if the peer disconnects at the moment of the write, so this wait needs a short timeout.
+    """
+
+    work: Any
+    timeout_s: float
+
+    def wait(self) -> None:
+        self.work.wait(datetime.timedelta(seconds=self.timeout_s))
 
 
 class Exchange:
@@ -237,7 +253,10 @@ class Exchange:
     ) -> list[Any]:
         peers = [(self.rank + distance) % self.world_size for distance in range(1, self.world_size)]
         works = [group.recv([targets[peer]], peer, tag) for peer in reversed(peers) if targets[peer].numel()]
-        works += [group.send([sources[peer]], peer, tag) for peer in peers if sources[peer].numel()]
+        limit_s = min(self.timeout_s, SEND_GRACE_S + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S)
+        for peer in (peer for peer in peers if sources[peer].numel()):
+            work = group.send([sources[peer]], peer, tag)
+            works.append(_AwaitedSend(work, limit_s) if targets[peer].numel() else work)
         if not skip_own:
             targets[self.rank].copy_(sources[self.rank])
         return works

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -62,6 +64,17 @@ def test_alone_every_collective_is_a_copy() -> None:
     assert exchange.share({"a": (1, 2)}, dict[str, list[int]]) == [{"a": [1, 2]}]
     exchange.abandon()
     assert torch.equal(exchange.gather(frames), frames)
+
+
+def test_I11_a_send_that_gloo_has_forgotten_fails_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    def forgotten(timeout=timedelta(seconds=600)):
+        raise RuntimeError(f"Timed out after {timeout.total_seconds():.0f} s")
+
+    group = SimpleNamespace(recv=lambda *_: SimpleNamespace(wait=lambda: None), send=lambda *_: SimpleNamespace(wait=forgotten))
+    exchange = Exchange.among(torch.device("cpu"), 600, None, 0, 2)
+    monkeypatch.setattr(exchange._connection, "groups", [group])
+    with pytest.raises(ExchangeFailed, match="after 9 s"):
+        exchange.gather(torch.zeros(1_000_000))
 
 
 def test_one_process_joins_no_world() -> None:
