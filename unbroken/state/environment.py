@@ -5,6 +5,7 @@ None of this is restored. Versions, settings and variables are compared at a res
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
 import platform
 import sys
@@ -133,6 +134,7 @@ def topology(rank: int, world_size: int, generation: int) -> dict[str, Any]:
     }
 
 
+@functools.cache  # reading the metadata takes 2 ms, and the process keeps the version that it has imported
 def _version(package: str) -> str:
     try:
         return importlib.metadata.version(package)
