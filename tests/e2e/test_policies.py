@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -10,6 +11,7 @@ from collections import Counter
 import pytest
 
 import unbroken
+from tests.e2e import test_standby
 from tests.rigs.launched import WARM, launched
 from tests.rigs.policy_job import certificate, script, train
 from tests.rigs.torture_runs import journal
@@ -26,6 +28,12 @@ def before(step):
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
     return train(tmp_path_factory.mktemp("reference"), 1).folder
+
+
+@pytest.fixture(scope="module")
+def unsharded_reference(tmp_path_factory):
+    """The HSDP toy without sharding, on one rank."""
+    return train(tmp_path_factory.mktemp("unsharded"), 1, mode="hsdp, unsharded", grad_norm="sharded").folder
 
 
 def require_unbroken(job, reference, restarted):
@@ -110,6 +118,15 @@ def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):
     require_unbroken(job, reference, restarted=[1])
 
 
+@pytest.mark.long
+def test_a_hot_standby_runs_the_set_up_before_the_failure(tmp_path):
+    waits = "a hot standby for any rank waits at Run, and holds no state under --policy async"
+    err, late = test_standby.train(tmp_path / "job", "any", 2, "--standby", "1", *ASYNC, until=waits)
+    assert "rank 0 joined" in err and not late
+    found = unbroken.open(tmp_path / "job" / "run").certify()
+    assert (found.certified, found.steps_lost_total) == (True, 0)
+
+
 @pytest.mark.slow
 def test_code_between_epochs_runs_once_and_overlapped_gradients_are_kept(tmp_path):
     reference = train(tmp_path / "reference", 1, mode="epochs").folder
@@ -128,12 +145,17 @@ def test_a_frozen_rank_is_replaced(tmp_path, reference):
 @pytest.mark.slow
 def test_a_stop_request_is_obeyed_while_a_replacement_starts(tmp_path):
     more = """
+import psutil
+def has_exited(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
 def before(step):
     if step == 8 and RANK == 0:
         wait_for(lambda: len(marks("start")) == 4, 120)
         os.kill(int(os.environ["UNBROKEN_LAUNCHER_PID"]), signal.SIGTERM)
-        wait_for(lambda: run._session.stop.requested, 120)
-        time.sleep(1.5)
+        wait_for(lambda: run._session.stop.requested and has_exited(marks("start")[-1]["pid"]), 120)
 """
     text = "if ATTEMPT: time.sleep(600)\n" + script([(5, 1, "step.forward", 1)], more=more)
     with launched(tmp_path, text, "--nproc-per-node", "3", *WARM, *ASYNC) as job:
@@ -142,11 +164,10 @@ def before(step):
 
 
 @pytest.mark.long
-def test_hsdp_continues_on_the_complete_replicas(tmp_path):
-    reference = train(tmp_path / "reference", 2, mode="hsdp").folder
+def test_hsdp_continues_on_the_complete_replicas(tmp_path, unsharded_reference):
     kills = [(4, 0, "step.backward", 2), (12, 3, "exchange.scatter", 3)]
     job = train(tmp_path / "faults", 4, *ASYNC, mode="hsdp", kills=kills, more=AWAIT_REPLACEMENT.format(step=8), lose_at_most="3 steps")
-    found = certificate(job, reference)
+    found = certificate(job, unsharded_reference)
     assert (found.grade, found.problems, found.steps_lost_total) == ("exact", [], 0), job.stderr
     assert len({mark["pid"] for mark in job.marks("applied") if mark["rank"] == 2 and mark["step"] < 12}) == 1
     assert len({mark["pid"] for mark in job.marks("applied") if mark["rank"] == 0 and mark["step"] > 10}) == 1
@@ -161,30 +182,71 @@ def test_a_shadow_that_mirrored_the_lost_rank_takes_over_without_recomputing(tmp
 
 
 @pytest.mark.long
-def test_a_shadow_finds_a_wrong_gradient_before_it_is_applied(tmp_path, reference):
-    more = """
+def test_an_hsdp_shadow_takes_over(tmp_path, unsharded_reference):
+    kills = [(4, 1, "exchange.scatter", 2), (12, 4, "step.backward", 1)]  # a primary, then the shadow
+    job = train(tmp_path, 6, *SHADOW, mode="hsdp", kills=kills, more=AWAIT_REPLACEMENT.format(step=8))
+    require_unbroken(job, unsharded_reference, restarted=[0, 1, 4, 5])
+    assert computed(job, 3) == Counter([*range(8), *range(4, 8)])
+    assert computed(job, 5) == Counter(range(8))
+    assert "different gradients" not in job.stderr
+
+
+FLIPS = """
 from unbroken.training.integrity.flips import flip_bit
 def before(step):
-    if (step, RANK) == (5, 1) and not marks("flip"):
-        mark("flip")
-        assert flip_bit(run._stack, "gradients", 1)
+    target = {{({step}, 1): "gradients", (10, 0): "weights"}}.get((step, RANK))
+    if target and not marks(target):
+        mark(target)
+        if target == "gradients":
+            assert flip_bit(run._stack, target, 1)
+        else:
+            model[3].weight.data.mul_(1.5)
 """
-    job = train(tmp_path, 3, *SHADOW, more=more)
-    assert certificate(job, reference).grade == "exact"
-    assert "rank 1 and its shadow, rank 2, computed different gradients; fault on rank 1" in job.stderr
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("compensation", ["reweight", pytest.param("extrapolate", marks=pytest.mark.slow)])
-def test_approximations_are_certified_with_their_samples(tmp_path, reference, compensation):
-    job = train(tmp_path, 3, *ASYNC, "--compensate", compensation, kills=[(5, 2, "step.forward", 1)])
+@pytest.mark.parametrize(
+    ("mode", "ranks", "shadow"), [pytest.param("large", 3, 2, marks=pytest.mark.long), pytest.param("hsdp", 6, 5, marks=pytest.mark.slow)]
+)
+def test_a_shadow_finds_wrong_gradients_and_weights_before_the_update(tmp_path, request, mode, ranks, shadow):
+    flips = FLIPS.format(step=6 if mode == "hsdp" else 5)  # rank 1 is mirrored then
+    job = train(tmp_path, ranks, *SHADOW, mode=mode, more=flips)
+    assert certificate(job, request.getfixturevalue("unsharded_reference" if mode == "hsdp" else "reference")).grade == "exact"
+    assert f"rank 1 and its shadow, rank {shadow}, computed different gradients; fault on rank 1" in job.stderr
+    assert re.search("replicas differ in .*; fault on rank 0", job.stderr)
+    assert "replays disagree" not in job.stderr
+
+
+DROP_UNITS = """
+from unbroken.cluster.policy_options import PolicyOptions
+from unbroken.core.order.deal import Deal
+run._policy.options = PolicyOptions(compensate={compensation!r})
+run._policy.deal = lambda step, regular: Deal(regular.units, dropped={units}) if step == 5 else regular
+run._stepper._repeat()
+"""
+
+
+@pytest.mark.parametrize(
+    ("compensation", "mode", "ranks", "units"),
+    [
+        pytest.param("reweight", "plain", 3, (6, 7), marks=pytest.mark.long),
+        pytest.param("extrapolate", "plain", 3, (6, 7), marks=pytest.mark.slow),
+        pytest.param("reweight", "hsdp", 6, (4, 5), marks=pytest.mark.slow),
+        pytest.param("extrapolate", "hsdp", 4, (4, 5, 6, 7), marks=pytest.mark.long),
+    ],
+)
+def test_approximations_are_certified_and_equal_those_of_one_process(tmp_path, compensation, mode, ranks, units):
+    job = train(tmp_path / "live", ranks, *ASYNC, "--compensate", compensation, mode=mode, kills=[(5, 2, "step.forward", 1)])
     found, order = certificate(job), SampleOrder(512, 32, 8, seed=7)
     assert (found.certified, found.grade, found.samples_exactly_once, found.steps_lost_total) == (True, "approximate", False, 0)
     (one,) = found.approximations
-    assert (one.step, one.compensation, one.units) == (5, compensation, [6, 7])
-    assert one.samples == [*order.unit_ids(5, 6), *order.unit_ids(5, 7)]
-    assert computed(job, 5) == Counter(range(6))
-    assert certificate(job, reference).state_root_equal is False
+    assert (one.step, one.compensation, one.units) == (5, compensation, list(units))
+    assert one.samples == [sample for unit in units for sample in order.unit_ids(5, unit)]
+    by_survivors = [mark["unit"] for mark in job.marks("unit") if mark["step"] == 5 and mark["rank"] not in (2, 3)]
+    assert set(by_survivors) == set(range(8)) - set(units)
+    assert mode == "hsdp" or len(by_survivors) == len(set(by_survivors))
+    options = {"mode": "hsdp, unsharded", "grad_norm": "sharded"} if mode == "hsdp" else {}
+    alone = train(tmp_path / "alone", 1, more=DROP_UNITS.format(compensation=compensation, units=units), **options)
+    assert found.final_root == certificate(alone).final_root
 
 
 @pytest.mark.slow

@@ -15,12 +15,15 @@ from torch.utils.data import TensorDataset
 from unbroken.core import ports
 KILLS, MODE, OPTIONS = {kills!r}, {mode!r}, {options!r}
 torch.manual_seed(0)
-norm = nn.LayerNorm if MODE == "hsdp" else nn.BatchNorm1d
+norm = nn.LayerNorm if MODE in ("hsdp", "hsdp, unsharded") else nn.BatchNorm1d
 model = nn.Sequential(nn.Linear(8, 96), norm(96), nn.Dropout(0.1), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 1))
 data, loading = TensorDataset(torch.randn(512, 8)), dict()
-if MODE == "epochs":  # with loader workers, and buckets that are sent during backward
+if MODE in ("epochs", "large"):  # gradients are sent and hashed during backward, as a large model's are
+    from unbroken.training.integrity import tap
     from unbroken.training.step import reduce
-    data, loading, reduce.BUCKET_BYTES = TensorDataset(data[:128][0]), dict(num_workers=1), 2048
+    reduce.BUCKET_BYTES = tap.BACKGROUND_BYTES = 2048
+if MODE == "epochs":
+    data, loading = TensorDataset(data[:128][0]), dict(num_workers=1)
 if MODE == "ddp":
     dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(model)
@@ -59,7 +62,8 @@ for batch in in_epochs() if MODE == "epochs" else run:
             mark("armed", step=step)
             kill_at(place, [0] * count)
     for micro in batch:
-        mark("unit", step=micro.step, unit=micro.unit)
+        if not micro.is_padding:
+            mark("unit", step=micro.step, unit=micro.unit)
         micro.backward((model(micro.x)[:, 0] - micro.x[:, 0].sin()).square().mean())
     if run.step(clip_grad_norm=1.0):
         with torch.no_grad():

@@ -29,7 +29,7 @@ SETTINGS = (
         name="shadows",
         default=None,
         accepts="a whole number from 1",
-        help="Under the shadow policy, how many of the workers are redundant. Default: 1.",
+        help="Under the shadow policy, how many replicas of the model are redundant. Default: 1.",
         check=whole,
         from_text=number,
     ),

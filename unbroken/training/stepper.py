@@ -47,7 +47,6 @@ class Stepper:
     def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
         startup, counters, checkpointer = session.startup, session.counters, session.checkpointer
         self._source, self._policy, self._first = startup.source, policy, first
-        self._shadows = ShadowCheck(startup, checkpointer.integrity)
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard = guard
@@ -57,6 +56,7 @@ class Stepper:
         roles = roles_of(self._stack, self._exchange)
         interleave = startup.interleave(roles.world_size)
         self._update = _make_update(startup, roles, interleave, policy.options.continues)
+        self._shadows = ShadowCheck(startup, checkpointer.integrity, self._update)
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
         self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, startup.clip_version)
         self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), startup.lr_factor)
@@ -234,6 +234,8 @@ class Stepper:
 
     def close(self) -> None:
         """Remove our hooks from the user's objects."""
+        self._shadows.close()
+        self._verifier.close()
         self._update.close()
         for hook in self._lr_hooks:
             hook.remove()
@@ -319,6 +321,7 @@ class Stepper:
         position[0] = unit.step
         failpoint("step.forward")
         micro = Micro(unit, self._backward, is_collective=self._stack.is_sharded, is_padding=not unit.weight)
+        self._shadows.watch(micro)
         yield micro
         self._streams.leave()
         if micro.done:
@@ -355,19 +358,19 @@ class Stepper:
         if loss is not None:
             refuse_scaled(self._stack.parts.scaler, loss)
             is_last = micro.unit in self._cursor.block[-1:] and micro.unit in self._deal.units[self._roles.rank]
-            last_unit = micro.unit if is_last and not self._verifier.is_due else None
+            last_unit = micro.unit if is_last and not (self._verifier.is_due or self._shadows.is_due) else None
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
         elif micro.weight or self._rounds_left():
             self._update.take_over(micro.weight, samples)
         self._verifier.computed(micro, loss)
-        self._shadows.computed()
+        self._shadows.computed(micro, loss)
         if not micro.is_padding:
             self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
 
     def _enter(self) -> None:
         if (deal := self._deal_of(self._counters.step + 1)) is not self._deal:
             self._deal = deal
-            self._update.redeal(deal.units)
+            self._update.redeal(deal)
         if self._outcome is not False:
             self._undo.mark()
             self._update.begin()

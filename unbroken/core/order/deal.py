@@ -81,12 +81,12 @@ def regular_deal(num_units: int, world_size: int, interleave: int = 1) -> Deal:
     return Deal(tuple(blocks(num_units, world_size, interleave)))
 
 
-def shadow_deal(step: int, num_units: int, world_size: int, primaries: int) -> Deal:
-    """Divide the units among the first `primaries` ranks. Each other rank mirrors one of these, and the next one in the next step."""
+def shadow_deal(step: int, num_units: int, world_size: int, primaries: int, replica_size: int = 1) -> Deal:
+    """Divide the units among the first `primaries` ranks. Each other replica mirrors one of theirs, and the next one in the next step."""
     shadows = max(0, world_size - primaries)
-    units = regular_deal(num_units, world_size - shadows).units
-    busy = min(len(units), num_units)
-    mirrored = {len(units) + number: units[(step * shadows + number) % busy] for number in range(shadows)}
+    units = regular_deal(num_units, world_size - shadows, replica_size).units
+    busy = min(len(units), -(-num_units // replica_size) * replica_size)  # the ranks of the replicas that have units
+    mirrored = {len(units) + number: own for number in range(shadows) if (own := units[(step * shadows + number) % busy])}
     return Deal(units + (range(0),) * shadows, mirrored=mirrored)
 
 
@@ -126,11 +126,29 @@ def recovery_deal(reports: Sequence[Report], num_units: int, *, replay: bool = T
             units[rank] += reports[rank].finished
             missing.difference_update(units[rank])
     kept = frozenset(rank for rank in current if units[rank])
-    dropped = missing.difference(*(reports[rank].assigned for rank in current))
-    if replay or len(dropped) == num_units or any(NO_STATE < report.step < newest for report in reports):
-        dropped = set()
+    dropped = set() if replay else _droppable(reports, missing, num_units)
     to_compute = sorted(missing - dropped)
-    for number, rank in enumerate(current):
+    for number, rank in enumerate(reversed(current)):  # the first ranks get fewer, because they send the state and keep the journal
         units[rank] += (to_compute[index] for index in part(len(to_compute), len(current), number))
     units[current[0]] += dropped
     return Deal(tuple(tuple(sorted(own)) for own in units), kept, tuple(sorted(dropped)))
+
+
+def approximate_deal(reports: Sequence[Report], num_units: int, replica_size: int) -> Deal | None:
+    """Deal the first step of a new group of sharded replicas, without the lost ranks' units. Returns None if none can be dropped.
+
+    Sharded gradients are never kept, and every rank takes part in every backward pass, so all ranks share the remaining units.
+    """
+    if not (dropped := _droppable(reports, set(range(num_units)), num_units)):
+        return None
+    rest = [unit for unit in range(num_units) if unit not in dropped]
+    first, *others = (tuple(rest[index] for index in block) for block in blocks(len(rest), len(reports), replica_size))
+    return Deal((tuple(sorted((*first, *dropped))), *others), dropped=tuple(sorted(dropped)))
+
+
+def _droppable(reports: Sequence[Report], missing: set[int], num_units: int) -> set[int]:
+    """Return the missing units that only lost ranks were to compute, unless nothing would remain or the failed step was applied."""
+    if len({report.step for report in reports} - {NO_STATE}) > 1:
+        return set()
+    dropped = missing.difference(*(report.assigned for report in reports))
+    return dropped if len(dropped) < num_units else set()

@@ -47,12 +47,23 @@ class Schedule:
         shards: Ranks per replica.
         per_host: Consecutive ranks that share a host.
         interleave: See `blocks`. Defaults to `shards`, which needs the least memory.
+        dealt: The units of each rank, instead of the regular blocks. A unit that no rank has counts as zero.
     """
 
-    def __init__(self, num_units: int, world_size: int, shards: int, per_host: int = 1, interleave: int | None = None) -> None:
+    def __init__(
+        self,
+        num_units: int,
+        world_size: int,
+        shards: int,
+        per_host: int = 1,
+        interleave: int | None = None,
+        *,
+        dealt: Sequence[Sequence[int]] = (),
+    ) -> None:
         self.num_units, self.world_size, self.shards = num_units, world_size, shards
-        self.blocks = blocks(num_units, world_size, interleave or shards)
-        self.num_rounds = len(self.blocks[0])
+        self.blocks: Sequence[Sequence[int]] = dealt or blocks(num_units, world_size, interleave or shards)
+        self.num_rounds = max(map(len, self.blocks))
+        self.dropped = join((Node(0, unit) for unit in set(range(num_units)).difference(*self.blocks)), num_units)
         self.shard_stages = _stages(1, shards, per_host)
         self.replica_stages = _stages(shards, world_size // shards, per_host)
         self._covers: dict[tuple[range, range], list[Node]] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 import torch
-from xxhash import xxh3_64, xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest
 
 from unbroken.core.records import Piece
 from unbroken.state.flatten import Item
@@ -18,23 +18,16 @@ NUM_PARTS = 4
 _PART_OF_KIND = {"parameter": 0, "frozen": 0, "optimizer_state": 2}
 
 
-class GradientDigest:
-    """A digest of tensors in the order in which they are added. Tensors on an accelerator are read there, with one synchronization."""
+def tensor_fingerprints(tensors: Iterable[torch.Tensor | None]) -> list[bytes]:
+    """Hash dense tensors. None stands for a missing gradient. Tensors on an accelerator are read there, with one synchronization."""
+    items = [Item(Piece(pointer=f"/{i}", dtype=""), b"" if tensor is None else tensor) for i, tensor in enumerate(tensors)]
+    found = fingerprints(items)
+    return [found[item.piece] for item in items]
 
-    def __init__(self) -> None:
-        self._hash = xxh3_64()
 
-    def add(self, tensors: Iterable[torch.Tensor | None]) -> None:
-        """Add dense tensors. None stands for a missing gradient."""
-        items = [Item(Piece(pointer=f"/{i}", dtype=""), b"" if tensor is None else tensor) for i, tensor in enumerate(tensors)]
-        found = fingerprints(items)
-        for item in items:
-            self._hash.update(found[item.piece])
-
-    @property
-    def value(self) -> int:
-        """The digest, which fits an int64."""
-        return self._hash.intdigest() >> 1
+def combined(hashes: Iterable[bytes]) -> int:
+    """Return a digest of fingerprints and their order, which fits an int64."""
+    return xxh3_64_intdigest(b"".join(hashes)) >> 1
 
 
 def is_compared(piece: Piece) -> bool:

@@ -15,7 +15,16 @@ from msgspec import Struct
 
 from unbroken.core.records import Piece
 from unbroken.state.flatten import Item
-from unbroken.training.integrity.digests import MODULUS, NUM_PARTS, GradientDigest, balanced_term, content_digest, layout_digest, parts_of
+from unbroken.training.integrity.digests import (
+    MODULUS,
+    NUM_PARTS,
+    balanced_term,
+    combined,
+    content_digest,
+    layout_digest,
+    parts_of,
+    tensor_fingerprints,
+)
 from unbroken.training.integrity.verdicts import farther_from, outliers
 from unbroken.training.step.exchange import Exchange
 
@@ -126,6 +135,4 @@ def _flat(items: Sequence[Item], pointer: str) -> torch.Tensor:
 
 
 def _digest(tensor: torch.Tensor) -> int:
-    digest = GradientDigest()
-    digest.add([tensor])
-    return digest.value
+    return combined(tensor_fingerprints([tensor]))

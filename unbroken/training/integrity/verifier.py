@@ -133,6 +133,10 @@ class Verifier:
         if self._tap.is_open and not micro.is_padding:
             self._digests[micro.unit] = self._result(micro, loss)
 
+    def close(self) -> None:
+        """Remove our hooks from the model."""
+        self._tap.close()
+
     def recompute(self) -> Iterator[Micro]:
         """Yield the extra micro-batches of this pass. If a collective fails, the step's reduction will fail too."""
         if not self.is_due:
@@ -251,7 +255,7 @@ class Verifier:
         exchange, ranks = world.part(self._roles.members(world.rank)), range(self._roles.world_size)
         self._startup.watchdog.heartbeat.mark(Phase.COLLECTIVE)
         sizes = exchange.gather_rows(np.array(len(data)))
-        frames = torch.from_numpy(np.tile(np.frombuffer(data, np.uint8), len(targets))).to(exchange.device)
+        frames = torch.from_numpy(np.tile(np.frombuffer(bytearray(data), np.uint8), len(targets))).to(exchange.device)
         sent, received = [len(data) * (rank in targets) for rank in ranks], [int(sizes[rank]) * (rank == source) for rank in ranks]
         out = exchange.scatter(frames, sent, received)
         exchange.confirm()

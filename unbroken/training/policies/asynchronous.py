@@ -18,7 +18,7 @@ from unbroken.core.errors import StepLost
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
-from unbroken.core.order.deal import NO_STATE, Deal, Report, donors, recovery_deal
+from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, donors, recovery_deal
 from unbroken.core.ports import environment
 from unbroken.core.records import EventRecord
 from unbroken.training.policies.base import FirstAttempt, Policy
@@ -58,10 +58,10 @@ class Async(Policy):
 
     def open(self) -> FirstAttempt | None:
         self._startup.launcher.on_notice = self._membership.on_notice
+        end_setup()
         if not environment(REPLACED_VARIABLE):
             self._session.open()
             return None
-        end_setup()
         firsts: list[FirstAttempt] = []
         self._session.open(join=lambda: firsts.append(self._form_group(self._membership.join, Report(NO_STATE), None)))
         return firsts[0]
@@ -122,10 +122,12 @@ class Async(Policy):
             plan = startup.join(current[0].identity) if is_new else startup.reattach()
         owed = Owed(any(member.owed.periodic for member in current), any(member.owed.milestone for member in current))
         self._continue(plan, sources, owed)
-        first = FirstAttempt()
-        if membership.replica_size == 1:  # with FSDP2, all ranks take part in every backward pass
-            deal = recovery_deal(reports, startup.num_units, replay=self.options.compensate == "replay")
+        replay = self.options.compensate == "replay"
+        if membership.replica_size == 1:
+            deal = recovery_deal(reports, startup.num_units, replay=replay)
             first = FirstAttempt(deal, finished if exchange.rank in deal.kept else None)
+        else:
+            first = FirstAttempt(None if replay else approximate_deal(reports, startup.num_units, membership.replica_size))
         num_kept = sum(len(reports[rank].finished) for rank in first.deal.kept) if first.deal else 0
         self._announce(joined, num_kept, began_s)
         return first

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from unbroken.cluster.parking import parking
 from unbroken.cluster.policy_options import PolicyOptions, policy_in_force
 from unbroken.core.errors import Refused
 from unbroken.core.ports import environment
@@ -24,10 +25,14 @@ def startup_type() -> type[Startup]:
 
 
 def choose_policy(session: Session) -> Policy:
-    """Return the policy of a run that is about to open. Raises Refused, naming the alternative."""
+    """Return the policy of a run that is about to open. A hot standby waits here. Raises Refused, naming the alternative."""
     startup = session.startup
     if not isinstance(startup, GroupStartup):
         return Barrier(session, PolicyOptions())
+    if (parked := parking()) is not None:  # a peer's live state will be newer than any checkpoint
+        parked.report(f"at Run, and holds no state under --policy {startup.policy.name}")
+        parked.is_promoted.wait()
+        startup.moments["process"] = startup.clock.monotonic()
     options, shards = startup.policy, max_shards(startup.stack)
     if reason := _obstacle(startup) or (_sharded_obstacle(startup, shards) if startup.stack.is_sharded else ""):
         raise Refused(f"--policy {options.name} {reason}")
@@ -59,8 +64,6 @@ def _sharded_obstacle(startup: GroupStartup, shards: int) -> str:
         return "needs at least 2 replicas of the model, and FSDP has 1: shard over a (replicas, shards) mesh, or use --policy barrier"
     if not owned or any(tuple(mesh.shape) != (world_size // shards, shards) for mesh in meshes):
         return "supports sharded models on one (replicas, shards) mesh, without tensor parallelism: use --policy barrier"
-    if startup.policy.name == "shadow":
-        return "does not support sharded models: use --policy async"
-    if startup.policy.compensate != "replay":
-        return f"with --compensate {startup.policy.compensate} does not support sharded models: use --compensate replay"
+    if (shadows := startup.policy.shadows) >= (replicas := world_size // shards):
+        return f"with --shadows {shadows} needs more than the {replicas} replicas of this mesh: use --shadows {replicas - 1} or fewer"
     return ""

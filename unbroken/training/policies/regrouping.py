@@ -29,6 +29,7 @@ from unbroken.training.recovery.restore import Counters, Restorer
 from unbroken.training.startup import REMOVED, Startup, rules_of
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags
+from unbroken.training.step.sharded import max_shards
 
 PERSIST_WAIT_S = 60.0
 """How long a new generation waits for the newest snapshot to become a checkpoint. After that, it starts at an older one."""
@@ -149,7 +150,7 @@ class GroupStartup(Startup):
             self.clock.sleep(PERSIST_POLL_S)
 
     def _birth_facts(self) -> dict[str, Any]:
-        primaries = self._roles().world_size - self.policy.shadows
+        primaries = self._roles().world_size - self.policy.shadows * max_shards(self.stack)
         return super()._birth_facts() | {"units": self.config.units or self.source.default_units(max(primaries, 1))}
 
 

@@ -1,31 +1,36 @@
 """Compare the gradients of shadows with those of the ranks that they mirror.
 
-Both hash each unit's gradient. The hashes enter a sum that travels with the step's flags and is 0 if they agree, so agreement costs no
-collective. After a mismatch the step is not applied but repeated a few times, which shows who was wrong.
+Both hash each unit's gradient in the background, during its backward pass. The hashes enter a sum that travels with the step's flags and
+is 0 if they agree, so agreement costs no collective. After a mismatch the step is not applied but repeated a few times, which shows who
+was wrong.
 """
 
 from __future__ import annotations
 
 import math
 
+import torch
 from xxhash import xxh3_64_intdigest
 
 from unbroken.core.corruption import Corruption
 from unbroken.core.order.deal import Deal
-from unbroken.training.integrity.digests import MODULUS, GradientDigest
+from unbroken.training.integrity.digests import MODULUS
 from unbroken.training.integrity.monitor import IntegrityMonitor
+from unbroken.training.integrity.tap import GradientTap
 from unbroken.training.integrity.verdicts import judge_replay
 from unbroken.training.startup import Startup
-from unbroken.training.step.overlap import dense
+from unbroken.training.step.micro import Micro
+from unbroken.training.step.update import Update
 
 NUM_REPLAYS = 3
 
 
 class ShadowCheck:
-    """Call `begin` for each attempt at a step, `computed` for each unit, and `must_repeat` after the reduction."""
+    """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and `must_repeat` after the reduction."""
 
-    def __init__(self, startup: Startup, monitor: IntegrityMonitor) -> None:
+    def __init__(self, startup: Startup, monitor: IntegrityMonitor, update: Update) -> None:
         self._startup, self._monitor = startup, monitor
+        self._tap = GradientTap(startup.stack, update)
         self._owners: dict[int, int] = {}  # by shadow
         self._weight = self._digest = 0
         self._is_enabled = True
@@ -50,18 +55,29 @@ class ShadowCheck:
         self._weight, self._digest = (rank in self._owners) - list(self._owners.values()).count(rank), 0
         self._period = math.ceil((len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored)))
 
-    def computed(self) -> None:
-        """Hash the gradients of the unit that has just finished its backward pass."""
-        if self.is_due:
-            digest = GradientDigest()
-            digest.add(dense(parameter.grad) for parameter in self._startup.stack.parameters().values())
-            self._digest = xxh3_64_intdigest(f"{self._digest} {digest.value}".encode())
+    def watch(self, micro: Micro) -> None:
+        """Call before a unit's forward pass."""
+        self._tap.close()
+        if self.is_due and not micro.is_padding:
+            self._tap.open()
+
+    def computed(self, micro: Micro, loss: torch.Tensor | None) -> None:
+        """Call after a unit's backward pass, while its gradients are in place."""
+        if self._tap.is_open and micro.weight:
+            self._digest = xxh3_64_intdigest(f"{self._digest} {self._tap.read(loss)}".encode())
+        self._tap.close()
+
+    def close(self) -> None:
+        """Remove our hooks from the model."""
+        self._tap.close()
 
     def must_repeat(self, step: int, total: int) -> bool:
         """Evaluate the sum of the ranks' terms. Call on all ranks. Raises ExchangeFailed if a collective fails."""
         if self._pair is None and not total % MODULUS:
             self._has_agreed |= bool(self._owners)
             return False
+        if self._pair is None and self._monitor.inspect():  # corrupt weights would also explain it
+            return True
         digests = self._startup.exchange.share(self._digest, int)
         self._pair = self._pair or next(pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]])
         self._results.append({rank: digests[rank] for rank in self._pair})

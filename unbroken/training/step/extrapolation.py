@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from unbroken.state.optimizer_state import members
+from unbroken.state.sharded import local
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
@@ -29,7 +30,7 @@ def extrapolate(optimizers: Iterable[torch.optim.Optimizer], lost_share: float, 
                 moment, factor = _first_moment(optimizer.state.get(parameter, {}), group)
                 if moment is not None and parameter.grad is not None and id(parameter) not in seen:
                     seen.add(id(parameter))
-                    parameter.grad.mul_(1 - lost_share).add_(moment, alpha=lost_share * factor * loss_scale)
+                    local(parameter.grad).mul_(1 - lost_share).add_(local(moment), alpha=lost_share * factor * loss_scale)
 
 
 def _first_moment(state: Mapping[str, Any], group: Mapping[str, Any]) -> tuple[torch.Tensor | None, float]:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from unbroken.core.order.schedule import Schedule, Stage
 from unbroken.core.order.tree import Node, merge, span
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.partial import Partial, add
+from unbroken.training.step.partial import NO_SHIFT, Partial, add
 
 _subgroups: weakref.WeakValueDictionary[Stage, Any] = weakref.WeakValueDictionary()
 """Process groups by stage of global ranks. Rollbacks and later runs in this process reuse them."""
@@ -38,6 +38,10 @@ class ShardSums:
         """Discard the sums."""
         self._held = {}
 
+    def follow(self, schedule: Schedule) -> None:
+        """Use another schedule with the same stages from the next step on."""
+        self._schedule = schedule
+
     def add(self, number: int, flat: torch.Tensor) -> None:
         """Add the unsharded gradient of round `number`. Its values are ignored if this rank has no unit in that round."""
         schedule = self._schedule
@@ -53,16 +57,16 @@ class ShardSums:
 
     def finish(self, out: torch.Tensor, divisor: float) -> None:
         """Write this rank's shard of the sum over all units, divided by `divisor`, to `out`."""
-        schedule, values = self._schedule, _values(self._held)
+        schedule, nodes = self._schedule, self._held
         self.clear()
         padding = -out.numel() % (schedule.world_size // schedule.shards)
         if padding:
-            values = [F.pad(value, (0, padding)) for value in values]
+            nodes = {node: Partial(shift, [F.pad(value, (0, padding))]) for node, (shift, (value,)) in nodes.items() if value is not None}
         size = out.numel() + padding
         for stage in schedule.replica_stages:
             size //= stage.size
-            values = _values(self._exchange(stage, schedule.num_rounds - 1, values, (1, stage.size, size), out))
-        (total,) = values
+            nodes = self._exchange(stage, schedule.num_rounds - 1, _values(nodes), (1, stage.size, size), out)
+        (total,) = _values(merge(nodes | {node: Partial(NO_SHIFT, [None]) for node in schedule.dropped}, add, schedule.num_units))
         if divisor != 1.0:
             torch._foreach_div_([total], divisor)  # the kernel that unsharded gradients use
         for stage in reversed(schedule.replica_stages):

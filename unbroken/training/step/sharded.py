@@ -8,7 +8,8 @@ Other parameters and the buffers are reduced by `Update`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import zip_longest
 from typing import Any
 
 import numpy as np
@@ -16,8 +17,8 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import Refused
+from unbroken.core.order.deal import Deal, regular_deal
 from unbroken.core.order.schedule import Schedule, Stage
-from unbroken.core.order.units import blocks
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step import fsdp
@@ -113,15 +114,15 @@ class ShardedUpdate(Update):
         self._private: dict[Stage, PrivateGroup] = {}
         sharded.reshard(stack.parts.models)
         self._roles, self._world = roles, exchange
-        dealt = blocks(num_units, roles.world_size, interleave)
-        self._ranges = np.array([(block.start, block.stop, block.step) for block in dealt]).T
+        self._per_host = per_host
+        self._sums: dict[int, list[ShardSums]] = {}  # by the number of shards
         self._round = fsdp.Round()
         self._shifts, self._weights = np.full(num_units, NO_SHIFT), np.zeros(num_units, np.int64)
         named = fsdp.distinct_modules(stack.parts.models)
         self._modules = [module for _, module in named]
         self._sharded = {id(p): p for module in self._modules if fsdp.num_shards(module) > 1 for p in fsdp.own_parameters(module)}
         self._reducers: list[fsdp.OrderedReduceScatter] = []
-        self.num_rounds = len(dealt[0]) if self._sharded else 0
+        self._plan_rounds(regular_deal(num_units, roles.world_size, interleave).units)
         super().__init__(stack, num_units, exchange.part(roles.members(exchange.rank)), full_weight, interleave=interleave)
         self.added_bytes = 0
         for shards in sorted({fsdp.num_shards(module) for module in self._modules}):
@@ -137,10 +138,31 @@ class ShardedUpdate(Update):
         for name, module in modules:
             groups = self._private or stage_groups(schedule, sharded.data_mesh(module), self._roles.degree)
             sums = ShardSums(schedule, self._roles.rank, groups, self._shifts)
+            self._sums.setdefault(schedule.shards, []).append(sums)
             reducer = fsdp.OrderedReduceScatter(name, fsdp.own_parameters(module), self._round, sums)
             self._reducers.append(reducer)
             self._undone += [reducer.reset, fsdp.replace_reduction(module, reducer)]
         self.added_bytes += added_device_bytes([fsdp.own_parameters(module) for _, module in modules], schedule)
+
+    def redeal(self, deal: Deal) -> None:
+        """Also plan the rounds. A shadow's are padding for the reduce-scatter, and dropped units need none."""
+        super().redeal(deal)
+        computed = deal.units
+        if dropped := set(deal.dropped):
+            computed = tuple(tuple(unit for unit in units if unit not in dropped) for units in deal.units)
+        if computed == self._computed:
+            return
+        self._plan_rounds(computed)
+        for shards, all_sums in self._sums.items():
+            schedule = Schedule(self._num_units, self._roles.world_size, shards, self._per_host, dealt=computed)
+            for sums in all_sums:
+                sums.follow(schedule)
+
+    def _plan_rounds(self, computed: tuple[Sequence[int], ...]) -> None:
+        self._computed = computed
+        self._units = np.array(list(zip_longest(*computed, fillvalue=-1)))  # by round and rank
+        self._shifts[:], self._weights[:] = NO_SHIFT, 0
+        self.num_rounds = len(self._units) if self._sharded else 0
 
     @property
     def rounds_left(self) -> int:
@@ -193,9 +215,8 @@ class ShardedUpdate(Update):
                 raise
             self._world.abandon()  # see `PrivateGroup`
             return
-        starts, stops, steps = self._ranges
-        units = starts + self._round.number * steps
-        has_unit = units < stops
+        units = self._units[self._round.number]
+        has_unit = units >= 0
         self._shifts[units[has_unit]], self._weights[units[has_unit]] = rows[has_unit].T
         if self._round.is_last:
             self._round.divisor = share_of(int(self._weights.sum()), int(self._shifts.max()), self._full_weight)

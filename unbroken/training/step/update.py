@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.codec.losses import loss_bits
+from unbroken.core.order.deal import Deal
 from unbroken.core.ports import failpoint
 from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
@@ -154,10 +155,10 @@ class Update:
         if sparse or self._stack.is_sharded:
             self._early.close()
 
-    def redeal(self, dealt: Sequence[Sequence[int]]) -> None:
-        """Reduce over these units of each rank from now on. Call on all ranks, before `begin`. The next step overlaps no communication."""
-        self._dealt = dealt
-        if tuple(dealt) != tuple(self.reduction.shares.blocks):
+    def redeal(self, deal: Deal) -> None:
+        """Reduce over this deal's units from now on. Call on all ranks, before `begin`. After a change, one step overlaps nothing."""
+        self._dealt = deal.units
+        if deal.units != tuple(self.reduction.shares.blocks):
             self._layout = []
             self._refresh_layout()
 

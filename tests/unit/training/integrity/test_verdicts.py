@@ -14,7 +14,7 @@ import torch
 
 from unbroken.data.source import Unit
 from unbroken.training.config import resolve
-from unbroken.training.integrity.digests import MODULUS, GradientDigest, balanced_term
+from unbroken.training.integrity.digests import MODULUS, balanced_term, combined, tensor_fingerprints
 from unbroken.training.integrity.unit_codec import decode_unit, encode_unit
 from unbroken.training.integrity.verdicts import farther_from, judge_replay, outliers
 from unbroken.training.integrity.verifier import NUM_REPLAYS, check_rounds
@@ -75,9 +75,7 @@ def test_terms_cancel_exactly_if_each_group_agrees():
 
 def test_every_bit_changes_a_gradient_digest():
     def digest(*tensors):
-        made = GradientDigest()
-        made.add(tensors)
-        return made.value
+        return combined(tensor_fingerprints(tensors))
 
     one = torch.ones(1)
     flipped = [(one.view(torch.int32) ^ torch.tensor(1 << bit).int()).view(torch.float32) for bit in range(32)]

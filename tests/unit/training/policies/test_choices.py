@@ -11,7 +11,7 @@ import unbroken
 from unbroken.cluster import command
 from unbroken.cluster.policy_options import PolicyOptions
 from unbroken.core.errors import Refused
-from unbroken.core.order.deal import Deal, Report, donors, shadow_deal, survivors
+from unbroken.core.order.deal import Deal, Report, approximate_deal, donors, shadow_deal, survivors
 from unbroken.training.policies import regrouping
 
 POINTS = TensorDataset(torch.linspace(-1, 1, 64).view(16, 4))
@@ -62,6 +62,20 @@ def test_run_refuses_what_cannot_work(tmp_path, monkeypatch, variables, options,
 def test_shadows_take_turns_so_that_every_primary_is_checked():
     mirrored = [units for step in (1, 2) for units in shadow_deal(step, 8, 6, primaries=4).mirrored.values()]
     assert sorted(unit for units in mirrored for unit in units) == list(range(8))
+
+
+def test_a_sharded_shadow_mirrors_a_whole_replica():
+    assert [shadow_deal(step, 7, 6, primaries=4, replica_size=2).mirrored for step in (1, 2)] == [
+        {4: range(4, 7, 2), 5: range(5, 7, 2)},
+        {4: range(0, 4, 2), 5: range(1, 4, 2)},
+    ]
+    assert shadow_deal(1, 1, 6, primaries=4, replica_size=2).mirrored == {4: range(1)}
+
+
+def test_sharded_survivors_drop_the_lost_units_unless_the_step_was_applied():
+    reports = [Report(4, (0, 2)), Report(4, (1, 3)), Report(4, (6,)), Report(4, (7,))]
+    assert approximate_deal(reports, 8, 2) == Deal(((0, 2, 4, 5), (1, 3), (6,), (7,)), dropped=(4, 5))
+    assert approximate_deal([Report(5, (0, 2)), *reports[1:]], 8, 2) is None
 
 
 def test_a_shard_comes_from_the_same_shard_of_a_complete_replica():

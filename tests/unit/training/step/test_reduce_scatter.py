@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from tests.rigs.sharded_oracle import tree_sum
+from unbroken.core.order.deal import shadow_deal
 from unbroken.core.order.schedule import Schedule, ranks_per_host
 from unbroken.training.step.reduce_scatter import ShardSums
 
@@ -38,6 +39,8 @@ def check_step(schedule, shard_size):
     torch.manual_seed(0)
     gradients = torch.randn(schedule.num_units, schedule.shards * shard_size)
     shifts, ranks = torch.randint(3, (schedule.num_units,)).numpy(), range(schedule.world_size)
+    dropped = sorted(set(range(schedule.num_units)).difference(*schedule.blocks))
+    gradients[dropped], shifts[dropped] = 0.0, 0
     expected = tree_sum([gradient * 2.0 ** (shift - max(shifts)) for gradient, shift in zip(gradients, shifts, strict=True)]) / 3
     queues, traffic, held = {pair: SimpleQueue() for pair in product(ranks, ranks)}, Counter(), []
 
@@ -67,6 +70,16 @@ def test_I14_any_mesh_gives_the_bits_of_one_rank(num_units, replicas, shards, pe
 @pytest.mark.parametrize("interleave", [1, 2, 8])
 def test_I14_so_does_a_deal_that_was_made_for_another_mesh(interleave):
     check_step(Schedule(24, 8, 4, 2, interleave), 11)
+
+
+@pytest.mark.parametrize("num_units", [1, 7, 16])
+def test_I14_so_does_a_deal_with_a_shadow_replica(num_units):
+    check_step(Schedule(num_units, 6, 2, 2, dealt=shadow_deal(1, num_units, 6, primaries=4, replica_size=2).units), 11)
+
+
+@pytest.mark.parametrize("dealt", [[(0, 5, 7), (2, 6)], [(0, 2), (1, 3), (6,), (7,)]])
+def test_units_that_no_rank_computes_count_as_zero(dealt):
+    check_step(Schedule(8, len(dealt), 2, dealt=dealt), 11)
 
 
 def test_a_host_sends_one_sum_instead_of_one_for_each_rank():
