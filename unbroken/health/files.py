@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 from pathlib import Path
@@ -27,10 +28,13 @@ def node_directory(root: Path, node: str) -> Path:
     return root / quote(node, safe="")
 
 
-def read_json(path: Path, kind: type[T]) -> T | None:
-    """Return a file's record, or None if the file is missing or invalid."""
+def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None:
+    """Return a file's record, or None if the file is missing, invalid or was last written before `since_s`."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=kind) if 0 < path.stat().st_size <= MAX_FILE_BYTES else None
+        with open(path, "rb", buffering=0) as file:
+            found = os.fstat(file.fileno())
+            is_valid = 0 < found.st_size <= MAX_FILE_BYTES and found.st_mtime >= since_s
+            return msgspec.json.decode(file.read(found.st_size), type=kind) if is_valid else None
     except (OSError, ValueError, RecursionError):
         return None
 

@@ -24,6 +24,8 @@ _PCI_ADDRESS = re.compile(r"(?:\b([0-9a-f]{4,8}):)?\b([0-9a-f]{2}:[0-9a-f]{2})(\
 
 def to_number(raw: object) -> float | None:
     """Convert a reading such as "67.03 W", "16x" or "Not Active". Return None if it holds no finite number."""
+    if isinstance(raw, int) and abs(raw) < 2**53:  # most live readings
+        return int(raw)
     text = unicodedata.normalize("NFKC", str(raw)).strip().lower()
     match = _NUMBER_WITH_UNIT.fullmatch(text)
     if match is None or not math.isfinite(value := float(match[1])):

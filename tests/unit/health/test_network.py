@@ -67,7 +67,7 @@ def test_the_link_that_carries_the_copies_gets_every_third_probe(monkeypatch):
         prober.set_peers({peer: Contact(peer, ("127.0.0.1",), peer, b"") for peer in (1, 4, 7)})
         for _ in range(15):
             prober.probe_next({}, source=4)
-    assert ports[3::3] == [4] * 4 and set(ports[3:]) == {1, 4, 7}
+    assert ports[3::2] == [4] * 6 and set(ports[3:]) == {1, 4, 7}
 
 
 def test_the_number_of_peers_is_bounded():

@@ -37,7 +37,7 @@ from unbroken.health.records import MIB, Device, Finding, worst
 from unbroken.health.verdicts import unix_time, update_verdict
 from unbroken.store.tiers.choose import is_object
 
-PROBES_PER_SAMPLE = 12
+PROBES_PER_SAMPLE = 8
 MIN_TICK_S = 0.1
 SOURCE_TIMEOUT_S = 10.0
 KERNEL_LOG_S = 3600.0

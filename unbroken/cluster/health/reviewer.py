@@ -106,6 +106,7 @@ class Reviewer:
 
     def _update_verdicts(self, now_s: float, reports: Sequence[NodeReport], findings: dict[str, list[Finding]]) -> None:
         known = {report.node for report in self._members.values()}
+        healthy = {node: verdict for node, verdict in self._verdicts.items() if verdict.state == "healthy"}
         self._verdicts = {
             node: verdict
             for node, verdict in self._verdicts.items()
@@ -114,7 +115,9 @@ class Reviewer:
         for report in reports:
             self._members[report.index] = report
             self._lost.pop(report.index, None)
-            verdict = update_verdict(self._nodes, report.node, now_s, findings[report.node], report.model_risk)
+            verdict, own = healthy.get(report.node), findings[report.node]
+            if verdict is None or verdict.updated(now_s, own, report.model_risk) != verdict:  # most nodes need no file access
+                verdict = update_verdict(self._nodes, report.node, now_s, own, report.model_risk)
             self._verdicts[report.node] = verdict
             if verdict.state == "probation" and report.node not in known:
                 logger.warning("health: %s is on probation after: %s", report.node, verdict.reasons[0].reason)

@@ -28,6 +28,7 @@ INFINIBAND_FILES = {
     "link_recoveries": "counters/link_error_recovery",
 }
 MAX_RECORDS_PER_SAMPLE = 200_000
+PAGE_BYTES = 4096
 
 
 def read_host(root: Path) -> Sample:
@@ -37,11 +38,13 @@ def read_host(root: Path) -> Sample:
     host.put("mem_available_pct", 100 - psutil.virtual_memory().percent)
     host.put("disk_free_pct", 100 - psutil.disk_usage(".").percent)
     for resource in ("cpu", "memory", "io"):
-        text = _read(root / "proc/pressure" / resource)
+        text = _read(root, f"proc/pressure/{resource}")
         stalled = re.search(r"avg60=(\S+)", text)
         host.put(f"{resource}_pressure_pct", stalled[1] if stalled else text)
     for indicator, name in (("edac_corrected", "ce_count"), ("edac_uncorrected", "ue_count")):
-        host.put_sum(indicator, [_read(path) for path in root.glob(f"sys/devices/system/edac/mc/mc*/{name}")] or ["no EDAC driver"])
+        host.put_sum(
+            indicator, [_read(path.parent, name) for path in root.glob(f"sys/devices/system/edac/mc/mc*/{name}")] or ["no EDAC driver"]
+        )
     return Sample([host])
 
 
@@ -52,32 +55,33 @@ def read_ports(root: Path) -> Sample:
         adapter = port.parents[1]
         if (adapter / "device/physfn").exists():
             continue
-        model = _read(adapter / "hca_type") if (adapter / "hca_type").exists() else None
+        model = _read(adapter, "hca_type") if (adapter / "hca_type").exists() else None
         device = Device(f"{adapter.name}:{port.name}", "infiniband", "sysfs", model)
-        state = _read(port / "state")
+        state = _read(port, "state")
         device.put("link_up", "ACTIVE" in state if state[:1].isdigit() else state)
         for indicator, name in INFINIBAND_FILES.items():
-            device.put(indicator, _read(port / name))
+            device.put(indicator, _read(port, name))
         sample.devices.append(device)
     for port in sorted(root.glob("sys/class/net/*")):
-        if not (port / "device").exists() or (port / "device/physfn").exists() or _read(port / "type") != "1":
+        if not (port / "device").exists() or (port / "device/physfn").exists() or _read(port, "type") != "1":
             continue
         device = Device(port.name, "ethernet", "sysfs")
-        device.put("link_up", False if _read(port / "operstate") == "down" else _read(port / "carrier"))
-        speed = _read(port / "speed")
+        device.put("link_up", False if _read(port, "operstate") == "down" else _read(port, "carrier"))
+        speed = _read(port, "speed")
         device.put("link_rate_gbps", "unknown" if speed == "-1" else speed, 1e-3)
         for indicator, name in ETHERNET_FILES.items():
-            device.put(indicator, _read(port / name))
+            device.put(indicator, _read(port, name))
         sample.devices.append(device)
     return sample
 
 
-def _read(path: Path) -> str:
-    """Return the contents of a file, or the reason why it cannot be read."""
+def _read(directory: Path, name: str) -> str:
+    """Return the contents of a file, or the reason why it cannot be read. A node has about 100, so this avoids pathlib's overhead."""
     try:
-        return path.read_bytes().decode(errors="replace").strip()
+        with open(f"{directory}/{name}", "rb", buffering=0) as file:
+            return file.read(PAGE_BYTES).decode(errors="replace").strip()
     except OSError as error:
-        return f"{path.name}: {error.strerror}"
+        return f"{os.path.basename(name)}: {error.strerror}"
 
 
 class KernelLogReader:

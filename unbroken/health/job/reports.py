@@ -6,7 +6,6 @@ nodes and `JobHealth` for `unbroken status`.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -99,10 +98,4 @@ def write_report(directory: Path, report: NodeReport) -> float:
 
 def read_reports(directory: Path, indexes: Iterable[int], since_s: float) -> list[NodeReport]:
     """Return the reports written after `since_s` on the file server's clock. The nodes' own clocks need not agree."""
-    reports = []
-    for index in indexes:
-        path = report_path(directory, index)
-        with contextlib.suppress(OSError):
-            if (report := read_json(path, NodeReport)) and path.stat().st_mtime >= since_s:
-                reports.append(report)
-    return reports
+    return [report for index in indexes if (report := read_json(report_path(directory, index), NodeReport, since_s))]

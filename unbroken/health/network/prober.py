@@ -85,13 +85,13 @@ class Prober:
         self._peers, self._ranking = peers, rank(self._ranking, self._links)
 
     def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
-        """Probe one link. The peers' best links get two turns in three, and that from the node `source`, which is copied, one of those."""
+        """Probe one link. Every other turn goes to the best link from `source`, whose snapshots are copied, or else from any peer."""
         self._turn += 1
         best = {key[0]: key for key in reversed(self._ranking)}
-        others = [key for key in self._links if key not in best.values()]
+        in_use = [best[source]] if source in best else list(best.values())
+        others = [key for key in self._links if key not in in_use]
         new = [key for key in self._links if not self._probes[key]]
-        in_use = [best[source]] if source in best and len(best) > 2 and self._turn % 3 == 1 else list(best.values())
-        if candidates := new or (others if others and self._turn % 3 == 0 else in_use):
+        if candidates := new or (others if others and self._turn % 2 else in_use):
             key = min(candidates, key=lambda key: self._probed_at.get(key, 0))
             self._probed_at[key] = self._turn
             self.probe(self._links[key], job_rates)
