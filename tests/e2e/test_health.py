@@ -53,7 +53,7 @@ def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_tele
         (slow,) = blamed(run, "straggler")
         times = health(run).rank_times
         assert slow.endswith("-1") and times[0].collective_s > times[3].collective_s
-        assert "rank 3" in status(run)
+        assert "rank 3" in status(run) and f"without {slow}: too few nodes" in status(run)
         os.kill(int((tmp_path / "rank3.pid").read_text()), signal.SIGKILL)
         cluster.until(lambda: list(run.glob("health/nodes/*/failure-*.csv")), "preserved telemetry")
         cluster.until(lambda: "running: generation 1" in status(run), "the restart")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import Counter
+from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,6 +20,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.planner.quantities import Money, duration
 
 if TYPE_CHECKING:
+    from unbroken.health.job.outlook import Outlook
     from unbroken.health.job.reports import JobHealth
     from unbroken.planner.budget import Cost
     from unbroken.planner.status import Status
@@ -60,18 +62,29 @@ def command(
                 cost, priced_s = _cost(repository, per_hour, limit, total_steps), now_s
             health = read_health(folder, repository.lineage, now_s)
             status = read_status(repository, read_lease(folder, repository.lineage), now_s, total_steps)
+            outlook = _outlook(repository, Path(folder), health, now_s) if health is not None else None
             if as_json:
-                print_json(asdict(status) | {"health": health, "cost": cost})
+                print_json(asdict(status) | {"health": health, "outlook": outlook, "cost": cost})
             else:
                 _print(status, clear=watch)
                 if cost is not None:
                     _print_cost(cost)
                 if health is not None:
                     _print_health(health, now_s)
+                if outlook is not None:
+                    console().print(outlook.text)
             if not watch:
                 return
             clock.sleep(RENEW_S)
             repository.refresh()
+
+
+def _outlook(repository: Repository, folder: Path, health: JobHealth, now_s: float) -> Outlook | None:
+    from unbroken.core.order.scaling import BatchScaling
+    from unbroken.health.drains import read_roster
+    from unbroken.health.job.outlook import outlook
+
+    return outlook(health, read_roster(folder, now_s), BatchScaling.of(repository.facts.options))
 
 
 def _cost(repository: Repository, price: Money, budget: Money | None, total_steps: int | None) -> Cost | None:
