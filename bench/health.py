@@ -2,7 +2,7 @@
 
     python -m bench.health [--simulated] [--seconds 90] [--nodes 3]
     python -m bench.health --fault lossy|slow
-    python -m bench.health --migrate [--standby 1]
+    python -m bench.health --migrate [--standby 1] [--prepare-s 0]
 
 Up to four monitors run on loopback; node 0 sees the others as copies of a real report. `--simulated` gives each 8 GPUs and 8 InfiniBand
 ports, without the cost of the real NVML library and drivers. `--fault` uses network namespaces and needs root, iproute2 and nftables.
@@ -96,8 +96,9 @@ def reaction(folder: Path, fault: str) -> dict:
     return result
 
 
-def migration(folder: Path, standby: str) -> dict:
+def migration(folder: Path, standby: str, prepare_s: int) -> dict:
     env = {"UNBROKEN_HEALTH_INTERVAL_S": "1", "UNBROKEN_HEALTH_MIGRATE": "true", "MONITORED_UNIT_S": "0.1"}
+    env["UNBROKEN_HEALTH_PREPARE_S"] = str(prepare_s)
     with contextlib.redirect_stdout(sys.stderr), spared_job(folder, f"--standby={standby}", env=env) as job:
         if standby.isdecimal():
             job.until(lambda: all("with the state of step" in node.stderr for node in job.nodes), "hot standbys")
@@ -106,7 +107,7 @@ def migration(folder: Path, standby: str) -> dict:
         job.wait_for("health: n1 is drained", steps=5)
         job.stop()
         steps = [record["step"] for record in job.steps()]
-        return {"standby": standby, "steps_repeated": len(steps) - len(set(steps)), **job.timing()}
+        return {"standby": standby, "steps_repeated": len(steps) - len(set(steps)), **job.timing(), "phases_s": job.timeline()}
 
 
 if __name__ == "__main__":
@@ -117,10 +118,11 @@ if __name__ == "__main__":
     parser.add_argument("--fault", choices=("lossy", "slow"))
     parser.add_argument("--migrate", action="store_true")
     parser.add_argument("--standby", default="plain")
+    parser.add_argument("--prepare-s", type=int, default=HealthOptions().prepare_s)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         if args.migrate or args.fault:
-            print(json.dumps(migration(folder, args.standby) if args.migrate else reaction(folder, args.fault)))
+            print(json.dumps(migration(folder, args.standby, args.prepare_s) if args.migrate else reaction(folder, args.fault)))
         else:
             print(json.dumps(cost(folder, args.nodes, args.seconds, args.simulated)))

@@ -44,12 +44,17 @@ def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(t
         job.exporter.degrading = "n1"
         job.wait_for("health: n1 is drained")
         job.exporter.degrading = None
+        assert "with the state of step" in job.nodes[3].stderr.partition(": ranks ")[0], "the spare was fed before the switch"
+        job.until(lambda: not job.nodes[1].agents(), "the drained node has freed its snapshots")
         assert "drain of n1" in CliRunner().invoke(app, ["status", str(job.run)]).stdout
         drain("n1", "--undo")
         job.wait_for("n1 is no longer drained")
         assert "n0 is drained" in drain("0")
         job.wait_for("health: n0 is drained")
+        said = "".join(node.stderr for node in job.nodes)
+        assert said.count("and the workers restart from it") == 2 and "start again to resume" not in said and "without waiting" not in said
         assert job.stop() == [0] * 4
+        assert "start again to resume" in job.nodes[1].stderr
     assert job.actions() == [("drain", "n1"), ("drained", "n1"), ("undrain", "n1"), ("drain", "n0"), ("drained", "n0")]
     steps = [record["step"] for record in job.steps()]
     assert steps == list(range(1, len(steps) + 1))

@@ -64,6 +64,15 @@ class SparedJob:
         gaps = [after - before for before, after in itertools.pairwise(self._times())]
         return {"step_s": round(statistics.median(gaps), 3), "pause_s": round(max(gaps[3:]) - statistics.median(gaps), 3)}
 
+    def timeline(self) -> dict[str, float]:
+        """Return the seconds that each phase of the first migration took, from the last step before it to the first one after it."""
+        records = journal(self.run)
+        switch = next(index for index, record in enumerate(records) if record.get("name") == "stopped")
+        moments = {name: at_s for record in reversed(records[switch:]) for name, at_s in record.get("at", {}).items()}
+        phases = {"commit": "end", "exit": "detect", "start": "process", "connect": "rendezvous", "restore": "align", "step": "first_step"}
+        times = [next(one["time_s"] for one in reversed(records[:switch]) if "units" in one), *map(moments.get, phases.values())]
+        return {name: round(after - before, 3) for name, (before, after) in zip(phases, itertools.pairwise(times), strict=True)}
+
     def _times(self) -> list[float]:
         path = self.run.with_name("times")
         return [float(line) for line in path.read_text().split()] if path.exists() else []

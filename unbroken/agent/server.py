@@ -119,6 +119,11 @@ class Server:
         self._processes[fd] = pid, client
         self._selector.register(fd, selectors.EVENT_READ, lambda: self._ended(fd))
 
+    def forget_keeper(self, pid: int) -> None:
+        """Undo `watch` for a keeper, which then no longer keeps the agent alive."""
+        for fd in [fd for fd, watched in self._processes.items() if watched == (pid, None)]:
+            self._unwatch(fd)
+
     def wake_on(self, fd: int) -> None:
         """End the wait of `turn` whenever `fd` is readable, until `ignore`."""
         self._selector.register(fd, selectors.EVENT_READ, lambda: None)

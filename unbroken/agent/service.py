@@ -246,6 +246,8 @@ class NodeAgent(ABC):
     def _dismiss(self, client: Client, message: m.Dismiss) -> None:
         if message.keeper_pid not in self._server.keepers or self._server.ranks:
             raise Refused("this agent serves another launcher")
+        if client.role == "launcher":  # its node has no ranks, so no worker will ask for the snapshots
+            self._server.forget_keeper(message.keeper_pid)
         self._retire()
         client.send(message)
 

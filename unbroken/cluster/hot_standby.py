@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import NamedTuple
@@ -12,6 +13,7 @@ import msgspec
 from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE
 from unbroken.cluster.forked import END_TIMEOUT_S, ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.forkserver import Order, Park
+from unbroken.cluster.parking import WAITING_SUFFIX
 from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.os import descendants, kill_group
 from unbroken.core.restart_policy import describe
@@ -44,6 +46,7 @@ class HotStandbys:
 
     def __init__(self, server: ForkServer, count: int, command: Sequence[str], log: str, say: Callable[[str], None]) -> None:
         self._server, self._count, self._command, self._log, self._say = server, count, tuple(command), log, say
+        self._permanent = count
         self._waiting: list[_Standby] = []
         self._num_exits = 0
         server.promote = self.promote
@@ -52,6 +55,18 @@ class HotStandbys:
     def pids(self) -> list[int]:
         """The standbys and the processes that they have started."""
         return [pid for one in self._waiting for pid in (one.process.pid, *descendants(one.process.pid))]
+
+    def reserve(self, count: int) -> None:
+        """Keep at least `count` standbys from now on, and end those that only an earlier call wanted."""
+        if (count := max(count, self._permanent)) > self._count:
+            self._num_exits = 0
+        self._count = count
+        for one in [one for one in self._waiting if one.slot >= count]:
+            self._end(one)
+
+    def is_ready(self) -> bool:
+        """Return True if every standby has got as far as it can without being a worker."""
+        return all(os.path.exists(f"{self._log}-{one.slot}{WAITING_SUFFIX}") for one in self._waiting)
 
     def is_short(self) -> bool:
         """Return True if `fill` has work. Reports the standbys that have exited, and gives up if that keeps happening."""
@@ -67,7 +82,11 @@ class HotStandbys:
         for slot in sorted(set(range(self._count)) - {one.slot for one in self._waiting}) if environments else ():
             likely = environments[-1 - slot % len(environments)]
             env = {name: value for name, value in likely.items() if name not in unknown and name != "TORCHELASTIC_ERROR_FILE"}
-            request = Park(order=Order(argv=self._command, env=env), unknown=tuple(unknown), log=f"{self._log}-{slot}")
+            is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
+            order = Order(argv=self._command, env=env, import_log=self._server.import_log if is_first else "")
+            request = Park(order=order, unknown=tuple(unknown), log=f"{self._log}-{slot}")
+            with contextlib.suppress(OSError):
+                os.unlink(request.log + WAITING_SUFFIX)
             try:
                 pid, orders = self._server.park(request)
             except ServerLost:  # the next start of a worker reports it

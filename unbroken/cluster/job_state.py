@@ -43,6 +43,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
         signal: The signal that asked this launcher to end, or 0.
         is_leaving: The job should continue without this node.
         drain: Why this node should give up its ranks, if the job can do without it.
+        prepare_s: How long its drain may wait for a spare to prepare. None if no spare should start early in its place.
+        is_prepared: It is among the job's `preparing` launchers, and has done so.
         run: The location of the run that its workers opened.
         beat: Changes for as long as the launcher lives.
     """
@@ -65,6 +67,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
     signal: int = 0
     is_leaving: bool = False
     drain: str = ""
+    prepare_s: float | None = None
+    is_prepared: bool = False
     run: str = ""
     beat: int = 0
 
@@ -94,6 +98,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
+        preparing: The spares that are about to replace drained nodes, and should start their workers ahead of time.
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
@@ -111,6 +116,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     reason: str = ""
     failure: Failure | None = None
     exit_code: int = 0
+    preparing: tuple[str, ...] = ()
     absent: str = ""
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""

@@ -182,10 +182,12 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
 
 
 def _hot_standbys(command: Command, server: ForkServer | None, launch_file: str, say: Callable[[str], None]) -> HotStandbys | None:
-    if server is None or isinstance(command.standby, str) or not command.standby:
+    """Return the pool. Without `--standby N` it is empty, except on a spare that is about to replace a drained node."""
+    if server is None:
         return None
-    say(f"--standby {command.standby}: each hot standby takes one more copy of the model and the optimizer state, on a worker's device")
-    return HotStandbys(server, command.standby, command.program[1 + len(WORKER_COMMAND) :], f"{launch_file}.standby", say)
+    if count := 0 if isinstance(command.standby, str) else command.standby:
+        say(f"--standby {count}: each hot standby takes one more copy of the model and the optimizer state, on a worker's device")
+    return HotStandbys(server, count, command.program[1 + len(WORKER_COMMAND) :], f"{launch_file}.standby", say)
 
 
 def _open_links(command: Command, launch_file: str, say: Callable[[str], None]) -> WorkerLinks | None:

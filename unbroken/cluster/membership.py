@@ -7,6 +7,7 @@ starts only the ranks that were lost.
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -71,6 +72,7 @@ class Membership:
         self._history: list[Failure] = []
         self._now_s = self._since_s = now_s
         self._is_planned = False
+        self._drain_since_s = math.inf
         if previous is not None and previous.members:
             self._take_over(previous)
 
@@ -228,17 +230,31 @@ class Membership:
     def _reason_to_resize(self, waiting: list[_Node], *, is_training: bool) -> str:
         states = [node.state for node in self._members.values()]
         leader = [] if self._own.state.stays else [self._own.state]  # it may have no ranks, as after a drain
+        spares = sorted((node for node in waiting if not node.state.drain), key=_preference)
         if leaving := next((state for state in (*states, *leader) if state.is_leaving), None):
+            self._prepare([state for state in states if state.is_leaving], spares)  # while the workers commit
             return f"{leaving} leaves the job"
         if not is_training or self._asked_to_end():
             return ""
-        spares = [node for node in waiting if not node.state.drain]
-        if (drained := next((state for state in states if state.drain), None)) and (spares or len(states) > self._rules.min_nodes):
-            return f"{drained} is drained: {drained.drain}"
+        drained = [state for state in states if state.drain and (spares or len(states) > self._rules.min_nodes)]
+        is_ready = self._prepare(drained, spares)
+        if drained:
+            late = "" if is_ready or not self.job.preparing else " (without waiting for its spare to be ready)"
+            return f"{drained[0]} is drained{late}: {drained[0].drain}" if is_ready or self._is_overdue(drained) else ""
         room = self._rules.max_nodes - len(states)
         if room and spares and (len(spares) >= room or self._is_settled(spares)):
             return f"the job grows from {len(states)} to {len(states) + min(room, len(spares))} nodes"
         return ""
+
+    def _prepare(self, drained: list[NodeState], spares: list[_Node]) -> bool:
+        """Ask the spares that will replace the drained nodes to prepare. Returns True once all have."""
+        asked = [node.state for node in spares[: len(drained)]] if any(state.prepare_s is not None for state in drained) else []
+        self.job = replace(self.job, preparing=tuple(state.id for state in asked))
+        self._drain_since_s = min(self._drain_since_s, self._now_s) if drained else math.inf
+        return all(state.is_prepared for state in asked)
+
+    def _is_overdue(self, drained: list[NodeState]) -> bool:
+        return any(self._now_s - self._drain_since_s >= (state.prepare_s or 0) for state in drained)
 
     def _is_settled(self, nodes: Iterable[_Node]) -> bool:
         return all(self._now_s - node.arrived_s >= self._rules.last_call_s for node in nodes)
@@ -290,7 +306,7 @@ class Membership:
         rules = self._rules
         held = {self._nodes[member.id]: index for index, member in enumerate(self.job.members)}
         nodes = [node for node in (*self._members.values(), *waiting) if not self._is_suspect(node) and not node.state.is_leaving]
-        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, node.state.risk, -node.state.round, node.arrived_s))
+        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, _preference(node)))
         del nodes[max(rules.min_nodes, sum(not node.state.drain for node in nodes)) :]  # a drained node only serves to reach the minimum
         self._members, others = {}, []
         for node in nodes:
@@ -323,12 +339,14 @@ class Membership:
     def _start_round(self, nodes: list[_Node]) -> None:
         states = [node.state for node in nodes]
         self._members, self._is_planned = dict(enumerate(nodes)), False
+        self._drain_since_s = math.inf
         self.job = replace(
             self.job,
             phase="running",
             round=1 + max(self.job.round, *(state.round for state in states)),
             members=tuple(Member(state.id, state.host, state.workers) for state in states),
             store=(states[0].address, states[0].store_port),
+            preparing=(),
         )
 
     def _reject(self, state: NodeState, why: str) -> None:
@@ -336,6 +354,11 @@ class Membership:
 
     def _end(self, code: int, reason: str) -> None:
         self.job = replace(self.job, phase="ended", exit_code=code, reason=reason)
+
+
+def _preference(node: _Node) -> tuple[int, int, float]:
+    """Order the candidates for an index: the healthiest first, then those that have trained most recently."""
+    return node.state.risk, -node.state.round, node.arrived_s
 
 
 def _named(indexes: list[int]) -> str:

@@ -11,17 +11,16 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.agent.server.api import DEFAULT_ROLE, RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.multiprocessing import LogsSpecs
 
-from unbroken.agent.channel import AGENT_MODULE, agent_environment
-from unbroken.agent.warm import start_warm
 from unbroken.cluster.control import ATTEMPT_VARIABLE, REPLACED_VARIABLE, Notice
 from unbroken.cluster.elastic import LOOK_INTERVAL_S, ElasticAgent, Surroundings
 from unbroken.cluster.endpoint import Endpoint
-from unbroken.cluster.hot_standby import PER_ATTEMPT, PER_NODE
 from unbroken.cluster.job_state import JobState, action_for
 from unbroken.cluster.membership import MAX_HISTORY, NODE_LOST
 from unbroken.cluster.rendezvous import Rendezvous
 from unbroken.cluster.replacement import Attempt
+from unbroken.cluster.restarting import announce_restart
 from unbroken.cluster.roles import serve
+from unbroken.cluster.spare import Spare
 from unbroken.core.errors import GaveUp, Refused
 from unbroken.core.hosts import ROUND_VARIABLE, interface_towards, is_loopback, own_addresses
 from unbroken.core.os import hostname, wait_any
@@ -38,6 +37,7 @@ class MultiNodeAgent(ElasticAgent):
         self._meeting = Rendezvous(endpoint, around.options, around.clock)
         self._wake_fds.append(self._meeting.fd)
         self._job = JobState()
+        self._spare = Spare(spec, around)
         self._said: set[str] = set()
         self._next_store: Any = None
         self._kept_stores: deque[Any] = deque(maxlen=2)  # survivors may still use those of earlier rounds
@@ -66,6 +66,7 @@ class MultiNodeAgent(ElasticAgent):
                 was_drained = job.round > self._meeting.node.round + 1  # it has waited as a spare since its workers stopped
                 self._job = job
                 self._initialize_workers(self._worker_group)
+                self._spare.started()
                 if detected_s is not None and not was_drained:
                     self._recovered(detected_s)
                 detected_s = self._run_round()
@@ -96,7 +97,9 @@ class MultiNodeAgent(ElasticAgent):
             self._end_strays()
         self._close_attempt()
         if self._meeting.node.drain and self._meeting.node.index == 0 and self._pause_until_s is not None:
-            self._around.monitor.dismiss()  # this launcher stays, and its coordinator would keep the run's lease from the next one
+            self._around.monitor.release(wait=True)  # this launcher stays, and its coordinator would keep the lease from the next one
+        if self._pause_until_s is not None:
+            announce_restart(self._around.stop_file, "")
         self._pause_until_s = None
         self._publish_progress()
         if self._meeting.node.index == 0:
@@ -168,7 +171,8 @@ class MultiNodeAgent(ElasticAgent):
                     return _ended(128 + node.signal, f"{signal.Signals(node.signal).name}: {node} has left the job, which is not finished")
                 if node.signal and is_late:
                     return _ended(0 if node.status == "finished" else 128 + node.signal, "asked to end, and other nodes have not ended")
-                self._around.monitor.look()
+                if not self._spare.has_released:
+                    self._around.monitor.look()
                 wait_any([meeting.fd], LOOK_INTERVAL_S)
 
     def _obey(self, job: JobState) -> JobState | None:
@@ -184,39 +188,14 @@ class MultiNodeAgent(ElasticAgent):
             self._meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
         if job.first == node.id or node.stays:
             self._open_store()
+        is_spare = job.index_of(node.id) is None and self._meeting.endpoint.rules.has_spares and not node.signal
         if job.absent:
             self._say_once(f"waiting for other nodes at {self._meeting.endpoint}: {job.absent}")
-        elif job.phase == "running" and job.index_of(node.id) is None and self._meeting.endpoint.rules.has_spares and not node.signal:
+        elif job.phase in ("running", "resizing") and is_spare:
             self._say_once("this node is drained" if node.drain else "this node waits as a spare")
-            self._prepare_spare(job)
+            if (is_prepared := self._spare.wait(node, job)) != node.is_prepared:
+                self._meeting.publish(is_prepared=is_prepared)
         return None
-
-    def _prepare_spare(self, job: JobState) -> None:
-        """Start the processes that this node would need to replace another."""
-        node = self._meeting.node
-        if self._around.server is not None:
-            self._around.server.stand_by(node.workers, [])
-        if not job.run or node.drain:
-            return
-        start_warm(AGENT_MODULE, agent_environment())
-        if (pool := self._around.hot_standbys) is not None and pool.is_short():
-            pool.fill(self._likely_environments(job), PER_ATTEMPT + PER_NODE)
-
-    def _likely_environments(self, job: JobState) -> list[dict[str, str]]:
-        """Return what TorchElastic would give this spare's workers if it replaced a node, as far as that is known."""
-        spec, size = self._worker_group.spec, str(sum(member.workers for member in job.members))
-        common = {
-            "LOCAL_WORLD_SIZE": str(spec.local_world_size),
-            "WORLD_SIZE": size,
-            "ROLE_WORLD_SIZE": size,
-            "GROUP_WORLD_SIZE": str(len(job.members)),
-            "ROLE_NAME": spec.role,
-            "TORCHELASTIC_RUN_ID": spec.rdzv_handler.get_run_id(),
-            "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
-            "TORCHELASTIC_USE_AGENT_STORE": str(spec.rdzv_handler.use_agent_store),
-            "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
-        }
-        return [dict(os.environ) | common | {"LOCAL_RANK": str(local)} for local in range(spec.local_world_size)]
 
     def _note_failure(self, job: JobState) -> None:
         node = self._meeting.node
@@ -241,7 +220,8 @@ class MultiNodeAgent(ElasticAgent):
         if (group.group_rank, group.group_world_size) != (index, len(job.members)):
             self._around.say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {world_size}")
             _choose_gloo_interface(job.store[0])
-            if group.group_rank is not None and self._around.hot_standbys is not None:  # they may have read their old ranks
+            had_ranks = group.group_rank is not None and not self._spare.has_released
+            if had_ranks and self._around.hot_standbys is not None:  # they may have read those ranks
                 self._around.hot_standbys.clear()
         self._replacing.reset(self._enter_round(job))
         self._kept_stores = deque([self._worker_store], maxlen=2)
@@ -253,7 +233,7 @@ class MultiNodeAgent(ElasticAgent):
         """Make `job` the current round. Returns the notice for the workers if it starts only some ranks."""
         self._job, index = job, job.index_of(self._meeting.node.id)
         fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0}
-        self._meeting.publish(index=index, round=job.round, status="running", **fresh)
+        self._meeting.publish(index=index, round=job.round, status="running", is_prepared=False, **fresh)
         self._worker_store, self._next_store = self._next_store, None
         self._kept_stores.append(self._worker_store)
         self._remaining_restarts = self._worker_group.spec.max_restarts - job.round  # the workers' restart count is the round
@@ -294,6 +274,7 @@ class MultiNodeAgent(ElasticAgent):
         if action == "pause" and self._pause_until_s is None and job is not None:
             self._around.say(f"{job.reason}; workers finish their step and commit")
             self._pause_until_s = now_s + PAUSE_S
+            announce_restart(self._around.stop_file, job.reason)
             self._pass_on(attempt, signal.SIGTERM)
         return action == "kill" or now_s > (self._pause_until_s or now_s)
 

@@ -14,8 +14,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
+from unbroken.cluster.restarting import Restarting, restart_reason
 from unbroken.core.ports import Clock, environment, stop_signals
 
 EVALUATION_S = 2.0
@@ -82,6 +83,20 @@ class StopRequest:
             for number in self._previous:
                 signal.signal(number, signal.SIG_IGN)
             self._previous.clear()
+
+    @property
+    def facts(self) -> dict[str, str]:
+        """What the journal's `stopped` event records: the signal, and the reason if the launcher sent it to restart the workers."""
+        return {"signal": self.name} | ({"restart": reason} if (reason := restart_reason()) else {})
+
+    def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
+        """Raise SystemExit(0). `report`, if given, is told that `step` is committed and what follows."""
+        is_restart = bool(restart_reason())
+        if report is not None and is_restart:
+            report(f"step {step} is committed, and the workers restart from it")
+        elif report is not None:
+            report(f"asked to stop; step {step} is committed, start again to resume")
+        raise (Restarting if is_restart else SystemExit)(0)
 
     def remove(self) -> None:
         """Restore the previous handlers. If a later handler wraps ours, stay in the chain and forward to the earlier one."""

@@ -120,14 +120,19 @@ class ProgressMonitor:
         except WORLDS_FAULT:
             self.close()
 
-    def dismiss(self) -> None:
-        """End the agent, and wait until it has released the run. It first makes its snapshots durable."""
+    def release(self, *, wait: bool = False) -> None:
+        """Let the agent exit and free its memory, because this node has no ranks any more. It first makes its snapshots durable.
+
+        Args:
+            wait: Return when it has exited. A coordinator holds the run's lease until then.
+        """
         with contextlib.suppress(*WORLDS_FAULT):
             if (channel := self._reach()) is not None:
                 channel.send(Dismiss(keeper_pid=os.getpid()))
                 _answer(channel, Dismiss)
+                self.close()
                 with open(pidfd(self._agent_pid), "rb", 0) as process:
-                    wait_any([process.fileno()], REPLY_TIMEOUT_S)
+                    wait_any([process.fileno()], REPLY_TIMEOUT_S if wait else 0)
         self.close()
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
+from unbroken.cluster.restarting import Restarting, exit_without_teardown
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
@@ -42,6 +43,8 @@ def main(argv: list[str]) -> NoReturn:
 
             begin_setup()
         _run_module(argv[0]) if how == "-m" else _run_script(argv[0])
+    except Restarting:
+        exit_without_teardown()
     except SystemExit as end:
         sys.exit(_hidden_code(end))
     except BaseException as error:  # noqa: BLE001  (reported exactly as the interpreter would, then the process ends)

@@ -355,7 +355,7 @@ class Resumed(Struct, frozen=True, kw_only=True, tag="resumed"):
 
 
 class Dismiss(Struct, frozen=True, kw_only=True, tag="dismiss"):
-    """The launcher `keeper_pid` has been given other ranks. An idle agent that it keeps alive echoes this and exits; others refuse."""
+    """The launcher `keeper_pid` has other ranks now, or none. An idle agent that it keeps alive echoes this and exits; others refuse."""
 
     keeper_pid: int
 

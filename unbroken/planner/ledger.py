@@ -281,7 +281,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if rollback := before.events.get("rollback"):
         return "rollback", str(rollback.facts.get("reason", ""))
     if stopped := before.events.get("stopped"):
-        return "stop", str(stopped.facts.get("signal", ""))
+        return "stop", str(stopped.facts.get("restart") or stopped.facts.get("signal", ""))
     if recovery := after.events.get("recovery"):
         rank = str(recovery.facts.get("rank"))
         if recovery.facts.get("node_lost"):

@@ -82,7 +82,9 @@ def read_status(
     total_steps = total_steps or int(attempt.number("start", "total_steps") or 0) or None
 
     state: State
-    if stopped := attempt.events.get("stopped"):
+    if (stopped := attempt.events.get("stopped")) and is_live and "restart" in stopped.facts:
+        state, detail = "recovering", str(stopped.facts["restart"])
+    elif stopped:
         state, detail = "stopped", f"stopped by {stopped.facts.get('signal')}"
     elif "closed" in attempt.events:
         state, detail = "stopped", "all steps are done" if step == total_steps else "the script ended"

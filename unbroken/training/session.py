@@ -136,13 +136,12 @@ class Session:
 
     def stop_and_exit(self) -> NoReturn:
         """Commit the current boundary and exit with code 0."""
-        self.checkpointer.note("stopped", step=self.counters.step, is_last=True, signal=self.stop.name)
+        self.checkpointer.note("stopped", step=self.counters.step, is_last=True, **self.stop.facts)
         self.stop.obeyed()
         self.close()
-        committed = self.startup.link.committed
-        if self.exchange.rank == 0 and committed is not None and committed.step == self.counters.step:
-            logger.info(f"{self.startup.directory}: asked to stop; step {committed.step} is committed, start again to resume")
-        sys.exit(0)
+        step, committed = self.counters.step, self.startup.link.committed
+        reports = self.exchange.rank == 0 and committed is not None and committed.step == step
+        self.stop.exit((lambda text: logger.info(f"{self.startup.directory}: {text}")) if reports else None, step)
 
     def rolled_back(self, plan: Plan, counters: Counters) -> None:
         """Continue in the generation that `Startup.go_back` has opened."""

@@ -8,8 +8,10 @@ import torch
 
 from unbroken.cluster.parking import Parking
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, Tier
+from unbroken.core.records import CommitEntry
 from unbroken.state.training_state import TrainingState
+from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.recovery.heap import prefault_heap
@@ -29,7 +31,7 @@ def follow_until_promoted(
         began_s = clock.monotonic()
         with contextlib.suppress(UnbrokenError, OSError):  # for example, it was pruned meanwhile; the restore reads what is missing
             tier = tier_at(directory)
-            newest = max(Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None)
+            newest = _newest(tier, lineage)
             if newest is not None and newest != done:
                 resident.follow(tier, newest, device, parking.is_promoted.is_set)
                 done = newest
@@ -38,7 +40,15 @@ def follow_until_promoted(
                     prefault_heap(sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes)
                 parking.report(f"with the state of step {newest.step}", _device_memory(device))
         pause_s = max(POLL_S, PAUSE_FACTOR * (clock.monotonic() - began_s))
+    if resident.is_mostly_frozen:  # a drain commits just before the promotion, and the rest of that step is little to read
+        with contextlib.suppress(UnbrokenError, OSError):
+            if (newest := _newest(tier := tier_at(directory), lineage)) is not None and newest != resident.commit:
+                resident.keep_unchanged(StoredState(tier, newest), newest)
     return resident
+
+
+def _newest(tier: Tier, lineage: str) -> CommitEntry | None:
+    return max(Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None)
 
 
 def _device_memory(device: torch.device) -> str:

@@ -37,7 +37,7 @@ class Launchers:
         self.tick()
 
     def start(self, number, options=None):
-        self.drainers[number] = Drainer(options or self.options, lambda *state: self.published.update({number: state}), self.clock)
+        self.drainers[number] = Drainer(options or self.options, lambda state: self.published.update({number: state}), self.clock)
 
     def tick(self):
         for number in reversed(self.places):
@@ -78,7 +78,7 @@ def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(tmp
     result = job.drain("1", "--reason", "fan\n$(noise)", "--cordon", "slurm", "--wait", "0")
     assert result.exit_code == 1 and "n1 still has its ranks" in result.stdout
     job.tick()
-    assert job.published == {1: ("fan $(noise)", 0)}
+    assert job.published == {1: ("fan $(noise)", 0, 120)}
     job.swap(1, 3)
     job.start(0)  # as if node 0 had been replaced
     job.tick()
@@ -88,7 +88,7 @@ def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(tmp
     assert "no spare and is at its minimum size of 3" in job.drain("n2").stdout
     assert job.drain("n2", "--undo").exit_code == job.drain("n1", "--undo").exit_code == 0
     job.tick()
-    assert job.published == {1: ("", 0)}
+    assert job.published == {1: ("", 0, 120)}
     assert [(one["action"], one["snapshot"]) for one in journal] == [("drain", True), ("drained", False), ("undrain", False)]
     assert scontrol() == ["update NodeName=n1 State=DRAIN Reason=unbroken: fan $(noise)", "update NodeName=n1 State=UNDRAIN"]
 
@@ -101,7 +101,8 @@ def test_an_unknown_node_is_refused(tmp_path, node):
 
 def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     assert Launchers(tmp_path / "run", count=0).drain("n2").exit_code == 0
-    assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0)}
+    assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0, 120)}
+    assert Launchers(tmp_path / "run", HealthOptions(prepare_s=0)).published[2].prepare_s is None
     assert "is no run folder" in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
 
 
@@ -124,7 +125,7 @@ def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(tmp_path, journal, s
         job.sample()
         launchers.tick()
     assert [one.get("action") for one in journal] == actions and all("uncorrected" in one["text"] for one in (journal[0], journal[-1]))
-    assert bool(launchers.published[1][0]) == ("drain" in actions)
+    assert bool(launchers.published[1].drain) == ("drain" in actions) and launchers.published[1].prepare_s == 10
     launchers.drain("n1", "--undo")
     job.sample()
     assert not read_drains(job.run), "the user's undo stands"
@@ -140,7 +141,7 @@ def test_a_reported_fault_counts_at_once_and_a_spare_keeps_its_own_verdict(tmp_p
     assert report_fault("cuda:3", "wrong sums")
     monitor.tick(job.places[3])
     job.tick()
-    assert job.published == {3: ("", 3)}
+    assert job.published == {3: ("", 3, 10)}
 
 
 def decide(states, drained_s=None, has_spare=True, size=20):
@@ -231,6 +232,7 @@ def test_a_notice_drains_its_launcher_but_not_a_successor_of_the_same_name(tmp_p
     assert job.published[2][0].startswith("preemption notice") and [(one["cause"], one["snapshot"]) for one in journal] == [
         ("preemption", True)
     ]
+    assert job.published[2].prepare_s == 0, "a preemption does not wait for the spare"
     job.published.clear()
     job.start(2)
     job.tick()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import subprocess
@@ -149,3 +150,36 @@ def test_without_a_program_it_says_how_it_is_used(tmp_path: Path) -> None:
 def test_no_torch_is_loaded_for_the_program(tmp_path: Path) -> None:
     (tmp_path / "p.py").write_text("import sys\nprint([m for m in ('torch', 'numpy') if m in sys.modules])\n")
     assert worker(tmp_path, "p.py").stdout == "[]\n"
+
+
+RESTARTED = """
+import atexit, gzip, threading, time
+from unbroken.cluster.preempt import StopRequest
+
+class Slow:
+    def __del__(self):
+        print("torn down")
+
+slow, log, packed = Slow(), open("log", "w"), gzip.open("log.gz", "wt")
+packed.write("packed")
+threading.Thread(target=lambda: (time.sleep(0.05), log.write("thread "))).start()
+atexit.register(log.write, "handler")
+StopRequest(None).exit(print, 7)
+"""
+
+
+@pytest.mark.parametrize(
+    ("files", "said"),
+    [
+        (["stop.restart"], "step 7 is committed, and the workers restart from it\n"),
+        (["stop.restart", "stop"], "asked to stop; step 7 is committed, start again to resume\ntorn down\n"),
+    ],
+)
+def test_a_planned_restart_skips_the_teardown_and_loses_no_output(tmp_path, files, said):
+    (tmp_path / "train.py").write_text(RESTARTED)
+    for name in files:
+        (tmp_path / name).write_text("node 1 is drained")
+    done = worker(tmp_path, "train.py", UNBROKEN_STOP_FILE=str(tmp_path / "stop"))
+    assert (done.returncode, done.stdout) == (0, said)
+    if len(files) == 1:
+        assert ((tmp_path / "log").read_text(), gzip.decompress((tmp_path / "log.gz").read_bytes())) == ("thread handler", b"packed")

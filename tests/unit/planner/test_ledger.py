@@ -102,6 +102,8 @@ def test_status_from_another_host(run: TimedRun) -> None:
     assert read_status(run.repository, None, now_s).state == "dead"
     run.event("closed")
     assert read_status(run.repository, None, now_s).state == "stopped"
+    run.event("stopped", signal="SIGTERM", restart="node 1 is drained")
+    assert [read_status(run.repository, one, now_s).detail for one in (lease(8), None)] == ["node 1 is drained", "stopped by SIGTERM"]
 
 
 def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path) -> None:

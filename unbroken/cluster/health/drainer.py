@@ -10,6 +10,7 @@ import math
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,11 +26,22 @@ from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS
-from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, unix_time
+from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State, unix_time
 
 POLL_S = 2.0
+FAILING_PREPARE_S = 10
+"""A failing node may die at any moment, so its drain waits no longer than this for the spare."""
+
 JOURNALLED_FILE = "health/drains.json"
 """The last action that was journalled for each request. It is a file because node 0 itself may be replaced."""
+
+
+class Standing(NamedTuple):
+    """What the leader learns about a node. These are fields of `NodeState`."""
+
+    drain: str
+    risk: int
+    prepare_s: float | None
 
 
 class Drainer:
@@ -37,21 +49,22 @@ class Drainer:
 
     Args:
         options: The health settings.
-        publish: Takes why this node should give up its ranks, or "", and its risk as a rank from 0 for healthy.
+        publish: Passes a change on to the leader.
         clock: Dates the requests.
     """
 
-    def __init__(self, options: HealthOptions, publish: Callable[[str, int], None], clock: Clock) -> None:
+    def __init__(self, options: HealthOptions, publish: Callable[[Standing], None], clock: Clock) -> None:
         self._options, self._publish, self._clock = options, publish, clock
         self._notices = NoticeReader(options.preemption_url) if options.preemption_url else None
         self._notice = ""
-        self._published = ("", 0)
+        self._published = self._standing(None, "healthy")
         self._entry: tuple[Path, Launcher] | None = None
         self._renewed_s = -math.inf
         self._warned: set[str] = set()
 
     def run(self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float) -> None:
         """Tick until `closing` is set, then leave the roster."""
+        self._publish(self._published)
         while not closing.wait(delay_s):
             delay_s = min(POLL_S, self._options.interval_s)
             try:
@@ -83,9 +96,14 @@ class Drainer:
             if placement.index == 0:  # first, because this node may be the one that leaves
                 self._journal(base, placement, now_s)
         finally:  # a full disk must not keep the job on a node that is about to be preempted
-            if (current := (drain.reason if drain else "", list(DAILY_RISK).index(state))) != self._published:
-                self._publish(*current)
+            if (current := self._standing(drain, state)) != self._published:
+                self._publish(current)
                 self._published = current
+
+    def _standing(self, drain: Drain | None, state: State) -> Standing:
+        limit_s = self._options.prepare_s
+        wait_s = 0 if self._notice else min(limit_s, FAILING_PREPARE_S) if state == "failing" else limit_s
+        return Standing(drain.reason if drain else "", list(DAILY_RISK).index(state), wait_s if limit_s else None)
 
     def _read_notice(self) -> None:
         try:

@@ -8,6 +8,7 @@ from typing import Any
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.elastic import ElasticAgent
+from unbroken.cluster.health.drainer import Standing
 from unbroken.cluster.health.options import HealthOptions, Placement, node_name
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.multinode import MultiNodeAgent
@@ -20,9 +21,9 @@ from unbroken.core.ports import SystemNonces
 def supervise_health(options: HealthOptions, config: LaunchConfig, agent: ElasticAgent, launch_file: str) -> HealthSupervisor:
     """Start the background threads. The caller closes the result."""
 
-    def publish(drain: str, risk: int) -> None:
+    def publish(standing: Standing) -> None:
         if isinstance(agent, MultiNodeAgent):
-            agent.meeting.publish(drain=drain, risk=risk)
+            agent.meeting.publish(**standing._asdict())
 
     return HealthSupervisor(options, _Locator(options, config, agent, launch_file), lambda: agent.history, publish)
 

@@ -37,6 +37,7 @@ class HealthOptions(Struct, frozen=True):
     migrate: bool = False
     cordon: str | None = None
     preemption_url: str | None = None
+    prepare_s: int = 120
 
 
 class Placement(Struct, frozen=True, kw_only=True):
@@ -217,5 +218,13 @@ SETTINGS = (
         accepts="an HTTP address",
         help="Where the cloud announces this node's preemption. A notice drains the node.",
         check=_metadata_url,
+    ),
+    Setting(
+        name="health_prepare_s",
+        default=HealthOptions().prepare_s,
+        accepts="whole seconds from 0",
+        help="How long a drain waits for the spare to start the script. 0 starts it only at the switch.",
+        check=lambda value: whole(value, at_least=0, at_most=86400),
+        from_text=number,
     ),
 )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from unbroken.cluster.health.drainer import Drainer
+from unbroken.cluster.health.drainer import Drainer, Standing
 from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, whole_environment
@@ -40,7 +40,7 @@ class HealthSupervisor:
         options: HealthOptions,
         placement: Callable[[], Placement | None],
         failures: Callable[[], Sequence[Failure]],
-        publish: Callable[[str, int], None],
+        publish: Callable[[Standing], None],
     ) -> None:
         self._options, self._placement, self._failures = options, placement, failures
         self._sent_failures: set[float] = set()

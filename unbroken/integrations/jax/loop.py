@@ -191,11 +191,9 @@ class FollowedRun:
         if must_stop:
             self._stop.obeyed()
             self._journal_step()
-            self._store.record(EventRecord(name="stopped", step=self.completed, facts={"signal": self._stop.name}))
+            self._store.record(EventRecord(name="stopped", step=self.completed, facts=self._stop.facts))
             self.close()
-            if self._store.pytrees.is_leader:
-                logger.info(f"asked to stop; step {self.completed} is committed, start again to resume")
-            sys.exit(0)
+            self._stop.exit(logger.info if self._store.pytrees.is_leader else None, self.completed)
         if is_due or self._is_wanted or (self._interval.steps is not None and self.completed % self._interval.steps == 0):
             self._save()
         self._unsaved = []

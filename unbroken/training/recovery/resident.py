@@ -55,13 +55,23 @@ class Resident:
         found = {item.piece.pointer: item.data.detach() for item in items if tensors.is_plain(item.data) and _is_large(item.piece)}
         return cls({pointer: tensor for pointer, tensor in found.items() if tensor.is_contiguous()}, step, generation)
 
-    def follow(self, tier: Tier, commit: CommitEntry, device: torch.device, is_cancelled: Callable[[], bool]) -> None:
-        """Load the large tensors of a checkpoint that have changed since the last one. Raises Damaged if one does not verify."""
-        stored = StoredState(tier, commit)
+    @property
+    def is_mostly_frozen(self) -> bool:
+        """True if at least half of the loaded bytes never change, as with LoRA."""
+        frozen_bytes = sum(self.tensors[p].nbytes for p, (piece, _, _) in self._loaded.items() if piece.kind == "frozen")
+        return 0 < sum(self.tensors[p].nbytes for p in self._loaded) <= 2 * frozen_bytes
+
+    def keep_unchanged(self, stored: StoredState, commit: CommitEntry) -> list[str]:
+        """Move on to a checkpoint without reading its data. Returns the pointers of the large tensors that are not held then."""
         large = {pointer: found for pointer, found in stored.pieces.items() if _is_large(found.piece)}
         self._loaded = {p: held for p, held in self._loaded.items() if p in large and (large[p].piece, large[p].digest) == held[:2]}
         self.commit = commit
-        for found, data in stored.read([pointer for pointer in large if pointer not in self._loaded]):
+        return [pointer for pointer in large if pointer not in self._loaded]
+
+    def follow(self, tier: Tier, commit: CommitEntry, device: torch.device, is_cancelled: Callable[[], bool]) -> None:
+        """Load the large tensors of a checkpoint that have changed since the last one. Raises Damaged if one does not verify."""
+        stored = StoredState(tier, commit)
+        for found, data in stored.read(self.keep_unchanged(stored, commit)):
             piece = found.piece
             if self._fits(piece):
                 tensors.fill(self.tensors[piece.pointer], piece.dtype, piece.shape, raw(data))

@@ -1,16 +1,20 @@
 """A restore into the tensors that a process already has."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from msgspec.structs import replace
 
 import unbroken
 from unbroken.core.messages import Plan
+from unbroken.core.ports import SystemClock
 from unbroken.state import tensors
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training import standby
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory
@@ -63,6 +67,17 @@ def test_a_standby_reads_only_what_it_does_not_hold(trained, step, is_cancelled,
     resident.follow(process.tier, process.commits[step], CPU, lambda: is_cancelled)
     kept, bytes_from = process.restore(resident)
     assert kept and bytes_from["standby"] == held * LARGE_BYTES and bytes_from["storage"] // LARGE_BYTES == 4 - held
+    torch.testing.assert_close(values(process.model, process.optimizer), trained[2], rtol=0, atol=0)
+
+
+def test_a_standby_keeps_its_frozen_tensors_if_a_drain_commits_just_before_the_promotion(trained, monkeypatch):
+    process, commits, promoted = Process(trained), iter([trained[1][0], trained[1][2]]), iter([False, True])
+    monkeypatch.setattr(standby, "_newest", lambda *_: next(commits))
+    monkeypatch.setattr(standby, "tier_at", lambda _: process.tier)
+    monkeypatch.setattr(standby, "prefault_heap", lambda *_: None)
+    parking = SimpleNamespace(is_promoted=SimpleNamespace(wait=lambda _: next(promoted), is_set=bool), report=print)
+    resident = standby.follow_until_promoted(parking, "", "main", process.stack, device=CPU, clock=SystemClock())
+    assert process.restore(resident)[1]["standby"] == LARGE_BYTES
     torch.testing.assert_close(values(process.model, process.optimizer), trained[2], rtol=0, atol=0)
 
 
