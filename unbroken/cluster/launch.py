@@ -98,26 +98,79 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
 
 
 def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: TaskVote | None) -> Outcome:
+    """Run this node's launcher and its helper processes until the job ends."""
+    started_s = SystemClock().monotonic()
+    around = _surroundings(command, launch_file, say)
+    around.inbox.install()
+    if around.server is not None:
+        around.server.open()
+    agent = _make_agent(command, around, vote)
+    health = command.health and supervise_health(command.health, command.config, agent, launch_file)
+    dashboard = command.dashboard and DashboardSupervisor(command.dashboard, launch_file, command.log_dir)
+    result: RunResult | None = None
+    try:
+        result = agent.run()
+    except Interrupted as error:
+        agent.end_signal = error.signal
+    finally:
+        for helper in (dashboard, health, around.server, around.links):
+            if helper is not None:
+                helper.close()
+        if around.hot_standbys is not None:
+            around.hot_standbys.clear()
+        agent.get_worker_group().spec.rdzv_handler.shutdown()
+        directory = around.monitor.directory
+        committed = around.monitor.committed() if agent.end_signal is not None else None
+        around.monitor.close()
+    code, reason = _exit_status(command, agent, result)
+    end_signal = agent.end_signal.name if agent.end_signal is not None else None
+    around.launches.ended(code, end_signal)
+    return Outcome(
+        exit_code=code,
+        reason=reason if committed is None else f"{reason}; committed step {committed}",
+        restarts=agent.num_restarts,
+        seconds=round(around.clock.monotonic() - started_s, 3),
+        worker_exit_codes=dict(agent.history[-1].codes) if result is not None and result.is_failed() and agent.history else {},
+        failures=tuple(agent.history),
+        log_dir=None,
+        directory=directory,
+        end_signal=end_signal,
+        committed=committed,
+        evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
+    )
+
+
+def _exit_status(command: Command, agent: ElasticAgent, result: RunResult | None) -> tuple[int, str]:
+    """Return the launcher's exit code and its reason. `result` is None if a signal interrupted the launcher."""
+    end_signal, reason = agent.end_signal, agent.reason or "another node closed the meeting"
+    if result is None:
+        assert end_signal is not None
+        while_what = "waiting for other nodes" if command.config.max_nodes > 1 else "no worker ran yet"
+        return 128 + end_signal, f"{end_signal.name} came while {while_what}"
+    if result.is_failed():
+        return agent.exit_code(), reason
+    if end_signal is not None and command.endpoint is None:
+        return 128 + end_signal if command.leaves_on_signal else 0, f"{end_signal.name}: {reason}"
+    return 0, reason
+
+
+def _surroundings(command: Command, launch_file: str, say: Callable[[str], None]) -> Surroundings:
+    """Export the workers' variables, and create what the agent depends on. Starts no process."""
+    clock, end_signals = SystemClock(), named(command.end_signals) | set(ALWAYS)
     os.environ[NODE_TIMEOUT_VARIABLE] = str(command.timeouts.node_s)
-    clock = SystemClock()
-    started_s = clock.monotonic()
-    config = command.config
-    end_signals = named(command.end_signals) | set(ALWAYS)
     _set_environment(launch_file, end_signals)
     os.environ.update(command.policy.environment())
     links = _open_links(command, launch_file, say)
-    monitor = ProgressMonitor(launch_file)
-    inbox = SignalInbox(end_signals)
     server = ForkServer(command.preload, f"{launch_file}.imports" if command.learns_imports else "") if command.preload else None
-    around = Surroundings(
+    return Surroundings(
         options=command.options,
-        monitor=monitor,
+        monitor=ProgressMonitor(launch_file),
         launches=LaunchRecorder(clock, command.log_dir),
-        inbox=inbox,
+        inbox=SignalInbox(end_signals),
         clock=clock,
         say=say,
         grace_s=command.grace_s,
-        num_nodes_max=config.max_nodes,
+        num_nodes_max=command.config.max_nodes,
         mark=f"{LAUNCH_FILE}={launch_file}",
         stop_file=os.environ["UNBROKEN_STOP_FILE"],
         server=server,
@@ -125,59 +178,6 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         links=links,
         standby_holds_context=command.standby == "context",
         hot_standbys=_hot_standbys(command, server, launch_file, say),
-    )
-    inbox.install()
-    if server is not None:
-        server.open()
-    agent = _make_agent(command, around, vote)
-    health = command.health and supervise_health(command.health, config, agent, launch_file)
-    dashboard = command.dashboard and DashboardSupervisor(command.dashboard, launch_file, command.log_dir)
-    result: RunResult | None = None
-    interrupted: Interrupted | None = None
-    try:
-        result = agent.run()
-    except Interrupted as error:
-        interrupted = error
-    finally:
-        if dashboard:
-            dashboard.close()
-        if health:
-            health.close()
-        if server is not None:
-            server.close()
-        if links is not None:
-            links.close()
-        if around.hot_standbys is not None:
-            around.hot_standbys.clear()
-        agent.get_worker_group().spec.rdzv_handler.shutdown()
-        directory = monitor.directory
-        committed = monitor.committed() if agent.end_signal is not None or interrupted is not None else None
-        monitor.close()
-    failed = result is not None and result.is_failed()
-    if interrupted is not None:
-        agent.end_signal = interrupted.signal
-        while_what = "waiting for other nodes" if config.max_nodes > 1 else "no worker ran yet"
-        code, reason = 128 + interrupted.signal, f"{interrupted.signal.name} came while {while_what}"
-    else:
-        code = agent.exit_code() if failed else 0
-        reason = agent.reason or "another node closed the meeting"
-        if agent.end_signal is not None and not failed and command.endpoint is None:
-            reason = f"{agent.end_signal.name}: {reason}"
-            code = 128 + agent.end_signal if command.leaves_on_signal else 0
-    end_signal = agent.end_signal.name if agent.end_signal is not None else None
-    around.launches.ended(code, end_signal)
-    return Outcome(
-        exit_code=code,
-        reason=reason if committed is None else f"{reason}; committed step {committed}",
-        restarts=agent.num_restarts,
-        seconds=round(clock.monotonic() - started_s, 3),
-        worker_exit_codes=dict(agent.history[-1].codes) if failed and agent.history else {},
-        failures=tuple(agent.history),
-        log_dir=None,
-        directory=directory,
-        end_signal=end_signal,
-        committed=committed,
-        evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
     )
 
 
