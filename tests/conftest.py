@@ -23,6 +23,8 @@ if str(ROOT) not in sys.path:
     sys.path.insert(0, str(ROOT))
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# torch looks up the name of each TCPStore address, and the resolver waits 5 s for an answer that was dropped.
+os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:5")
 
 settings.register_profile("seeded", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("seeded")

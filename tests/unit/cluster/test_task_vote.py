@@ -11,22 +11,33 @@ from tests.rigs.torture_runs import wait_until
 from unbroken.cluster import task_vote
 from unbroken.cluster.slurm import Step
 from unbroken.cluster.task_vote import TaskVote
-from unbroken.core.hosts import UNDECIDED_SUFFIX, Timeouts
+from unbroken.core.hosts import UNDECIDED_SUFFIX, Timeouts, listen
 from unbroken.core.ports import SystemClock
 from unbroken.training.recovery import attempts
 
 PATIENT = Timeouts(600)
 
 
+def step_of(name, number):
+    return Step(name=name, first_node="", tasks=(3,), node=0, local_task=number, variable="", gpus=(), node_gpus=0)
+
+
+def name_with_a_free_port():
+    """A step's port follows from its name, and the stores of earlier tests may still listen."""
+    while True:
+        name = secrets.token_hex(8)
+        with contextlib.suppress(OSError), listen("127.0.0.1", step_of(name, 0).port(1)):
+            return name
+
+
 @pytest.fixture
 def tasks(tmp_path, runtime, monkeypatch):
     """Start a task of a step of three. `run` is the folder and lineage that its worker opens."""
     monkeypatch.setattr(task_vote, "POLL_S", 0.01)
-    name, votes = secrets.token_hex(8), []
+    name, votes = name_with_a_free_port(), []
 
     def start(number, run=None, argv=("train.py",), timeouts=PATIENT):
-        step = Step(name=name, first_node="", tasks=(3,), node=0, local_task=number, variable="", gpus=(), node_gpus=0)
-        votes.append(vote := TaskVote(step, argv, str(tmp_path / f"launch{len(votes)}"), timeouts, SystemClock()))
+        votes.append(vote := TaskVote(step_of(name, number), argv, str(tmp_path / f"launch{len(votes)}"), timeouts, SystemClock()))
         if vote.start() and run:
             with contextlib.suppress(FileNotFoundError), vote._gate.open("r+") as file:
                 file.write("\0".join(map(str, (*run, "", ""))))
