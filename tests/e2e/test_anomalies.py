@@ -221,6 +221,7 @@ def test_B38_when_all_are_bad_the_run_gives_up_and_the_newest_checkpoint_is_a_go
     assert state["model"]["parameters"]["w"].item() == 55
 
 
+@pytest.mark.long
 def test_B38_one_ranks_nan_is_every_ranks_decision(tmp_path: Path) -> None:
     """Unit 1 of three is bad, which rank 1 of three computes: once by its loss, once by its gradient alone."""
     case = Case(bad={7: "loss", 13: "gradient"}, units=3, unit=1)

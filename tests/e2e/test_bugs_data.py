@@ -141,6 +141,7 @@ for batch in run:
 """
 
 
+@pytest.mark.long
 def test_B31_e_ranks_that_read_nothing_of_their_own_are_not_counted(tmp_path: Path) -> None:
     """Four ranks, two units: two ranks hold none and apply the same update."""
     script = tmp_path / "replicas.py"

@@ -96,6 +96,7 @@ for state["step"] in itertools.count(state["step"] + 1):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("saved", "code", "verdict"), [('"optimizer": optimizer', 0, "exact"), pytest.param("", 1, "lost-state", marks=pytest.mark.long)]
 )

@@ -51,6 +51,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return folder / "whole", folder / "hit"
 
 
+@pytest.mark.long
 def test_I13_a_loop_of_somebody_elses_ends_in_the_same_bits_whoever_is_killed(both: tuple[Path, Path]) -> None:
     whole, hit = both
     certificate = unbroken.open(hit).certify(whole)

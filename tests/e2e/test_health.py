@@ -44,6 +44,7 @@ def blamed(run, rule):
     return [verdict.node for verdict in health(run).nodes if any(reason.rule.startswith(rule) for reason in verdict.reasons)]
 
 
+@pytest.mark.long
 def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_telemetry(tmp_path, directory):
     run, inbox = tmp_path / "job", tmp_path / "inbox"
     env = FAST | {"UNBROKEN_HEALTH_NOTIFY": f"tee -a {inbox}"}

@@ -15,7 +15,7 @@ import unbroken
 from tests.rigs.torture_runs import ROOT, SCRIPT, finish, journal, launch, processes_of, reference, wait_until
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["exchange.scatter", "exchange.gather"])
 def test_I8_a_collective_that_fails_on_one_of_three_ranks_is_repeated_in_place(tmp_path: Path, place: str) -> None:
     """The same units come again in the same processes; EMA, scheduler and BatchNorm see the step once."""

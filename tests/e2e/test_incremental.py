@@ -62,6 +62,7 @@ def written(directory: Path) -> int:
     return sum(path.stat().st_size for path in (directory / "packs").rglob("*") if path.is_file())
 
 
+@pytest.mark.long
 def test_a_run_with_differences_ends_in_the_same_bits_from_any_of_its_checkpoints(tmp_path: Path) -> None:
     root = train(tmp_path / "plain", 14)
     for steps in (5, 9, 14):

@@ -342,6 +342,7 @@ dist.destroy_process_group()
         assert [mark["value"] for mark in job.marks("sum") if mark["attempt"] == 3] == [[6.0] * 3] * 3
 
 
+@pytest.mark.long
 def test_two_nodes_meet_again_after_a_death_through_torchs_own_rendezvous(tmp_path: Path) -> None:
     script = """
 store = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
@@ -383,6 +384,7 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
         assert len({tuple(mark["store"]) for mark in a.marks("met")}) == 2
 
 
+@pytest.mark.long
 def test_B34_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(f"import time\nopen({str(tmp_path / 'warming')!r}, 'w').close()\ntime.sleep(600)\n")
     env = {"PYTHONPATH": str(tmp_path), "OMP_NUM_THREADS": "1"}

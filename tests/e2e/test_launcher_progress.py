@@ -40,6 +40,7 @@ def events(run: Path, name: str) -> list[EventRecord]:
     return found
 
 
+@pytest.mark.long
 def test_B36_c_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:
     fail = "def fail(step):\n    if step == 13 and RANK == ATTEMPT % 3: raise ValueError('bad batch')\n"
     with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3") as job:

@@ -18,6 +18,7 @@ def test_a_variable_set_before_a_preloaded_import_takes_effect(tmp_path, variabl
     assert (out.strip(), "without the warm fork server" in err) == (printed, is_cold)
 
 
+@pytest.mark.long
 def test_restarting_a_script_without_a_run_warns_once(tmp_path):
     _, err = launch(tmp_path, "raise RuntimeError", "--max-restarts", "2")
     assert err.count("may overwrite that checkpoint. Pass --max-restarts 0") == 1

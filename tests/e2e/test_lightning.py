@@ -301,6 +301,7 @@ def ordered() -> dict[str, Any]:
     return {"loader": {"sampler": DistributedSampler(Numbers(NUM), num_replicas=1, rank=0), "shuffle": False, "num_workers": 1}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", [ordered, lambda: {"data": Flow(), "loader": {"shuffle": False}}], ids=["workers", "stream"])
 def test_a_run_is_born_from_what_lightning_has_resumed_at_the_very_batch(
     data: Callable[[], dict[str, Any]], tmp_path: Path, capfd: pytest.CaptureFixture[str]

@@ -46,7 +46,7 @@ def result(trainer):
     return str(trainer.lightning_module), [(name, value.tolist()) for name, value in trainer.lightning_module.state_dict().items()]
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_interrupted_in_every_epoch_and_restarted_after_the_end(tmp_path, case):
     net, callback = CASES[case]

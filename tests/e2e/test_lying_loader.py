@@ -87,6 +87,7 @@ def test_I8_a_loader_that_lies_once_is_found(tmp_path: Path, how: str, bend: str
     judge(tmp_path / "run", bend, [0, 1, 2, 3] if bend == "drop" else [0])
 
 
+@pytest.mark.long
 def test_I8_a_loader_that_lies_on_one_of_three_ranks_is_found(tmp_path: Path) -> None:
     script = tmp_path / "lie.py"
     script.write_text(SCRIPT)

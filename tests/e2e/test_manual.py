@@ -49,6 +49,7 @@ def test_the_readme_example_survives_a_kill_with_the_losses_of_the_plain_script(
     assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 2, 320)
 
 
+@pytest.mark.long
 def test_the_tutorial_ends_with_an_exact_certificate_and_usable_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = "docs/getting-started.md"
     (tmp_path / "examples").symlink_to(ROOT / "examples")

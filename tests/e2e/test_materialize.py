@@ -59,6 +59,7 @@ def calm(run: Path) -> str:
     return newest.root
 
 
+@pytest.mark.long
 def test_I13_a_step_between_two_checkpoints_is_made_again_in_the_bits_of_a_run_that_nobody_disturbed(run: Path, calm: str) -> None:
     """A worker is killed meanwhile. What the user's run has told and written stays as it is."""
     before = {path: path.read_bytes() for path in [*run.parent.glob("*"), *(run / "runs/main").rglob("*")] if path.is_file()}

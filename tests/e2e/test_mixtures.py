@@ -44,6 +44,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "run"
 
 
+@pytest.mark.long
 def test_I7_I13_a_mixture_goes_on_exactly_at_another_world_size(finished: Path, tmp_path: Path) -> None:
     train(tmp_path / "whole", STEPS, data=mixture(), units=4)
     certificate = unbroken.open(finished).certify(tmp_path / "whole")

@@ -129,6 +129,7 @@ def ring_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.long
 def test_I13_a_plain_loop_under_ddp_ends_in_the_same_bits_at_equal_world_size(ring_folder: Path) -> None:
     assert root_of(ring_folder / "hit") == root_of(ring_folder / "whole")
     certificate = unbroken.open(ring_folder / "hit").certify(ring_folder / "whole")
@@ -257,6 +258,7 @@ def test_B28_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loader
     assert (certificate.grade, certificate.generations) == ("exact", 2), certificate.problems
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_B31_a_loader_with_its_own_order_is_refused_at_another_world_size(loaders_folder: Path, kind: str) -> None:
     words = r"world_size: the run was created with 3, now it is 1\n.*continues only at world size 3.*unbroken\.Batches"

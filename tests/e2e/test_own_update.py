@@ -49,13 +49,14 @@ def require_exact(folder: Path, reference: Path) -> None:
     assert (certificate.grade, certificate.samples_exactly_once) == ("exact", True), certificate.problems
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ranks", [4, *(pytest.param(ranks, marks=pytest.mark.slow) for ranks in (3, 7))])
 def test_I13_I14_passes_weights_and_own_steps_have_one_root_at_every_world_size(tmp_path: Path, reference: Path, ranks: int) -> None:
     run_ranks([SCRIPT, str(tmp_path / "run"), str(STEPS)], ranks, ENVIRONMENT)
     require_exact(tmp_path / "run", reference)
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ranks", "first", "second"),
     [(3, "step.optimizer", "step.forward"), (4, "step.reduce", "step.optimizer"), (1, "step.optimizer", "step.applied")],

@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.rigs.ranks import run_ranks
 from tests.rigs.torture_runs import ROOT
 
 
+@pytest.mark.long
 def test_I13_stages_go_on_to_the_same_bits_where_the_model_is_cut_elsewhere(tmp_path: Path) -> None:
     printed = run_ranks([str(ROOT / "tests/rigs/pipelined.py"), str(tmp_path / "run")], 2, {"PYTHONPATH": str(ROOT)})
     ranks = [json.loads(text.splitlines()[-1]) for text in printed]

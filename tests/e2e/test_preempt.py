@@ -83,6 +83,7 @@ def test_B34_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path
     check_resume(struck, strike)
 
 
+@pytest.mark.long
 def test_B34_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> None:
     """The launcher sees the last one end when it sees the first: that is the wish to stop, too, and nothing is started again."""
     with launched(tmp_path, "os.kill(os.getpid(), signal.SIGTERM)\ntime.sleep(60)", "--nproc-per-node", "1") as job:

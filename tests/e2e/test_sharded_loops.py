@@ -78,6 +78,7 @@ def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits(run, tmp_path, loo
     assert not any("rebuilds its buckets" in text for text in certificate.differences)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("loop", "splits"),  # layout, ranks and batch size of each start
     [

@@ -14,6 +14,7 @@ from tests.rigs.tiny_run import commits, end_agent
 SCRIPT = ["-m", "tests.rigs.teacher_run"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("free_bytes", [(), pytest.param(("1000",), marks=pytest.mark.long)], ids=["memory", "disk"])
 def test_I13_a_frozen_tensor_that_changes_resumes_exactly(tmp_path: Path, free_bytes: tuple[str, ...]) -> None:
     run_ranks([*SCRIPT, str(tmp_path / "whole")], 1)

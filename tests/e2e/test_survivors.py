@@ -71,7 +71,7 @@ def train(tmp_path: Path, more: str, ranks: int = 3, *flags: str, **env: str) ->
     return job
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("victim", [0, 2])
 def test_one_rank_is_replaced_and_two_processes_stay(tmp_path: Path, victim: int) -> None:
     job = train(tmp_path, die(victim))

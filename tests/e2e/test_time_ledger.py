@@ -41,6 +41,7 @@ mark("ended")
 """
 
 
+@pytest.mark.long
 def test_the_ledger_agrees_with_a_stopwatch(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     began_s = time.monotonic()
