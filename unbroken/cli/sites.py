@@ -59,7 +59,10 @@ def replicate(
                 progress.begin("Waiting for the next checkpoint")
                 if lag != previous:
                     with display.hidden():
-                        print_json(lag) if as_json else console().print(_describe(lag))
+                        if as_json:
+                            print_json(lag)
+                        else:
+                            console().print(_describe(lag))
                 previous = lag
 
 

@@ -27,7 +27,7 @@ class Meter:
     """Holds the current stage."""
 
     def __init__(self, label: str) -> None:
-        self.stage = Stage(label)
+        self.stage = Stage(label, unit="bytes")
         self.lock = threading.Lock()
 
 
@@ -36,7 +36,7 @@ _meters: list[Meter] = []
 
 @contextmanager
 def watching(label: str) -> Iterator[Meter]:
-    """Collect this process's reports. `label` names the operation until it begins a stage."""
+    """Collect this process's reports. `label` names the operation until it begins a stage, and counts the bytes read and written."""
     _meters.append(Meter(label))
     try:
         yield _meters[-1]

@@ -31,6 +31,7 @@ def catch_up(sink: Sink, rows: Rows, held: int) -> int:
     committed = rows.committed()
     held = max(held, rows.base)
     missing = rows.after(held, committed) if committed > held else iter(())
+    progress.begin("Sending steps", max(0, committed - held))
     while batch := list(itertools.islice(missing, _BATCH_ROWS)):
         sink.write(batch)
         held = batch[-1].step

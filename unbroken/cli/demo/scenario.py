@@ -78,9 +78,9 @@ class Scenario:
 
     def _fail_node(self) -> None:
         job, node, generation = self._job, self._names[self._plan.failing_rank], self._generation()
+        began_s = unix_time(self._clock)
         self._add_spare(self._plan.flips, migrate=True)
         self._exporter.failing.add(node)
-        began_s = unix_time(self._clock)
         self._say("strike", f"A GPU of {node} reports more and more memory errors (a synthetic trace).")
         drain = job.until("a drain", lambda: next(iter(read_drains(job.directory).values()), None))
         after = self._await_generation(generation)
@@ -118,7 +118,8 @@ class Scenario:
         self._job.start(name, flags.split(), faults, settings)
 
     def _train(self) -> None:
-        target = self._job.step + STEPS_BETWEEN_FAULTS
+        """Wait until the job is some steps past the last fault."""
+        target = max(episode.step for episode in self.episodes) + STEPS_BETWEEN_FAULTS
         self._job.until(f"step {target}", lambda: self._job.step >= target)
 
     def _cut_power(self, at: str, nodes: list[str], rank: int) -> tuple[Struck, int]:
