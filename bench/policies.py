@@ -206,17 +206,19 @@ def pauses(options: argparse.Namespace, scratch: str) -> dict[str, Any]:
     """Measure fault-free steps in rounds of opposite order, and inject the kills in the last."""
     arms, dice, results = options.arms.split(","), random.Random(options.seed), dict[str, Any]()
     steps_s: dict[str, list[float]] = {arm: [] for arm in arms}
+    rates: dict[str, list[float]] = {arm: [] for arm in arms}
     for number, arm in enumerate([*reversed(arms), *arms][-options.rounds * len(arms) :]):
         with running(arm, options.replicas, options.samples, scratch) as job:
             first = len(job.marks())
             time.sleep(options.seconds)
-            steps_s[arm] += [b.at_s - a.at_s for a, b in pairwise(job.marks()[first:])]
+            steps_s[arm] += (measured_s := [b.at_s - a.at_s for a, b in pairwise(job.marks()[first:])])
+            rates[arm].append(1 / fmean(measured_s))
             if number < (options.rounds - 1) * len(arms):
                 continue
             inject(job, options.kills, dice)
         incidents = list(job.incidents())
         results[arm] = {"step_s": median(steps_s[arm]), **{key: median(one[key] for one in incidents) for key in incidents[0]}}
-        results[arm] |= {"incidents": incidents} | ({} if arm == "torchft" else survivor_facts(job))
+        results[arm] |= {"steps_per_s_by_round": rates[arm], "incidents": incidents} | ({} if arm == "torchft" else survivor_facts(job))
         print(arm, results[arm], file=sys.stderr, flush=True)
     return {"torchft_heartbeat_timeout_ms": HEARTBEAT_TIMEOUT_MS, **results}
 
@@ -240,6 +242,8 @@ def ettr(options: argparse.Namespace, scratch: str) -> dict[str, Any]:
             job.wait_until_whole(1)
         last = [mark for mark in job.marks() if mark.at_s <= first.at_s + options.seconds][-1]
         inputs = _inputs(arm, options.replicas, step_s, job.step_s(), calibration)
+        if arm == "barrier":  # the campaign begins some steps after a snapshot
+            inputs["unsaved_s"] = first.step % SNAPSHOT_STEPS * step_s
         results[arm] = {
             "ettr": (last.step - first.step) * step_s / (last.at_s - first.at_s),
             "predicted_ettr": _predict(arm, inputs, schedule_s, options.seconds),

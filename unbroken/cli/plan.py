@@ -61,10 +61,9 @@ def _print_plan(plan: Plan) -> None:
     out, strategies = console(), plan.strategies
     failures = "no failures" if plan.mtbf_s is None else f"one failure per {duration(plan.mtbf_s)}"
     out.print(f"Forecast for {plan.gpus:,} GPUs over {plan.days:g} days at {plan.price} per GPU-hour, with {failures}")
-    names = [one.name + "*" * one.model_only for one in strategies]
     planning.print_rows(
         [
-            ["", *names],
+            ["", *(one.name for one in strategies)],
             ["ETTR", *(f"{one.ettr:.2%}" for one in strategies)],
             ["interval", *(duration(one.interval_s) for one in strategies)],
             ["recovery", *(duration(one.recovery_s) for one in strategies)],
@@ -74,8 +73,7 @@ def _print_plan(plan: Plan) -> None:
             [f"cost {plan.price.currency}", *(str(Money(one.cost)) for one in strategies)],
         ]
     )
-    out.print("", *(f"{name}: {one.description}" for name, one in zip(names, strategies, strict=True)), sep="\n")
-    out.print("* Model only: unbroken cannot run this for a sharded model. " * any(one.model_only for one in strategies), end="")
+    out.print("", *(f"{one.name}: {one.description}" for one in strategies), sep="\n")
     out.print("Cost is that of lost time, spares and storage. async and shadow need unbroken.Run.\n")
     spares = f", with {plan.spares:,} spare node{'s' * (plan.spares != 1)} kept free in the cluster" if plan.spares else ""
     out.print(styled(f"Recommended: {plan.recommended}", "bold green", f"{spares}\n  {plan.command}"))

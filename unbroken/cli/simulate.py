@@ -125,13 +125,11 @@ def _print_trace(trace: TraceSummary) -> None:
 
 
 def _print_result(result: Simulation) -> None:
-    from unbroken.planner.summaries import policy_label
-
     out, (low, high) = console(), result.ci95
     interval = f" (95% interval {low:.2%} to {high:.2%}, {result.replications} replications)" if result.replications > 1 else ""
     out.print(styled(f"Simulated ETTR {result.ettr:.2%}", "bold", interval))
     out.print(f"{result.gpus:,} GPUs and {result.spares:,} spare nodes for {duration(result.wall_s)}: {result.failures:,.1f} failures")
-    out.print(f"Policy {policy_label([result])}, a snapshot every {duration(result.interval_s)}")
+    out.print(f"Policy {result.policy}, a snapshot every {duration(result.interval_s)}")
     lost = sorted(result.lost_s.items(), key=lambda item: -item[1])
     rows = [(cause, duration(seconds), f"{seconds / result.wall_s:.2%}") for cause, seconds in lost if seconds]
     planning.print_rows([("lost to", "time", "share"), *rows])

@@ -23,10 +23,7 @@ _REPLICATED_INTERVAL_S = 600.0
 
 
 class Policy(Struct, frozen=True, kw_only=True):
-    """A policy's times in one scenario. `restart_s` applies if no node is lost, `replace_s` otherwise.
-
-    `model_only`: unbroken cannot run it for this job, because shadows need replicas of one GPU. It is labelled and never recommended.
-    """
+    """A policy's times in one scenario. `restart_s` applies if no node is lost, `replace_s` otherwise."""
 
     name: str
     interval_s: float
@@ -34,7 +31,6 @@ class Policy(Struct, frozen=True, kw_only=True):
     restart_s: float
     replace_s: float
     restore_s: float
-    model_only: bool = False
 
     @property
     def continues(self) -> bool:
@@ -67,7 +63,6 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         restart_s=scenario.requeue_s if blocks else scenario.restart_s,
         replace_s=scenario.requeue_s if name in ("full", "incremental") else scenario.restart_s,
         restore_s=scenario.read_s if blocks else scenario.restore_s,
-        model_only=name == "shadow" and scenario.replicas < scenario.gpus,
     )
 
 

@@ -75,6 +75,7 @@ class Scenario:
     operator_s: float = _input(HOUR_S, 0, 1e7, "time until a job is resubmitted after the launcher has given up")
 
     interval_s: float = _input(0.0, 0, DAY_S, "training time between snapshots; 0 chooses the best")
+    unsaved_s: float = _input(0.0, 0, DAY_S, "training time since the last snapshot, if the simulation begins in a running job")
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")
     restore_s: float = _input(0.0, 0, 1e7, "restore from a peer's memory; a GPU's state at 50 GB/s")
     storage_bytes_per_s: float = _input(100e9, 1e3, 1e15, "storage bandwidth that all nodes share; at most 2 GB/s per node")

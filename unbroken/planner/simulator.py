@@ -30,7 +30,6 @@ class Simulation(Struct, frozen=True, kw_only=True):
 
     simulated: bool = True
     policy: str
-    model_only: bool
     gpus: int
     spares: int
     interval_s: float
@@ -76,7 +75,6 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
     causes = sorted({cause for job in jobs for cause in job.lost_s})
     return Simulation(
         policy=policy,
-        model_only=chosen.model_only,
         gpus=scenario.gpus,
         spares=spares,
         interval_s=chosen.interval_s,
@@ -94,14 +92,14 @@ class Job:
     """One replication. After `run`, `productive_s` and `lost_s` add up to the wall time."""
 
     def __init__(self, scenario: Scenario, policy: Policy, spares: int, rng: np.random.Generator) -> None:
-        self.productive_s = 0.0
+        self.productive_s = -scenario.unsaved_s  # earlier work is no gain, but a failure can lose it
         self.lost_s: dict[str, float] = defaultdict(float)
         self.failures = 0
         self._scenario, self._policy, self._rng = scenario, policy, rng
         self._free_nodes = spares  # negative while the job is short of nodes
         self._now_s = 0.0
-        self._running_s = 0.0  # since the last interruption; not yet booked
-        self._durable_s = 0.0  # productive time that is known to be in storage
+        self._running_s = scenario.unsaved_s  # since the last interruption; not yet booked
+        self._durable_s = self.productive_s  # productive time that is known to be in storage
         self._outage = {"startup": scenario.requeue_s}  # the remaining phases, in order
         self._healing: list[float] = []  # when each absent replica returns
         self._history: list[Failure] = []

@@ -35,7 +35,6 @@ class Strategy(Struct, frozen=True, kw_only=True):
 
     name: str
     description: str
-    model_only: bool
     ettr: float
     interval_s: float
     recovery_s: float
@@ -73,7 +72,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
     spares = spares_for(scenario)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
     strategies = [_forecast(scenario, policy_for(name, scenario), spares, price.amount) for name in names]
-    runnable = [one for one in strategies if not one.model_only and (one.name not in _NEED_SPARES or (scenario.nodes > 1 and spares))]
+    runnable = [one for one in strategies if one.name not in _NEED_SPARES or (scenario.nodes > 1 and spares)]
     best = min(runnable, key=lambda one: one.cost)
     return Plan(
         gpus=scenario.gpus,
@@ -127,7 +126,6 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
     return Strategy(
         name=policy.name,
         description=POLICIES[policy.name],
-        model_only=policy.model_only,
         ettr=ettr,
         interval_s=policy.interval_s,
         recovery_s=recovery_s,

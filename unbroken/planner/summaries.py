@@ -44,12 +44,7 @@ def cost_lines(cost: Cost) -> list[str]:
     return [*lines, f"Warning: {cost.warning}"] if cost.warning else lines
 
 
-def policy_label(results: Sequence[Simulation]) -> str:
-    """Return the name of the results' policy, marked if it cannot be run for one of their jobs."""
-    return results[0].policy + " (model only)" * any(result.model_only for result in results)
-
-
 def sweep_rows(name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]) -> Rows:
     """Tabulate the ETTR of each policy at each value of the input `name`."""
     body = [[value, *(f"{series[index].ettr:.1%}" for series in results.values())] for index, value in enumerate(values)]
-    return [[name, *map(policy_label, results.values())], *body]
+    return [[name, *results], *body]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from unbroken.planner.simulator import Simulation
-from unbroken.planner.summaries import policy_label, sweep_rows
+from unbroken.planner.summaries import sweep_rows
 from unbroken.web.charts import Axis, coordinates, legend, percent, plot
 from unbroken.web.markup import card, document, table, tag
 from unbroken.web.sections import curve_section, incident_section, ledger_tiles, tile, time_section
@@ -34,7 +34,7 @@ def sweep_page(name: str, values: Sequence[str], results: Mapping[str, Sequence[
     lines, marks, keys = [], [], []
     for index, series in enumerate(results.values()):
         colour = f"policy-{index}"
-        keys.append((colour, policy_label(series)))
+        keys.append((colour, series[0].policy))
         lines.append(tag("polyline", colour, points=coordinates(list(ticks), y.share([one.ettr for one in series]))))
         for x, one in zip(map(percent, ticks), series, strict=True):
             mean, low, high = map(percent, 1 - y.share([one.ettr, *one.ci95]))

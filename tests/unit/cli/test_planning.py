@@ -31,7 +31,6 @@ def ask(line: str, code: int = 0) -> Any:
 def test_the_recommended_command_line_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = ask("plan --params 70B --gpus 1,024 --set detect_s=1m --explain")
     (chosen,) = [one for one in plan["strategies"] if one["name"] == plan["recommended"]]
-    assert not chosen["model_only"]
     assert {("detect_s", 60, "given"), ("failure_rate", 6.5, "published")} <= {(i["name"], i["value"], i["source"]) for i in plan["inputs"]}
     variables, flags = plan["command"].replace("$MASTER_ADDR", "127.0.0.1").split(" unbroken run ")
     for variable in variables.split():

@@ -72,7 +72,13 @@ def test_one_failure_worked_out_by_hand() -> None:
     assert (unsharded.lost_s["recomputed"], unsharded.lost_s["restart"]) == (2 / 4, 24 + 24)  # the survivors keep their gradients
     shadow = replay("shadow", fault, spares=1, takeover_s=1, join_s=2)
     assert shadow.ettr == pytest.approx((0.75 * (DAY_S - 13) - 2.5) / DAY_S)  # half a step was in flight
-    assert shadow.model_only
+
+
+def test_work_from_before_the_start_can_be_lost_and_is_no_gain() -> None:
+    assert replay("barrier", unsaved_s=40).ettr == pytest.approx(1)
+    early, late = (replay("barrier", Fault(at_s, at_s, 0), unsaved_s=40) for at_s in (50, 70))
+    assert (early.lost_s["recomputed"], late.lost_s["recomputed"]) == (40 + 50, 10)  # the next snapshot is due after 60 s
+    assert early.productive_s == pytest.approx(DAY_S - 65 - 90)
 
 
 @pytest.mark.parametrize("policy", ["barrier", "async"])
