@@ -191,10 +191,10 @@ def running(arm: str, replicas: int, samples: int, scratch: str, **env: str) -> 
 
 def inject(job: Job, kills: int, dice: random.Random) -> None:
     """Kill a replica at random moments of a step, each time after the previous one is back."""
-    for _ in range(kills):
+    for number in range(kills):
         time.sleep(dice.uniform(0, job.step_s()))
         job.kill()
-        job.wait_until_whole(6)
+        job.wait_until_whole(5 + 2 * number)  # the launcher gives up if the same step keeps failing
 
 
 def survivor_facts(job: Job) -> dict[str, Any]:
