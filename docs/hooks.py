@@ -45,7 +45,7 @@ def command_options(group: TyperGroup, prefix: str) -> str:
     lines = []
     for name, command in group.commands.items():
         lines += ["", f"## {prefix} {name}", "", escape(command.help, quote=False), ""]
-        if described := [option for option in command.params if option.help]:
+        if described := [option for option in command.params if option.help and not option.hidden]:
             lines += ["| Option | Meaning |", "|---|---|"]
             lines += [f"| `{', '.join(option.opts)}` | {escape(option.help, quote=False)} |" for option in described]
         if isinstance(command, TyperGroup):
