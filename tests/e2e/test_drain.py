@@ -10,7 +10,7 @@ from tests.rigs.kubernetes import kubernetes_cluster
 from tests.rigs.migration import spared_job
 from tests.rigs.slurm import slurm_cluster
 from tests.rigs.tiny_run import train
-from tests.rigs.torture_runs import ROOT
+from tests.rigs.torture_runs import ROOT, wait_until
 from unbroken.cli.app import app
 from unbroken.cluster.health.schedulers import SERVICE_ACCOUNT
 
@@ -76,7 +76,7 @@ def test_slurm_shows_a_node_at_risk_as_drained_until_the_undo(tmp_path):
         node = slurm.show("node", "n2")
         assert node["State"] == "IDLE+DRAIN" and node["Reason"].startswith("unbroken: it is failing: too hot")
         slurm.run(sys.executable, "-m", "unbroken", "drain", run, "n2", "--undo")
-        assert slurm.show("node", "n2")["State"] == "IDLE"
+        wait_until(lambda: slurm.show("node", "n2")["State"] == "IDLE", 120, "n2 is idle")  # NOT_RESPONDING until its next ping
 
 
 def test_kubernetes_shows_a_node_at_risk_as_cordoned_until_the_undo(tmp_path):
