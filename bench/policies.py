@@ -39,6 +39,7 @@ from unbroken.planner.simulator import simulate
 HEARTBEAT_TIMEOUT_MS = 200
 VICTIM = 1
 SNAPSHOT_STEPS = 20
+VARIANTS = {"async_reweight": {"UNBROKEN_COMPENSATE": "reweight"}, "async_2_units": {"UNITS_PER_RANK": "2"}}
 
 COMMON = """
 import os, sys, time
@@ -61,7 +62,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 OURS = """
 import unbroken
 data = unbroken.Batches(dataset, global_batch=samples * ranks)
-run = unbroken.Run(f"{folder}/run", model=model, optimizer=optimizer, data=data, units=ranks)
+run = unbroken.Run(f"{folder}/run", model=model, optimizer=optimizer, data=data, units=ranks * int(os.environ.get("UNITS_PER_RANK", 1)))
 for batch in run:
     for micro in batch:
         micro.backward(model(micro.x, micro.y))
@@ -107,7 +108,7 @@ class Mark(NamedTuple):
 
 
 class Job:
-    """One arm. `arm` is "torchft" or a policy."""
+    """One arm. `arm` is "torchft", a policy or one of `VARIANTS`."""
 
     def __init__(self, arm: str, replicas: int, samples: int, folder: Path, env: dict[str, str]) -> None:
         self.arm, self.replicas, self.folder = arm, replicas, folder
@@ -121,7 +122,8 @@ class Job:
 
     def start(self) -> None:
         if self.arm != "torchft":
-            self._spawn(["-m", "unbroken", "run", "--nproc-per-node", str(self.replicas), "--policy", self.arm, *self._script])
+            flags = ["--nproc-per-node", str(self.replicas), "--policy", self.arm.partition("_")[0]]
+            self._spawn(["-m", "unbroken", "run", *flags, *self._script], **VARIANTS.get(self.arm, {}))
             return
         with socket.create_server(("127.0.0.1", 0)) as probe:
             address = f"127.0.0.1:{probe.getsockname()[1]}"
