@@ -105,7 +105,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
     if around.server is not None:
         around.server.open()
     agent = _make_agent(command, around, vote)
-    health = command.health and supervise_health(command.health, command.config, agent, launch_file)
+    health = supervise_health(command.health, command.config, agent, launch_file) if command.health else None
     dashboard = command.dashboard and DashboardSupervisor(command.dashboard, launch_file, command.log_dir)
     result: RunResult | None = None
     try:
