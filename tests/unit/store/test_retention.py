@@ -159,7 +159,7 @@ def test_I2_whatever_the_rules_the_newest_and_the_milestones_stay(seed: int) -> 
     ("name", "value", "remedy"),
     [
         *[("keep", value, "give a whole number of at least 1") for value in (0, -1, 1.5, True, "3")],
-        *[("keep_every", value, "such as") for value in ("0 steps", "-3 steps", "1h", "often", 5, "", "1000")],
+        *[("keep_every", value, "such as") for value in ("0 steps", "-3 steps", "1h", "often", 0, "", "10.5")],
         *[("keep_hours", value, "whole number") for value in (0, -1, "24h", 1.5, True)],
         ("keep_hours", 10**9, "at most"),
         *[("keep_best", value, "name of a logged metric") for value in ("", " ", 3, "max", "max 3", "val_loss max 0", "val_loss 0")],
