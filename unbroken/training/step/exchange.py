@@ -24,6 +24,7 @@ from torch.distributed import distributed_c10d as c10d
 from torch.distributed.rendezvous import rendezvous
 
 from unbroken.cluster.replacement_setup import LAZY_GLOO
+from unbroken.core.hosts import node_timeout_s
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.ports import environment, failpoint, temporary_environment
 from unbroken.training.step.connection import Connection, MonitoredConnection, new_group
@@ -32,7 +33,6 @@ from unbroken.training.step.rounds import launch_round
 DIRECT_RANKS = 16
 """Up to this many CPU ranks use point-to-point sends. Gloo's all-gather makes two extra copies and takes 5 times the CPU time."""
 
-SEND_GRACE_S = 5.0
 SLOWEST_BYTES_PER_S = 1e6
 
 _times_named: Counter[str] = Counter()
@@ -46,7 +46,8 @@ class ExchangeFailed(RuntimeError):
 class _AwaitedSend(NamedTuple):
     """A send to a peer whose own data has arrived. That peer has therefore posted its receive, and only the transfer remains.
 
-    Gloo never completes or fails a send if the peer disconnects at the moment of the write, so this wait needs a short timeout.
+    Gloo never completes or fails a send if the peer disconnects at the moment of the write, so this wait has a timeout of its own.
+    It includes the node timeout, because a shorter network outage must not fail a step.
     """
 
     work: Any
@@ -253,7 +254,7 @@ class Exchange:
     ) -> list[Any]:
         peers = [(self.rank + distance) % self.world_size for distance in range(1, self.world_size)]
         works = [group.recv([targets[peer]], peer, tag) for peer in reversed(peers) if targets[peer].numel()]
-        limit_s = min(self.timeout_s, SEND_GRACE_S + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S)
+        limit_s = min(self.timeout_s, node_timeout_s() + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S)
         for peer in (peer for peer in peers if sources[peer].numel()):
             work = group.send([sources[peer]], peer, tag)
             works.append(_AwaitedSend(work, limit_s) if targets[peer].numel() else work)

@@ -73,7 +73,8 @@ def test_I11_a_send_that_gloo_has_forgotten_fails_soon(monkeypatch: pytest.Monke
     group = SimpleNamespace(recv=lambda *_: SimpleNamespace(wait=lambda: None), send=lambda *_: SimpleNamespace(wait=forgotten))
     exchange = Exchange.among(torch.device("cpu"), 600, None, 0, 2)
     monkeypatch.setattr(exchange._connection, "groups", [group])
-    with pytest.raises(ExchangeFailed, match="after 9 s"):
+    monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", "20")
+    with pytest.raises(ExchangeFailed, match="after 24 s"):
         exchange.gather(torch.zeros(1_000_000))
 
 
