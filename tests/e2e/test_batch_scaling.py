@@ -30,7 +30,7 @@ if os.environ["RANK"] == "0":
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("rule", "power"), [("sqrt", 0.5), pytest.param("linear", 1, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("rule", "power"), [("sqrt", 0.5), ("linear", 1)])
 def test_the_batch_and_the_learning_rate_follow_the_ranks(tmp_path: Path, rule: str, power: float) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     for ranks, until in (("2", "2"), ("3", "4"), ("1", "99")):

@@ -15,7 +15,7 @@ SCRIPT = ["-m", "tests.rigs.teacher_run"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("free_bytes", [(), pytest.param(("1000",), marks=pytest.mark.long)], ids=["memory", "disk"])
+@pytest.mark.parametrize("free_bytes", [(), ("1000",)], ids=["memory", "disk"])
 def test_I13_a_frozen_tensor_that_changes_resumes_exactly(tmp_path: Path, free_bytes: tuple[str, ...]) -> None:
     run_ranks([*SCRIPT, str(tmp_path / "whole")], 1)
     kill = {"at": "capture.copied", "step": 4, "rank": 1, "generation": 0, "action": "kill"}

@@ -54,8 +54,6 @@ def command(  # noqa: PLR0917  (typer reads the signature)
             return
         from unbroken.checkpoint.archive import open as open_run
 
-        if keep_every is not None and keep_every.isdecimal():
-            keep_every += " steps"
         with showing_progress("Pruning", as_json):
             made = open_run(directory, lineage).prune(
                 keep=keep, keep_every=keep_every, keep_hours=keep_hours, keep_best=keep_best, dry_run=dry_run

@@ -42,7 +42,7 @@ def test_json_has_the_fixed_fields_and_the_dry_run_tells_the_same(tier: DiskTier
     assert {key: type(value) for key, value in foreseen.items()} == wanted
     assert [(one["step"], one["reasons"]) for one in foreseen["goes"]] == [(2, ["no rule keeps it"])]
     assert steps(tier) == [1, 2, 3, 4]
-    made = json_of("prune", tier.root, "--keep", "1", "--keep-every", "3 steps")
+    made = json_of("prune", tier.root, "--keep", "1", "--keep-every", "3")
     assert made == foreseen | {"dry_run": False}
     assert steps(tier) == [1, 3, 4]
 

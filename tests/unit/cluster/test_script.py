@@ -162,7 +162,7 @@ class Slow:
 
 slow, log, packed = Slow(), open("log", "w"), gzip.open("log.gz", "wt")
 packed.write("packed")
-threading.Thread(target=lambda: (time.sleep(0.05), log.write("thread "))).start()
+threading.Thread(target=lambda: (time.sleep(0.05), log.write("thread "))).start()  # still running when the exit begins
 atexit.register(log.write, "handler")
 StopRequest(None).exit(print, 7)
 """

@@ -60,7 +60,7 @@ def test_routes_keep_the_callers_choice_unless_it_is_degraded(tmp_path):
     assert Routes.load(str(tmp_path), "main", 0).address(8, "default") == "default"
 
 
-def test_the_link_that_carries_the_copies_gets_every_third_probe(monkeypatch):
+def test_the_link_that_carries_the_copies_gets_every_other_probe(monkeypatch):
     ports = []
     monkeypatch.setattr("unbroken.health.network.prober.measure", lambda address, port, secret: ports.append(port) or PROBES["."])
     with contextlib.closing(Prober("127.0.0.1", 0)) as prober:

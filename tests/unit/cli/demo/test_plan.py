@@ -54,6 +54,7 @@ def test_a_node_does_not_see_the_users_settings_and_its_failure_is_reported(tmp_
 
 
 def test_killing_a_node_ends_its_detached_processes_and_spares_other_nodes(tmp_path, monkeypatch):
+    # Both processes sleep until the test kills them.
     detach = "import os, time\nif not os.fork():\n os.setsid(); os.fork() and os._exit(0); print(os.getpid(), flush=True)\ntime.sleep(600)"
     monkeypatch.setattr(jobs, "_DIE_WITH_DEMO", detach)
     with jobs.Job(tmp_path / "run", [], print) as job:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from html.parser import HTMLParser
 
 import pytest
@@ -162,6 +163,7 @@ def test_every_strike_phase_and_claim_is_on_the_page() -> None:
         assert words.count(name.replace("_", " ")) >= 2, "in the table and in its legend"
     assert page.count("<polyline") == 1 + 1 + 2, "the reference, the run, and two stretches done again"
     assert page[page.index('id="loss"') : page.index('id="faults"')].count('class="marker ') == len(EPISODES)
+    assert not re.search(r"\b(nan|inf)\b", page)
 
 
 def test_a_failed_proof_is_the_first_thing_said() -> None:
