@@ -51,6 +51,12 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """See rigs/warm_main.py."""
+    os.environ["SKIP_TEARDOWN"] = "0" if item.get_closest_marker("long") or item.get_closest_marker("slow") else "1"
+
+
 @pytest.fixture(scope="session", autouse=True)
 def warm_agents() -> Iterator[None]:
     from tests.rigs.warm_agents import agent_starter

@@ -46,8 +46,9 @@ def check(*args):
     return result.exit_code, json.loads(result.stdout)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
-    ("expression", "code", "verdict"), [("step", 0, "exact"), ("counter", 1, "lost-state"), ("os.getpid() / 1e6", 1, "nondeterministic")]
+    ("expression", "code", "verdict"), [("counter", 1, "lost-state"), ("step", 0, "exact"), ("os.getpid() / 1e6", 1, "nondeterministic")]
 )
 def test_the_verdict_and_that_nothing_real_is_written(tmp_path, expression, code, verdict):
     (tmp_path / "train.py").write_text(SCRIPT.replace("EXPRESSION", expression))

@@ -89,6 +89,7 @@ def test_B36_b_the_budget_belongs_to_the_job_not_to_a_rank(tmp_path: Path) -> No
         assert {mark["attempt"] for mark in job.marks()} == {0, 1, 2, 3}
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("preload", ["", "json"], ids=["cold", "warm"])
 def test_B36_d_a_grandchild_that_ignores_sigterm_is_gone_before_the_next_attempt(tmp_path: Path, preload: str) -> None:
     """One in the worker's session, one in a session of its own, one that is another program in a session of its own."""
@@ -466,6 +467,7 @@ def test_the_rig_notices_what_does_not_happen() -> None:
         wait_until(lambda: False, "nothing", 0.05)
 
 
+@pytest.mark.long
 def test_workers_come_out_of_a_warm_server_which_a_restart_uses_again(tmp_path: Path) -> None:
     """A module that must not be there is named once; a server that is killed is done without."""
     (tmp_path / "spoiler.py").write_text("import threading, time\nthreading.Thread(target=time.sleep, args=(600,), daemon=True).start()\n")
@@ -496,6 +498,7 @@ if ATTEMPT < 2:
         assert job.stderr.count("the warm fork server is gone") == 1
 
 
+@pytest.mark.long
 def test_the_log_directory_of_a_script_without_a_run_has_a_report(tmp_path: Path) -> None:
     script = "if (ATTEMPT, RANK) == (0, 1): os.kill(os.getpid(), signal.SIGKILL)"
     with launched(tmp_path, script, *THREE, "--log-dir", str(tmp_path / "logs")) as job:

@@ -137,6 +137,7 @@ def test_I13_a_plain_loop_under_ddp_ends_in_the_same_bits_at_equal_world_size(ri
     assert any("reduce='ring'" in text for text in certificate.differences), "the smaller claim is stated"
 
 
+@pytest.mark.long
 def test_a_plain_loop_under_ddp_is_refused_at_another_world_size(ring_folder: Path) -> None:
     with pytest.raises(unbroken.LayoutMismatch, match=r"world size: 3 at the checkpoint, now 1 \(reduce='ring' keeps it\)") as caught:
         ring(ring_folder / "hit", Deep())
@@ -144,6 +145,7 @@ def test_a_plain_loop_under_ddp_is_refused_at_another_world_size(ring_folder: Pa
 
 
 @pytest.mark.parametrize("rank", range(RANKS))
+@pytest.mark.long
 def test_ddp_whose_buckets_move_is_refused_with_the_line_to_write(ring_folder: Path, rank: int) -> None:
     refusals = json.loads((ring_folder / f"refusals{rank}.json").read_text())
     assert "DDP rebuilds its buckets; wrap it as DDP(model, find_unused_parameters=True)" in refusals["loose"]
@@ -151,6 +153,7 @@ def test_ddp_whose_buckets_move_is_refused_with_the_line_to_write(ring_folder: P
     assert "units=4 cannot be shared out equally to 3 ranks" in refusals["uneven"] and "use units=6" in refusals["uneven"]
 
 
+@pytest.mark.long
 def test_I14_ddp_under_the_default_reduction_is_only_a_wrapper(ring_folder: Path, tmp_path: Path) -> None:
     """Three ranks with DDP, then one without: names and bits are those of a plain model."""
     train(tmp_path / "whole", STEPS, units=4)
@@ -267,6 +270,7 @@ def test_B31_a_loader_with_its_own_order_is_refused_at_another_world_size(loader
     assert caught.value.exit_code == 4
 
 
+@pytest.mark.long
 def test_I7_an_order_of_ours_with_keyed_augmentation_is_exact_at_any_world_size(loaders_folder: Path, tmp_path: Path) -> None:
     """Three ranks to step 3, then one; against three ranks in one go, and against one rank in one go."""
     train(tmp_path / "alone", STEPS, data=loader("keyed"), units=RANKS)
@@ -285,6 +289,7 @@ def test_augmentation_that_is_not_keyed_is_graded_by_its_order_only(tmp_path: Pa
     assert options_of(tmp_path / "run")["grade"] == "order-only"
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_B31_the_same_in_one_process(tmp_path: Path, kind: str) -> None:
     whole = train(tmp_path / "whole", STEPS, data=loader(kind))

@@ -82,7 +82,7 @@ def decoded(codec: int, stored: bytes, size: int, base: bytes) -> bytes:
     for _ in range(width):
         mode, length = struct.unpack_from("<BI", stored, at)
         part = stored[at + 5 : at + 5 + length]
-        planes.append({0: part, 1: zstandard.decompress(part) if mode == 1 else b"", 2: part * (size // width)}[mode])
+        planes.append(zstandard.decompress(part) if mode == 1 else part * {0: 1, 2: size // width}[mode])
         at += 5 + length
     numbers = [int.from_bytes(bytes(number), "little") for number in zip(*planes, strict=True)]
     old = [int.from_bytes(base[i : i + width], "little") for i in range(0, size // width * width, width)]

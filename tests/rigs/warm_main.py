@@ -2,6 +2,9 @@
 
 A launcher would start a new interpreter as its fork server and import torch there. This process has imported torch already, so it forks
 that server from itself. Everything else in the launcher and the server is the product's code.
+
+Python takes 0.4 s to unload torch, longer than most of these processes work. With SKIP_TEARDOWN=1, they and the workers forked from them
+exit without that. conftest.py sets it for the quick tests, so the long ones still see a crash during shutdown.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from types import ModuleType
 
 from unbroken.cluster import forkserver, script
 from unbroken.cluster.forked import ForkedProcess, ForkServer
+from unbroken.cluster.restarting import exit_without_teardown
 from unbroken.core.preload import ONE_THREAD
 
 
@@ -64,4 +68,10 @@ def main(cwd: str, command: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2:])
+    skips_teardown = os.environ.get("SKIP_TEARDOWN") == "1"
+    try:
+        sys.exit(main(sys.argv[1], sys.argv[2:]))
+    except SystemExit as end:
+        if skips_teardown and isinstance(end.code or 0, int):
+            exit_without_teardown(end.code or 0)
+        raise

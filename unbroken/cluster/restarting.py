@@ -37,8 +37,8 @@ def restart_reason() -> str:
     return ""
 
 
-def exit_without_teardown() -> NoReturn:
-    """Join threads, run exit handlers and close files, then exit with code 0.
+def exit_without_teardown(code: int = 0) -> NoReturn:
+    """Join threads, run exit handlers and close files, then exit.
 
     This skips the destruction of modules and native libraries, which is slow once torch is imported.
     """
@@ -56,7 +56,7 @@ def exit_without_teardown() -> NoReturn:
             if file.writable():
                 file.close()
     ctypes.CDLL(None).fflush(None)
-    os._exit(0)
+    os._exit(code)
 
 
 def _layer(file: object) -> int:

@@ -15,6 +15,7 @@ import torch
 
 import unbroken
 from tests.rigs.tiny_run import Tiny, open_run, train
+from tests.rigs.warm import run_python
 from unbroken.agent.channel import connect
 from unbroken.core.errors import Fenced, LayoutMismatch, NoCheckpoint, Refused
 from unbroken.core.messages import Hello
@@ -213,9 +214,7 @@ def said(job: subprocess.Popen[str], num: int) -> bool:
 
 
 def cli(*args: str | Path, code: int = 0) -> Any:
-    done = subprocess.run(
-        [sys.executable, "-m", "unbroken", *map(str, args), "--json"], capture_output=True, text=True, timeout=60, check=False
-    )
+    done = run_python("-m", "unbroken", *args, "--json")
     assert done.returncode == code, done.stdout + done.stderr
     return json.loads(done.stdout)
 

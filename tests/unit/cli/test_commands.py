@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.rigs.synthetic_run import interrupted, uninterrupted
+from tests.rigs.warm import CHECKOUT, run_python
 from unbroken.core.os import boot_id, hostname
 from unbroken.core.records import Writer
 from unbroken.store.logs.lease import WriterLease
@@ -21,9 +22,7 @@ READING = ("ls", "show", "logs", "verify", "certify")
 
 
 def unbroken(*args: str | Path, code: int = 0, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "unbroken", *map(str, args)]
-    env = {**os.environ, "COLUMNS": "200"}
-    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    done = run_python("-m", "unbroken", *args, env={"COLUMNS": "200"}, cwd=cwd or CHECKOUT)
     assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
     return done
 
