@@ -1,7 +1,8 @@
 """Run a program as `python program args` would, and exit when the launcher does.
 
 The program sees the same `sys.argv`, `sys.path[0]` and `__main__`, and its tracebacks show only its own frames. An uncaught exception is
-also written to TORCHELASTIC_ERROR_FILE for the launcher.
+also written to TORCHELASTIC_ERROR_FILE for the launcher. A rank that has only lost a peer prints one line, and its traceback is in
+that file.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from unbroken.cluster.restarting import Restarting, exit_without_teardown
-from unbroken.core.errors import UnbrokenError
+from unbroken.core.errors import StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 
@@ -107,6 +108,8 @@ def _report(error: BaseException) -> None:
     """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
     frames = _programs_frames(error.__traceback__)
     _write_error_file(error, frames)
+    if isinstance(error, StepLost) and error.__cause__ is not None:  # every survivor has it, and its text includes the cause
+        error.__cause__, frames = None, None
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
     sys.excepthook(type(error), error, frames)
 

@@ -88,6 +88,13 @@ def test_an_uncaught_exception_is_left_for_the_launcher(tmp_path: Path) -> None:
     assert os.listdir(tmp_path).count("error.json.part") == 0
 
 
+def test_a_rank_that_has_lost_a_peer_prints_one_line_and_files_the_traceback(tmp_path: Path) -> None:
+    (tmp_path / "p.py").write_text("import unbroken\ntry:\n    1 / 0\nexcept Exception as e:\n    raise unbroken.StepLost('gone') from e\n")
+    done = worker(tmp_path, "p.py", TORCHELASTIC_ERROR_FILE=str(tmp_path / "error.json"))
+    assert (done.returncode, done.stderr) == (1, "unbroken.core.errors.StepLost: gone\n")
+    assert "1 / 0" in json.loads((tmp_path / "error.json").read_text())["message"]["extraInfo"]["py_callstack"]
+
+
 def test_notes_stand_below_the_message_and_a_syntax_error_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "p.py").write_text("e = ValueError('boom')\ne.add_note('while loading sample 3')\nraise e\n")
     (tmp_path / "q.py").write_text("def f(:\n")
