@@ -46,7 +46,8 @@ def test_flips_on_three_ranks_are_named_and_undone(tmp_path, reference):
         flip(13, 1, "weights", at="step.forward"),
         flip(STEPS, 1, "optimizer"),
     ]
-    finish(tmp_path / "run", 3, faults, verify="100%")
+    output = finish(tmp_path / "run", 3, faults, verify="100%")
+    assert "SaveWarning" not in output and " cpu), by majority" in output
     assert found(tmp_path / "run", reference) == [
         (3, "state", (0,), "majority"),
         (5, "state", (2,), "majority"),

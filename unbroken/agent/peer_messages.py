@@ -78,6 +78,7 @@ class Report(Struct, frozen=True, kw_only=True):
         altered: A warning that the previous snapshot changed in memory after its commit.
         error: Why the task failed.
         is_poisoned: `error` names pieces with non-finite values.
+        is_diverged: `error` names pieces whose replicas differ.
     """
 
     holdings: Holdings | None = None
@@ -86,6 +87,7 @@ class Report(Struct, frozen=True, kw_only=True):
     altered: str = ""
     error: str = ""
     is_poisoned: bool = False
+    is_diverged: bool = False
 
 
 class Done(Struct, frozen=True, tag="done"):

@@ -55,6 +55,10 @@ class PersistJob:
     followers: ReceiptBox = field(default_factory=ReceiptBox)
 
 
+class DivergedOnNode(SaveFailed):
+    """The replicas within another node differ."""
+
+
 class Poisoned(CheckFailed):
     """A snapshot holds NaN or infinities where there must be none."""
 
@@ -69,6 +73,7 @@ class Outcome:
     error: str = ""
     is_poisoned: bool = False
     is_fenced: bool = False
+    is_diverged: bool = False
 
 
 class Persister:
@@ -139,6 +144,7 @@ class Persister:
                 error=text,
                 is_poisoned=is_poisoned,
                 is_fenced=isinstance(error, Fenced) and self._folder.is_taken_over,
+                is_diverged=isinstance(error, (Diverged, DivergedOnNode)),
             )
         return Outcome(job.cut, self._folder.clock.monotonic() - start_s, state_root=state_root)
 
@@ -210,7 +216,8 @@ def _ask_all(job: PersistJob, request: Prepare | Write, writer: NodeWriter, comm
     if poisoned := [report.error for report in errors if report.is_poisoned]:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {poisoned[0]}")
     if errors:
-        raise SaveFailed(first_few([report.error for report in errors], 3))
+        kind = DivergedOnNode if all(report.is_diverged for report in errors) else SaveFailed
+        raise kind(first_few([report.error for report in errors], 3))
     return [reports[node] for node in range(len(parts))]
 
 

@@ -14,7 +14,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from unbroken.agent.memory_source import Key, MemorySource, first_few, shard_map
+from unbroken.agent.memory_source import Diverged, Key, MemorySource, first_few, shard_map
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import Done, Prepare, Report, Task
 from unbroken.checkpoint.node_state import NodeState
@@ -58,7 +58,7 @@ def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     except Exception as error:  # noqa: BLE001
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
-        return Report(error=f"node {task.node} ({hostname()}): {describe(error)}")
+        return Report(error=f"node {task.node} ({hostname()}): {describe(error)}", is_diverged=isinstance(error, Diverged))
 
 
 def node_state(source: MemorySource) -> NodeState:

@@ -219,8 +219,8 @@ class SnapshotRegistry:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
                 self.table.drop(outcome.cut)
-            poisoned, fenced = outcome.is_poisoned, outcome.is_fenced
-            self._tell(Failed(step=step, generation=generation, milestone=milestone, text=outcome.error, poisoned=poisoned, fenced=fenced))
+            causes = {"poisoned": outcome.is_poisoned, "fenced": outcome.is_fenced, "diverged": outcome.is_diverged}
+            self._tell(Failed(step=step, generation=generation, milestone=milestone, text=outcome.error, **causes))
         self.settle()
 
     def facts(self) -> dict[str, Any]:

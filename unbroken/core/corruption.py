@@ -38,7 +38,8 @@ class Corruption(Struct, frozen=True, kw_only=True):
     persistent: bool = False
 
     def __str__(self) -> str:
-        named = ", ".join(f"rank {rank} ({device})" for rank, device in zip(self.ranks, self.devices, strict=False))
+        pairs = zip(self.ranks, self.devices, strict=False)
+        named = ", ".join(f"rank {rank} ({device.removesuffix(f' of rank {rank}')})" for rank, device in pairs)
         fault = f"{'persistent fault' if self.persistent else 'fault'} on {named}, by {self.evidence}" if named else "rank not identified"
         return f"silent data corruption at step {self.step}: {self.reason}; {fault}"
 

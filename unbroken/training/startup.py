@@ -134,6 +134,7 @@ class Startup:
             lineage=self.config.lineage,
             rules=rules_of(self.config),
             can_stay=self.can_stay,
+            compares_replicas=self.exchange.world_size > 1 and self.config.verify is not None,
             resident=resident,
         )
         if self.config.lineage != MAIN_LINEAGE:

@@ -106,7 +106,9 @@ def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     job.train(1)
     job.ranks[2].state["/b"] = b"x"
     job.snapshot()
-    assert all("diverged" in (text := rank.expect(m.Failed).text) and "/b (ranks 2)" in text for rank in job.ranks)
+    assert all(
+        (failed := rank.expect(m.Failed)).diverged and "diverged" in failed.text and "/b (ranks 2)" in failed.text for rank in job.ranks
+    )
 
 
 def test_each_port_drops_bad_clients_and_saves_continue(job):

@@ -117,6 +117,7 @@ class AgentClient:
         lost: Why the agent is unavailable, or None.
         is_silent: The agent is connected but does not answer.
         is_aloud: This rank logs long waits.
+        compares_replicas: The ranks compare their snapshots themselves, and roll back if they differ.
     """
 
     def __init__(self, channel: Channel, clock: Clock) -> None:
@@ -131,6 +132,7 @@ class AgentClient:
         self.lost: str | None = None
         self.is_silent = False
         self.is_aloud = False
+        self.compares_replicas = False
         self.agent_id = ""
         self.before_close: Callable[[], object] = lambda: None
         self.fenced = ""
@@ -330,6 +332,8 @@ class AgentClient:
                 if not self.poison or message.step < self.poisoned_step:
                     self.poison, self.poisoned_step = message.text, message.step
                 return
+            if message.diverged and self.compares_replicas and sum(one.diverged for one in self.failures) == 1:
+                return  # likewise. A second one shows that no rollback has followed
             warnings.warn(f"checkpoint of step {message.step} not saved, training continues: {message.text}", SaveWarning, stacklevel=4)
         elif isinstance(message, Note):
             self._wants_snapshot |= bool(message.facts.get("snapshot"))

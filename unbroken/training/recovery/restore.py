@@ -97,6 +97,7 @@ class Restorer:
     rules: Rules = field(default_factory=Rules)
     from_copy: bool = True
     can_stay: Callable[[], bool] = bool
+    compares_replicas: bool = False
     resident: Resident | None = None
     counters: Counters = field(default_factory=Counters)
     differences: tuple[str, ...] = ()
@@ -120,7 +121,9 @@ class Restorer:
     def connect(self) -> AgentClient:
         """Find the job's nodes, and connect to this node's agent."""
         self.nodes.discover()
-        return self.nodes.connect(self.nodes.hello(stays=self.can_stay()))
+        link = self.nodes.connect(self.nodes.hello(stays=self.can_stay()))
+        link.compares_replicas = self.compares_replicas
+        return link
 
     def plan(self, link: AgentClient, at_most: int | None = None, *, from_followers: bool = True) -> Plan:
         """Ask the agent, from rank 0, for a restore plan at step `at_most` or earlier. All ranks get the plan or its error."""

@@ -52,6 +52,18 @@ def test_an_answer_is_found_behind_the_news_which_are_kept(ends: tuple[AgentClie
         os.close(one)
 
 
+@pytest.mark.parametrize(("compares", "warned"), [(True, [5]), (False, [4, 5])])
+def test_diverged_replicas_are_left_to_the_rollback_once(ends: tuple[AgentClient, Channel], compares: bool, warned: list[int]) -> None:
+    link, peer = ends
+    link.compares_replicas = compares
+    for step in (4, 5):
+        peer.send(Failed(step=step, generation=0, text="replicas differ", diverged=True))
+    with pytest.warns(SaveWarning) as caught:
+        link.poll()
+    assert [int(str(one.message).split()[3]) for one in caught] == warned
+    assert [one.step for one in link.failures] == [4, 5]
+
+
 def test_I11_an_answer_that_does_not_come_is_a_timeout_whatever_else_arrives(ends: tuple[AgentClient, Channel]) -> None:
     link, peer = ends
     peer.send(committed(1))
