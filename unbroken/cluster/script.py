@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import runpy
 import sys
 import traceback
@@ -24,6 +25,7 @@ from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 
 USAGE = "usage: python -m unbroken.cluster.worker [-m | --exec] program [args]"
+_PEER_GONE = re.compile(r"gloo/transport/.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
 
 
 def main(argv: list[str]) -> NoReturn:
@@ -108,10 +110,17 @@ def _report(error: BaseException) -> None:
     """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
     frames = _programs_frames(error.__traceback__)
     _write_error_file(error, frames)
-    if isinstance(error, StepLost) and error.__cause__ is not None:  # every survivor has it, and its text includes the cause
+    if _is_consequence(error):
         error.__cause__, frames = None, None
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
     sys.excepthook(type(error), error, frames)
+
+
+def _is_consequence(error: BaseException) -> bool:
+    """Return True for an error that every survivor of a failure has, and whose text says all."""
+    if isinstance(error, StepLost):
+        return error.__cause__ is not None
+    return isinstance(error, RuntimeError) and bool(_PEER_GONE.search(str(error)))
 
 
 def warm_file() -> str:

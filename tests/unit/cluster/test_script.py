@@ -88,10 +88,17 @@ def test_an_uncaught_exception_is_left_for_the_launcher(tmp_path: Path) -> None:
     assert os.listdir(tmp_path).count("error.json.part") == 0
 
 
-def test_a_rank_that_has_lost_a_peer_prints_one_line_and_files_the_traceback(tmp_path: Path) -> None:
-    (tmp_path / "p.py").write_text("import unbroken\ntry:\n    1 / 0\nexcept Exception as e:\n    raise unbroken.StepLost('gone') from e\n")
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("unbroken.core.errors.StepLost", "rank 1 is gone"),
+        ("RuntimeError", "[third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:37563: Connection reset by peer."),
+    ],
+)
+def test_a_rank_that_has_lost_a_peer_prints_one_line_and_files_the_traceback(tmp_path: Path, kind: str, text: str) -> None:
+    (tmp_path / "p.py").write_text(f"import unbroken\ntry:\n    1 / 0\nexcept Exception as e:\n    raise {kind}({text!r}) from e\n")
     done = worker(tmp_path, "p.py", TORCHELASTIC_ERROR_FILE=str(tmp_path / "error.json"))
-    assert (done.returncode, done.stderr) == (1, "unbroken.core.errors.StepLost: gone\n")
+    assert (done.returncode, done.stderr) == (1, f"{kind}: {text}\n")
     assert "1 / 0" in json.loads((tmp_path / "error.json").read_text())["message"]["extraInfo"]["py_callstack"]
 
 
