@@ -52,7 +52,7 @@ class TimedRun:
             BeginRecord(generation=opened.number, base_step=base, source="", loaded_root="", world_size=self.ranks, time_s=self.monotonic())
         )
 
-    def start(self, base: int = 0, *, after_s: float = 0, killed: bool = False, uptime_s: float = 5000) -> None:
+    def start(self, base: int = 0, *, after_s: float = 0, killed: bool = False, uptime_s: float = 5000, **facts: Any) -> None:
         """Start processes. `killed`: the launcher has just seen a death. Another `uptime_s` is another host."""
         self._uptime_s = uptime_s
         self.now_s += after_s + 5
@@ -65,6 +65,7 @@ class TimedRun:
             {"process": ready_s - 5, "rendezvous": ready_s - 2, "align": ready_s},
             attempt=int(killed),
             total_steps=self.total_steps,
+            **facts,
         )
 
     def train(self, steps: int, step_s: float = 1.0, loss: Callable[[int], float] = lambda step: 0.0) -> None:

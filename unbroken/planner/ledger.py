@@ -17,7 +17,7 @@ from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
-from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, to_utc
+from unbroken.planner.timeline import Attempt, AttemptReader, entries_of, has_steps, to_unix, to_utc
 from unbroken.store.repository import Repository
 
 CAUSES = {
@@ -97,13 +97,18 @@ class Ledger(Struct, frozen=True, kw_only=True):
 
 
 def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
-    """Account for the time of one lineage, from Unix time `since_s` on.
+    """Account for the time of one lineage, from Unix time `since_s` on, or from the start of a launch that was running then.
 
     Raises:
         NoCheckpoint: If no training is recorded in that period.
     """
     reader = AttemptReader(repository, since_s)
     reader.read()
+    first = next(iter(reader.attempts()), None) if since_s else None
+    if first and first.generation.number and (launched_s := first.moment("start", "launched_s")):
+        before = next(entries_of(repository, first.generation.number - 1), None)
+        if before is not None and launched_s <= to_unix(before.time) < since_s:
+            return read_ledger(repository, launched_s)
     return ledger_from(repository, reader)
 
 

@@ -50,6 +50,18 @@ def test_every_second_has_its_cause(run: TimedRun) -> None:
     assert {cause: sum(ledger.timeline[cause]) for cause in ledger.lost_s} == pytest.approx(ledger.lost_s)
 
 
+def test_a_spare_that_was_launched_later_reports_the_whole_launch(tmp_path: Path) -> None:
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(10)
+    launched_s = run.monotonic()
+    for base, killed in ((10, False), (20, True)):
+        run.start(base, killed=killed, launched_s=launched_s)
+        run.train(10)
+    ledger = read_ledger(run.repository, since_s=EPOCH_S + run.now_s - 20)
+    assert (ledger.productive_s, ledger.wall_s, len(ledger.failures)) == (20, 30, 1)
+
+
 def test_a_rollback_discards_steps_of_several_generations(run: TimedRun) -> None:
     run.event("rollback", reason="NaN")
     run.start(10, uptime_s=17)
