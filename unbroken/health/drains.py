@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 from urllib.parse import quote
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.health.files import read_json, write_json
 from unbroken.health.verdicts import State
@@ -74,8 +75,16 @@ def read_drains(base: Path) -> dict[str, Drain]:
 
 
 def read_roster(base: Path, now_s: float) -> list[Launcher]:
-    """Return the live launchers: the training nodes by index, then the others."""
-    live = (one for one in _read_all(base / ROSTER, Launcher) if now_s - one.time_s < EXPIRY_S)
+    """Return the live launchers: the training nodes by index, then the others.
+
+    An entry whose index a newer one has taken is out of date. Its node has been drained, or else lost.
+    """
+    live = [one for one in _read_all(base / ROSTER, Launcher) if now_s - one.time_s < EXPIRY_S]
+    holders = {one.index: one for one in sorted(live, key=lambda one: one.time_s)}
+    for one in [one for one in live if one.index is not None and holders[one.index] is not one]:
+        live.remove(one)
+        if drain_path(base, one.node).exists():
+            live.append(replace(one, index=None))
     return sorted(live, key=lambda one: (one.index is None, one.index, one.node))
 
 

@@ -21,6 +21,7 @@ from unbroken.cluster.preflight import check_device
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import gather
+from unbroken.health import drains
 from unbroken.health.learning.dataset import load_dataset
 from unbroken.health.network.routes import Routes
 
@@ -59,6 +60,13 @@ def test_failures_become_labels_but_errors_of_the_script_do_not(job, successor, 
         path.unlink()
     assert [path.parent.name for path in job.run.rglob("error-*.csv")] == ["n1"]
     assert load_dataset([job.run]).failures["node"].tolist() == ["n2"]
+
+
+def test_a_lost_node_leaves_the_roster(job):
+    for index in range(3):
+        drains.write(job.run, drains.Launcher(f"n{index}", index, 2))
+    job.sample(Failure(at_s=1, codes=((2, -9),), rank=2, error=NODE_LOST), without=2)
+    assert [one.node for one in drains.read_roster(job.run, 0)] == ["n0", "n1"]
 
 
 def test_copies_leave_a_failing_node_at_once_and_return_late(job):

@@ -3,7 +3,7 @@
 import pytest
 
 from unbroken.core.order.scaling import BatchScaling
-from unbroken.health.drains import Launcher
+from unbroken.health.drains import Drain, Launcher, read_roster, write
 from unbroken.health.job.outlook import outlook
 from unbroken.health.job.reports import JobHealth
 from unbroken.health.verdicts import NodeVerdict
@@ -27,3 +27,13 @@ def test_a_risk_predicts_the_size_and_the_batch(spare, min_nodes, world_size, lr
     found = predict("suspect", spare, min_nodes)
     assert (found.nodes, found.world_size, found.lr_factor) == (["n1"], world_size, lr_factor) and text in found.text
     assert predict("probation", spare, min_nodes) is None
+
+
+def test_a_node_whose_index_is_taken_is_no_longer_counted_as_training(tmp_path):
+    entries = [("lost", 0, 1), ("drained", 1, 1), ("a", 0, 2), ("b", 1, 2), ("spare", None, 1), ("spare2", None, 2)]
+    for node, index, time_s in entries:
+        write(tmp_path, Launcher(node, index, 2, time_s=time_s))
+    write(tmp_path, Drain("drained", "fan", "user", 1))
+    roster = read_roster(tmp_path, 3)
+    assert [(one.node, one.index) for one in roster] == [("a", 0), ("b", 1), ("drained", None), ("spare", None), ("spare2", None)]
+    assert outlook(JobHealth(0, nodes=[NodeVerdict("lost", "failing")], ranks={"a": (0,)}), roster, None) is None

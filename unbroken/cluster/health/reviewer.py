@@ -5,6 +5,7 @@ If the user has opted in, it also requests the node's drain, and cordons it in t
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from pathlib import Path
@@ -59,6 +60,9 @@ class Reviewer:
             if rank in report.ranks:
                 self._lost[report.index] = next((one for one in reports if (one.index, one.node) == (report.index, report.node)), report)
                 self._verdicts[report.node] = update_verdict(self._nodes, report.node, unix_time(self._clock), [LOST])
+                if base := self._placement.shared_directory(self._options):
+                    with contextlib.suppress(OSError):  # a launcher that is still alive enrols again
+                        drains.launcher_path(base, report.node).unlink()
                 return report.node
         return None
 
