@@ -20,8 +20,10 @@ import optax
 import pytest
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
+from typer.testing import CliRunner
 
 import unbroken
+from unbroken.cli.app import app
 from unbroken.core.log import logger
 from unbroken.core.ports import arm
 from unbroken.integrations.jax import follow
@@ -257,6 +259,24 @@ def case_intervals_milestones_and_the_best_checkpoint(folder):
     assert steps_of(folder) == [4, 6]
     train(folder, 10, lose_at_most="0.001ms", keep=1, keep_best="double min 3")
     assert steps_of(folder) == [4, 6, 7, 10]
+
+
+def case_options_come_from_the_environment_unless_they_are_given(folder):
+    with mock.patch.dict(os.environ, UNBROKEN_LOSE_AT_MOST="2 steps", UNBROKEN_KEEP="2", UNBROKEN_COPY_TO=str(folder / "copy")):
+        run, state = follow(folder / "run", {"w": jnp.ones(2)}, keep=9)
+    for _ in run.steps(4):
+        run.step(state)
+    assert [one.step for one in unbroken.open(folder / "run").steps()] == [0, 2, 4]
+    assert unbroken.open(folder / "copy").steps()[-1].step == 4
+    with mock.patch.dict(os.environ, UNBROKEN_LINEAGE="absent"), pytest.raises(unbroken.UnbrokenError, match="absent"):
+        follow(folder / "run", state)
+
+
+def case_a_command_that_needs_torch_names_the_extra(folder):
+    with unbroken.Store(folder / "run") as store:
+        store.save(1, {"w": jnp.ones(2)})
+    result = CliRunner().invoke(app, ["export", str(folder / "run"), "--to", str(folder / "out")])
+    assert result.exit_code == 2 and "unbroken[torch]" in result.output
 
 
 def case_a_failed_save_is_a_warning_until_the_last_one(folder):

@@ -101,6 +101,10 @@ def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
         raise _fail(error, error.exit_code, as_json) from error
     except (ValueError, MissingExtra) as error:
         raise _fail(error, 2, as_json) from error
+    except ModuleNotFoundError as error:
+        if error.name != "torch":
+            raise
+        raise _fail(MissingExtra("torch", "torch"), 2, as_json) from error
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise typer.Exit(141) from None

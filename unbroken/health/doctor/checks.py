@@ -32,10 +32,12 @@ def python(version: tuple[int, ...], system: str) -> Finding:
     return judged("python", seen, problem="" if version >= MIN_PYTHON else f"use Python {'.'.join(map(str, MIN_PYTHON))} or newer")
 
 
-def packages(versions: Mapping[str, str | None]) -> Finding:
+def packages(versions: Mapping[str, str | None], has_jax: bool = False) -> Finding:
     """Installed packages, None if one is missing."""
     seen = ", ".join(f"{name} {version or 'missing'}" for name, version in versions.items())
     missing = [name for name, version in versions.items() if version is None]
+    if missing == ["torch"] and has_jax:
+        return judged("packages", seen, warning="JAX loops work without torch. `unbroken run` and `export` need 'unbroken[torch]'")
     if missing:
         extra = "unbroken[torch]" if missing == ["torch"] else "unbroken"
         return judged("packages", seen, problem=f"pip install '{extra}' brings {', '.join(missing)}")

@@ -7,6 +7,7 @@ import platform
 import resource
 import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 from msgspec import Struct
 
@@ -42,7 +43,7 @@ def examine(directory: str | None, preload: Sequence[str], clock: Clock, setting
 
 def _software(preload: Sequence[str]) -> list[Finding]:
     found = probes.versions()
-    findings = [checks.python(sys.version_info[:3], platform.system()), checks.packages(found)]
+    findings = [checks.python(sys.version_info[:3], platform.system()), checks.packages(found, find_spec("jax") is not None)]
     if found["torch"] is not None and preload:
         findings.append(checks.fork_safety(*probes.try_fork_server(list(preload))))
     return findings

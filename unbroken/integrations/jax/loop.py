@@ -5,6 +5,7 @@ It runs on a `Store` in the training process. There is no agent, so every snapsh
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 import warnings
@@ -18,6 +19,7 @@ import numpy as np
 from blake3 import blake3
 from jax import numpy as jnp
 
+from unbroken.checkpoint.store import Store
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.cluster.preempt import StopRequest
 from unbroken.core.codec import metrics as metric_values
@@ -28,9 +30,11 @@ from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import EventRecord
 from unbroken.core.replay import replay_in_force
+from unbroken.core.settings import find_file, gather, read_file
 from unbroken.integrations.jax.flatten import is_key
 from unbroken.integrations.jax.restore import sharding_of
 from unbroken.integrations.jax.run_store import RunStore
+from unbroken.training.config import RUN
 
 State = TypeVar("State")
 
@@ -43,8 +47,8 @@ def follow(
     state: State,
     *,
     init: Callable[[], State] | None = None,
-    lose_at_most: str | timedelta = "60s",
-    resume: str = "auto",
+    lose_at_most: str | timedelta | None = None,
+    resume: str | None = None,
     **options: Any,
 ) -> tuple[FollowedRun, State]:
     """Open a run for a JAX training loop, and restore its newest state. Call on all processes, right before the loop.
@@ -59,9 +63,10 @@ def follow(
         state: A pytree with everything that the loop carries from step to step. A restored state gets its structure and shardings.
         init: Returns the initial state of a new run. `state` may then consist of `jax.ShapeDtypeStruct`s, so that a restart does not
             hold two states in device memory.
-        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps".
-        resume: "auto", "must" or "never".
-        **options: The options of `unbroken.Store`, such as `keep`, `full_every` and `copy_to`.
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". The default is "60s".
+        resume: "auto" (default), "must" or "never".
+        **options: The options of `unbroken.Store`, such as `keep`, `full_every` and `copy_to`. Like the two above, those that are not
+            given come from the environment or from unbroken.toml.
 
     Returns:
         The run, and the state to continue from.
@@ -70,13 +75,23 @@ def follow(
         NoCheckpoint: A checkpoint is required, and none is usable.
         Refused: The folder is in use, or its checkpoint does not fit `state`.
     """
+    given = {name: value for name, value in (("lose_at_most", lose_at_most), ("resume", resume)) if value is not None}
+    options = _with_settings(given | options)
+    interval, resume = options.pop("lose_at_most"), options.pop("resume")
     if resume not in ("auto", "must", "never"):
         raise ValueError(f'resume={resume!r}: pass "auto", "must" or "never"')
     use_exit_codes()
     if replay_in_force() is not None:
         raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a JAX loop")
-    run = FollowedRun(RunStore(directory, **options), lose_at_most)
+    run = FollowedRun(RunStore(directory, **options), interval)
     return run, run._open(state, init, resume)
+
+
+def _with_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Add the settings that apply to a JAX loop and are not given."""
+    found = gather(RUN, {}, read_file(find_file()))
+    stored = {name: found[name].given for name in inspect.signature(Store).parameters if name in found and found[name].is_foreign}
+    return stored | {"lose_at_most": found["lose_at_most"].given, "resume": found["resume"].value} | given
 
 
 class _Step(NamedTuple):

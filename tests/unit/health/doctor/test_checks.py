@@ -21,6 +21,7 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("python", ((3, 12, 0), "Darwin"), "problem", "runs need Linux"),
     ("packages", (WHOLE,), "ok", "torch 2.13.0+cpu"),
     ("packages", (WHOLE | {"torch": None},), "problem", "pip install 'unbroken[torch]'"),
+    ("packages", (WHOLE | {"torch": None}, True), "warning", "JAX loops work without torch"),
     ("packages", (WHOLE | {"numpy": None},), "problem", "pip install 'unbroken' brings numpy"),
     ("packages", (WHOLE | {"torch": "2.4.1"},), "warning", "torch 2.11 and newer"),
     ("packages", (WHOLE | {"torch": "3.0.0"},), "warning", "below 3"),
