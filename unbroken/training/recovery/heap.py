@@ -1,7 +1,7 @@
-"""Keep a resumed run on CPUs as fast as it was before, by tuning glibc's allocator.
+"""Keep the steps of a run on CPUs equally fast before and after a restore, by tuning glibc's allocator.
 
-A new run allocates its optimizer state after the first gradients, so that state stays at the top of the heap. A resumed run allocates it
-first. The gradients are then at the top, where `free` returns them to the kernel, and the next step takes a page fault for every 4 KiB.
+If the gradients are at the top of the heap, `free` returns them to the kernel, and the next step takes a page fault for every 4 KiB. That
+is the rule in a resumed run, which allocates its optimizer state first, and it can happen in a new one.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ _USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUN
 def keep_heap(items: Sequence[Item]) -> None:
     """Let the allocator keep as much free memory as the trained state in host memory takes, unless the user has tuned it."""
     trained = [i for i in items if i.piece.kind in ("parameter", "optimizer_state") and not isinstance(i.data, bytes) and i.data.is_cpu]
-    if not _keep(sum(item.nbytes for item in trained)):
+    parameters = [item for item in trained if item.piece.kind == "parameter"]
+    expected_bytes = 3 * sum(item.nbytes for item in parameters)  # a new run has no optimizer state yet
+    if not _keep(max(expected_bytes, sum(item.nbytes for item in trained))):
         return
     # Reserve the room for the gradients in huge pages and free it at once, which halves the page faults of the first step.
-    reserved = [empty_host(item.piece.shape, DTYPES[item.piece.dtype]) for item in trained if item.piece.kind == "parameter"]
+    reserved = [empty_host(item.piece.shape, DTYPES[item.piece.dtype]) for item in parameters]
     reserved.clear()
 
 

@@ -179,7 +179,7 @@ class Restorer:
             self.root = self._initial_root(items)
         else:
             together(self.exchange, lambda: self._check_loaded(items))
-            keep_heap(items)
+        keep_heap(items)
         if plan.state_root and plan.state_root != self.root:
             raise CheckFailed(_other_root(plan, self.root))
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=self.root, differences=self.differences, origin=self.origin)
