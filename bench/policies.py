@@ -7,6 +7,9 @@ All arms train the demo's GPT with one process per replica, and are measured fro
 A pause is the longest time between two steps around an event, minus the median step. torchft averages one flat gradient buffer through
 `Manager.allreduce`, because its DDP wrapper does not survive a death inside the all-reduce. It detects a death by a heartbeat timeout,
 which is set to 200 ms. On one node, unbroken's launcher sees the process exit and has no such setting.
+
+For ETTR, each unit is padded with sleep to a fixed length, as if it waited for an accelerator: the speed of CPU steps drifts by more than
+the error that is to be measured. Kills, regrouping, transfers and restarts are real.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ from unbroken.planner.simulator import simulate
 
 HEARTBEAT_TIMEOUT_MS = 200
 VICTIM = 1
-SNAPSHOT_STEPS = 20
+SNAPSHOT_STEPS = 5
+PADDED = {"UNIT_S": "0.2", "UNITS_PER_RANK": "2"}
 VARIANTS = {"async_reweight": {"UNBROKEN_COMPENSATE": "reweight"}, "async_2_units": {"UNITS_PER_RANK": "2"}}
 
 COMMON = """
@@ -65,7 +69,9 @@ data = unbroken.Batches(dataset, global_batch=samples * ranks)
 run = unbroken.Run(f"{folder}/run", model=model, optimizer=optimizer, data=data, units=ranks * int(os.environ.get("UNITS_PER_RANK", 1)))
 for batch in run:
     for micro in batch:
+        ends_s = time.monotonic() + float(os.environ.get("UNIT_S", 0))
         micro.backward(model(micro.x, micro.y))
+        time.sleep(max(0.0, ends_s - time.monotonic()))
     if run.step():
         mark(run.completed, run._session.exchange.world_size)
 """
@@ -229,9 +235,9 @@ def ettr(options: argparse.Namespace, scratch: str) -> dict[str, Any]:
     """Calibrate each policy on a few kills, predict a campaign with evenly spread faults, and then run it."""
     dice, results, step_s = random.Random(options.seed), dict[str, Any](), 0.0
     for arm in ("async", "barrier", "shadow"):
-        env = {"UNBROKEN_SNAPSHOT_EVERY": f"{SNAPSHOT_STEPS} steps"} if arm == "barrier" else {}
+        env = PADDED | ({"UNBROKEN_SNAPSHOT_EVERY": f"{SNAPSHOT_STEPS} steps"} if arm == "barrier" else {})
         with running(arm, options.replicas, options.samples, scratch, **env) as job:
-            inject(job, 3, dice)
+            inject(job, 4, dice)
             step_s, calibration = step_s or job.step_s(), list(job.incidents())  # ETTR is relative to all replicas contributing
             period_s, num_before = options.seconds / options.kills, len(job.kills_s)
             schedule_s = [(number + dice.uniform(0, 0.3)) * period_s for number in range(options.kills)]
@@ -280,15 +286,15 @@ def _predict(arm: str, inputs: dict[str, float], schedule_s: list[float], wall_s
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("what", choices=("pauses", "ettr"))
-    parser.add_argument("--arms", default="barrier,async,torchft,shadow")
-    parser.add_argument("--replicas", type=int)
-    parser.add_argument("--samples", type=int, default=16, help="per replica and step")
+    parser.add_argument("--arms", default="barrier,async,torchft,shadow,async_reweight,async_2_units")
+    parser.add_argument("--replicas", type=int, default=3)
+    parser.add_argument("--samples", type=int, help="per replica and step")
     parser.add_argument("--kills", type=int)
     parser.add_argument("--seconds", type=float)
     parser.add_argument("--rounds", type=int, choices=(1, 2), default=2)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    defaults = {"replicas": 3, "kills": 5, "seconds": 5} if options.what == "pauses" else {"replicas": 2, "kills": 10, "seconds": 30}
+    defaults = {"samples": 16, "kills": 5, "seconds": 5} if options.what == "pauses" else {"samples": 2, "kills": 10, "seconds": 60}
     vars(options).update({name: value for name, value in defaults.items() if getattr(options, name) is None})
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "torch": version("torch"), "load_before": os.getloadavg()[0]}
     with tempfile.TemporaryDirectory(prefix="policies-", ignore_cleanup_errors=True) as scratch:

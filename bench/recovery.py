@@ -46,7 +46,7 @@ ARMS = {
     "ft_launcher": "nvidia_resiliency_ext.fault_tolerance.launcher --ignore-missing-fault-tol-cfg --monitor-interval 0.1",
 }
 FAILURES = ("worker", "node", "silent")
-TIMEOUT_S = 120
+TIMEOUT_S = 600
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,7 @@ import numpy as np
 from bench.ettr import Arm, running
 from unbroken.core.records import EventRecord
 from unbroken.planner.formulas import best_interval_s
+from unbroken.planner.ledger import read_ledger
 from unbroken.planner.timeline import read_attempts
 from unbroken.store.logs.journal import read_ends
 
@@ -62,6 +63,8 @@ def campaign(arm: Arm, interval_s: float, schedule_s: list[float], wall_s: float
     decisions = [{name: event.facts[name] for name in ("step", "interval_s", "forecast_loss", "outcome_loss")} for event in events]
     recomputed = len(job.marks["step"]) - len({mark.step for mark in job.marks["step"]})
     result = {"steps": steps, "recomputed_steps": recomputed, "step_s": step_s, "faults": len(job.kills)}
+    ledger = read_ledger(repository)
+    result |= {"snapshots": ledger.snapshots, "ledger_lost_s": ledger.lost_s}
     return result | {"median_outage_s": median(job.outages_s()), "decisions": decisions}
 
 
