@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from nbclient.exceptions import CellExecutionError
 import unbroken
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from tests.rigs.warm import run_python
+from unbroken.training.recovery.agent_client import AgentClient
 
 pytestmark = pytest.mark.long
 
@@ -218,3 +220,19 @@ def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(tmp
     assert again.completed == 3
     again.close()
     end_agent(tmp_path / "run")
+
+
+def test_an_interrupt_waits_for_the_first_snapshot(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the agent's pending reply is taken for the answer to the next request."""
+    run, expect = open_run(directory, total_steps=2), AgentClient.expect
+
+    def interrupted(*args: Any) -> Any:
+        monkeypatch.setattr(AgentClient, "expect", expect)
+        signal.raise_signal(signal.SIGINT)
+        return expect(*args)
+
+    monkeypatch.setattr(AgentClient, "expect", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        next(iter(run))
+    assert run._session.checkpointer._saved_step == 0
+    run.close()

@@ -182,7 +182,8 @@ class Run:
                 yield self._epoch
                 if position == (self.completed, self._session.checkpointer) or not (self._is_epoch_start() or self._at_end()):
                     raise RuntimeError(f"epoch {self._epoch} was left before its end: finish `for batch in run`, or leave both loops")
-                self._boundary()
+                with self._interrupt.waiting():
+                    self._boundary()
                 if self._guard.must_go_back:
                     self._roll_back()
         finally:
@@ -213,6 +214,7 @@ class Run:
                     if self._epoch is not None and self._is_epoch_start():
                         self._interrupt.release()
                         break  # `epochs` passes the boundary, after the script's code at the end of the epoch
+                    self._interrupt.hold()  # a step that was passed over had no run.step()
                     self._boundary()
                 self._interrupt.release()
         except Exception as error:  # re-raised; other ranks must neither wait for this one nor continue without it
@@ -265,7 +267,8 @@ class Run:
     def _enter_loop(self) -> None:
         """Pass the boundary before the first step of a generation. Call on all ranks."""
         if not self._is_joining:
-            self._boundary()
+            with self._interrupt.waiting():  # or the agent's pending reply would answer the next request
+                self._boundary()
             self._session.stop_if_requested()
 
     def _goes_on(self) -> bool:
