@@ -69,9 +69,11 @@ def kill_some(one: Launched, chance: random.Random) -> None:
     """Kill one worker, or both, at a random moment of each of the first attempts; once at least when all sinks hold something."""
     for attempt in range(KILLS):
         pids = wait_until(lambda attempt=attempt: _pids(one, attempt), f"attempt {attempt}; {one.stderr}")
-        wait_until(lambda attempt=attempt: any(m["attempt"] == attempt for m in one.marks("step")), f"a step of attempt {attempt}")
+        # The launcher gives up if the same step fails three times.
+        reached = max((m["step"] for m in one.marks("step") if m["attempt"] < attempt), default=0)
+        wait_until(lambda reached=reached: any(m["step"] > reached + 1 for m in one.marks("step")), f"a new step of attempt {attempt}")
         if attempt == 0:
-            wait_until(lambda: any(path.stat().st_size > 7 for path in wandb_files(one.folder)), "flush of wandb", 90)
+            wait_until(lambda: any(b"many/39" in path.read_bytes() for path in wandb_files(one.folder)), "flush of a step to wandb", 90)
             (one.folder / "go").touch()
         time.sleep(chance.uniform(0.0, 1.0))
         for pid in chance.choice([pids, pids[:1], pids[1:]]):
