@@ -94,12 +94,14 @@ class TaskVote:
         if self._step.is_first:
             return PrefixStore(self._step.name, serve(host, port, self._timeouts))
         while True:
+            is_last_attempt = self._has_ended.is_set()  # the store may have started since, and the others wait until they hear of the end
             try:
                 socket.create_connection((host, port), self._timeouts.suspect_s).close()  # TCPStore would log each attempt
                 break
             except OSError:
-                if self._is_late() or self._has_ended.wait(POLL_S):
+                if is_last_attempt or self._is_late():
                     raise
+                self._has_ended.wait(POLL_S)
         return PrefixStore(self._step.name, TCPStore(host, port, wait_for_workers=False, timeout=timedelta(seconds=self._timeouts.node_s)))
 
     def _decide(self, store: Any) -> str:

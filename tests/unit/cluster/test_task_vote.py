@@ -3,6 +3,8 @@
 import contextlib
 import os
 import secrets
+import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -48,6 +50,16 @@ def tasks(tmp_path, runtime, monkeypatch):
         vote.close()
 
 
+def wait_for_store(vote):
+    """A task that ends before the store listens cannot tell the others, which then wait for their timeout."""
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", vote._step.port(1))) == 0
+
+    wait_until(is_listening, 60, "the store")
+
+
 def results(*votes):
     wait_until(lambda: all(vote.is_one_job or not vote._gate.exists() for vote in votes), 60, "a result")
     assert all(vote.is_one_job == vote._gate.exists() for vote in votes), "workers of one job wait until they are killed"
@@ -79,9 +91,30 @@ def test_different_arguments_decide_before_any_run_is_opened(tasks):
 def test_a_task_does_not_wait_for_tasks_that_have_ended(tasks, tmp_path, ended):
     last = min({0, 1, 2} - set(ended))
     votes = [tasks(number, (tmp_path, "main") if number == last else None) for number in range(3)]
+    wait_for_store(votes[0])
     for number in ended:
         votes[number].close()
     assert results(votes[last]) == [False]
+
+
+def test_a_task_that_ends_before_it_has_connected_tries_once_more(tasks, tmp_path, monkeypatch):
+    connect, refused, has_ended = socket.create_connection, set(), threading.Event()
+
+    def refuse_once(*args):
+        if (thread := threading.current_thread()).name != "task-vote" or thread in refused:
+            return connect(*args)
+        refused.add(thread)
+        has_ended.wait()
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(socket, "create_connection", refuse_once)
+    first, others = tasks(0, (tmp_path, "main")), [tasks(1), tasks(2)]
+    wait_until(lambda: len(refused) == 2, 60, "the first attempts")
+    wait_for_store(first)
+    for vote in others:
+        vote.close()
+    has_ended.set()
+    assert results(first) == [False]
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["alone", "unreachable"])
