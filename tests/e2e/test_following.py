@@ -6,6 +6,7 @@ import shutil
 import signal
 import warnings
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training import own_loop, session
 from unbroken.training.own_loop import OwnLoopData, content_digest
+from unbroken.training.recovery.agent_client import AgentClient
 
 RANKS = 2
 STEPS = 9
@@ -155,3 +157,21 @@ def test_a_digest_tells_contents_apart_and_not_the_order_of_keys() -> None:
     assert same == content_digest({"b": [1, "two", None], "a": x.clone()})
     others = [{"a": x.int(), "b": [1, "two", None]}, {"a": x.view(2, 2), "b": [1, "two", None]}, {"a": x, "b": [1, "two"]}, {"a": x + 1}]
     assert len({same, *map(content_digest, others)}) == 5
+
+
+@pytest.mark.parametrize("call", ["boundary", "save_now"])
+def test_an_interrupt_waits_for_the_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """Otherwise the agent's pending reply is taken for the answer to the next request."""
+    loop, expect = follow(tmp_path / "run", Tiny()), AgentClient.expect
+
+    def interrupted(*args: Any) -> Any:
+        monkeypatch.setattr(AgentClient, "expect", expect)
+        signal.raise_signal(signal.SIGINT)
+        return expect(*args)
+
+    monkeypatch.setattr(AgentClient, "expect", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        loop.enter() if call == "boundary" else loop.save_now()
+    assert loop._session.checkpointer._saved_step == 0
+    loop.close()
+    assert newest(tmp_path / "run") == 0

@@ -32,6 +32,7 @@ from torch.nn.parallel import DistributedDataParallel
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.cluster.exitcode import use_exit_codes
+from unbroken.cluster.interrupt import Interrupt
 from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import GaveUp, Refused, SaveWarning, StepLost
 from unbroken.core.messages import Plan
@@ -430,8 +431,9 @@ class OwnLoop:
             found = first_poison(self._session.startup.pieces(self._session.counters))
             if found:
                 self._give_up(found)
-        stop = self._session.boundary([self._flags], last=last)
-        self._is_inside = False
+        with Interrupt().waiting():  # or the agent's pending reply would answer the next request
+            stop = self._session.boundary([self._flags], last=last)
+            self._is_inside = False
         if stop:
             self._session.stop_and_exit()
 
@@ -449,8 +451,9 @@ class OwnLoop:
         """Take a snapshot at once, because the loop has ended. Uses no collective."""
         if self._session.is_active and not self._gave_up:
             self._is_inside = self._boundary_open = False
-            self._session.checkpointer.save(milestone=False, wait=False)
-            self._session.heartbeat.mark(Phase.OUTSIDE)
+            with Interrupt().waiting():
+                self._session.checkpointer.save(milestone=False, wait=False)
+                self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def interrupt(self) -> None:
         """Note that the loop was left at an unknown point, so that `close` does not save the state."""
