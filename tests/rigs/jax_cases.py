@@ -272,6 +272,13 @@ def case_options_come_from_the_environment_unless_they_are_given(folder):
         follow(folder / "run", state)
 
 
+def case_an_automatic_interval_in_the_settings_means_the_default(folder):
+    with mock.patch.dict(os.environ, UNBROKEN_LOSE_AT_MOST="auto"):
+        run, _ = follow(folder / "run", {"w": jnp.ones(2)})
+    with run:
+        assert run._interval.seconds == 60
+
+
 def case_a_command_that_needs_torch_names_the_extra(folder):
     with unbroken.Store(folder / "run") as store:
         store.save(1, {"w": jnp.ones(2)})

@@ -34,6 +34,7 @@ from unbroken.core.settings import find_file, gather, read_file
 from unbroken.integrations.jax.flatten import is_key
 from unbroken.integrations.jax.restore import sharding_of
 from unbroken.integrations.jax.run_store import RunStore
+from unbroken.planner.tuning import AutoInterval
 from unbroken.training.config import RUN
 
 State = TypeVar("State")
@@ -91,7 +92,9 @@ def _with_settings(given: dict[str, Any]) -> dict[str, Any]:
     """Add the settings that apply to a JAX loop and are not given."""
     found = gather(RUN, {}, read_file(find_file()))
     stored = {name: found[name].given for name in inspect.signature(Store).parameters if name in found and found[name].is_foreign}
-    return stored | {"lose_at_most": found["lose_at_most"].given, "resume": found["resume"].value} | given
+    loss = found["lose_at_most"]
+    interval = loss.setting.default if isinstance(loss.value, AutoInterval) else loss.given  # only torch runs tune it
+    return stored | {"lose_at_most": interval, "resume": found["resume"].value} | given
 
 
 class _Step(NamedTuple):
