@@ -213,11 +213,12 @@ def _ask_all(job: PersistJob, request: Prepare | Write, writer: NodeWriter, comm
         errors = [report for _, report in sorted(reports.items()) if report.error]
         if errors or len(reports) < len(parts):
             committer.abandon(_receipts(reports.values()))
+        if diverged := [report.error for report in errors if report.is_diverged]:
+            raise DivergedOnNode(first_few(diverged, 3))  # all other nodes, this one included, then fail to read that node's layout
     if poisoned := [report.error for report in errors if report.is_poisoned]:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {poisoned[0]}")
     if errors:
-        kind = DivergedOnNode if all(report.is_diverged for report in errors) else SaveFailed
-        raise kind(first_few([report.error for report in errors], 3))
+        raise SaveFailed(first_few([report.error for report in errors], 3))
     return [reports[node] for node in range(len(parts))]
 
 

@@ -48,14 +48,16 @@ def is_copied(job):
 class ThreeNodes(FakeJob):
     """One rank on each node, with replicated pieces, a shard, and a piece that only its pipeline stage has."""
 
+    nodes = ((0,), (1,), (2,))
+
     def start(self, **begin):
-        self.ranks = [ShardedRank(self.directory, rank, 3, first_rank=rank) for rank in range(3)]
+        self.ranks = [ShardedRank(self.directory, rank, 3, first_rank=node[0]) for node in self.nodes for rank in node]
         for rank in self.ranks:
             rank.state |= {SHARD: shard_of(rank.rank), f"/stage{rank.rank}": b"s"}
         self.agents = [rank.hello(keeper_pid=os.getpid()) for rank in self.ranks]
-        plan = self.ranks[0].begin(followers={self.agents[rank].agent_id: (rank,) for rank in (1, 2)}, **begin)
+        plan = self.ranks[0].begin(followers={self.agents[node[0]].agent_id: node for node in self.nodes[1:]}, **begin)
         self.invitation = invitation = self.ranks[0].ask(m.Listen(host="localhost"), m.Join)
-        for rank in self.ranks[1:]:
+        for rank in (self.ranks[node[0]] for node in self.nodes[1:]):
             rank.ask(invitation, m.Join)
             rank.ask(m.Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1), m.Resumed)
         self.open(plan)
@@ -109,6 +111,19 @@ def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     assert all(
         (failed := rank.expect(m.Failed)).diverged and "diverged" in failed.text and "/b (ranks 2)" in failed.text for rank in job.ranks
     )
+
+
+def test_replicas_that_differ_within_a_followers_node_count_as_diverged(tmp_path, monkeypatch):
+    with run_folder(tmp_path, monkeypatch) as directory:
+        job = ThreeNodes(directory, 3)
+        job.nodes = ((0,), (1, 2))
+        job.start()
+        job.train(1)
+        job.ranks[2].state["/b"] = b"x"
+        job.snapshot()
+        failed = job.ranks[0].expect(m.Failed)
+        kill(job.agents[1].pid)
+    assert failed.diverged and "node 1" in failed.text and "/b" in failed.text
 
 
 def test_each_port_drops_bad_clients_and_saves_continue(job):
