@@ -1,10 +1,13 @@
-"""After a restore, freed gradients stay in the heap. Runs in its own process, because the allocator's settings are permanent."""
+"""Freed gradients stay in the heap. The measurement has its own process, because the allocator's settings are permanent."""
 
 import platform
 import subprocess
 import sys
 
 import pytest
+
+from tests.rigs.tiny_run import end_agent, train
+from unbroken.training.recovery import restore
 
 SCRIPT = """
 import resource, torch
@@ -24,3 +27,12 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 def test_a_later_step_takes_few_page_faults():
     faults = int(subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, check=True, timeout=120).stdout)
     assert faults < 40 * 1024 / 4, "a quarter of the gradients' pages"
+
+
+def test_new_and_resumed_runs_both_tune_the_allocator(tmp_path, monkeypatch):
+    kinds = []
+    monkeypatch.setattr(restore, "keep_heap", lambda items: kinds.append({item.piece.kind for item in items}))
+    for steps in (1, 2):
+        train(tmp_path / "run", steps)
+    end_agent(tmp_path / "run")
+    assert ["parameter" in found for found in kinds] == [True, True]
