@@ -151,7 +151,7 @@ $(VENV)/torchft: $(STAMP)
 	$(INSTALL) --target $@ opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	touch $@
 
-bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 15 minutes.
+bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 16 minutes.
 	PYTHONPATH=$(abspath $<) $(BIN)/python -W ignore -m bench.policies pauses > bench/results/policies.json.new
 	$(BIN)/python -W ignore -m bench.policies ettr > bench/results/policies_ettr.json.new
 	$(BIN)/python -W ignore -m bench.compensation > bench/results/compensation.json.new
