@@ -25,12 +25,13 @@ from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import FakeRank, open_run, run_folder, status, until
 from tests.rigs.nodes import free_port
+from unbroken.agent.layouts import layout_id
 from unbroken.agent.memory_source import MemorySource
 from unbroken.agent.network import FollowerSocket
 from unbroken.agent.peer_messages import CopyPart, Directive, Done, Inventory, LocalSnapshot, Prepare, Report, Task
 from unbroken.agent.receipts import fingerprints_of, node_state
 from unbroken.agent.slot_table import SnapshotId
-from unbroken.agent.transfer import SnapshotServer, peer_sources
+from unbroken.agent.transfer import SnapshotServer
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.cluster.endpoint import Endpoint
 from unbroken.cluster.job_state import Leader, NodeState
@@ -94,10 +95,11 @@ class LightAgents:
         first, step = self.first, self.step
         first.state["/w"] = b"%08d" % step * 12_500
         until(lambda: first.ready(step), "a free slot")
-        staged = NodeSnapshot([max(first.slots, key=lambda slot: slot.step if slot.is_ready else -1)])
+        slots = [max(first.slots, key=lambda slot: slot.step if slot.is_ready else -1)]
+        staged, layout = NodeSnapshot(slots), layout_id(slots)
         for rank, socket in self._sockets.items():
             self._sources[rank] = MemorySource((rank,), [*staged.shared(), *(one._replace(rank=rank) for one in staged.own(0))])
-            part = m.SnapshotPart(ranks=(rank,), domain=f"host{rank}", host=self._server.host, port=self._server.port)
+            part = m.SnapshotPart(ranks=(rank,), domain=f"host{rank}", host=self._server.host, port=self._server.port, layout_id=layout)
             self._report(rank, LocalSnapshot(SnapshotId(step, first.generation, False, self._size), (part,), held=False))
             socket.send(m.Ready(generation=first.generation, step=step, rank=rank, slot=0))
         shards = ShardMap(dict.fromkeys(range(self._size), self._sources[1].layout()))
@@ -126,8 +128,6 @@ class LightAgents:
         state = node_state(self._sources[task.node])
         if not isinstance(task.request, Prepare):
             return Report(receipt=self._writer.write(task.request.ticket, task.node, state))
-        with peer_sources(self._secret, task.id, task.parts[:1]) as (coordinator,):
-            coordinator.layout(self._sources[task.node].layout())
         return Report(holdings=state.holdings(), fingerprints=fingerprints)
 
     def _report(self, rank: int, *snapshots: LocalSnapshot) -> None:

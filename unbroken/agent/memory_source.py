@@ -115,11 +115,6 @@ class Diverged(Damaged):
         super().__init__("memory slots", f"replicas have diverged at step {step}: {found}")
 
 
-def shard_map(sources: Sequence[Source], like: Layout) -> ShardMap:
-    """Ask all parts of a snapshot for their layouts. The holders are numbered by their position."""
-    return ShardMap({number: source.layout(like) for number, source in enumerate(sources)})
-
-
 def name_of(ranks: Sequence[int]) -> str:
     """Name a node's part of a snapshot in an error."""
     return f"memory snapshot of rank {ranks[0]}" if len(ranks) == 1 else f"memory snapshot of ranks {ranks[0]}-{ranks[-1]}"

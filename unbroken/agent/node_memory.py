@@ -7,10 +7,12 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from unbroken.agent.layouts import Layouts, layout_id
 from unbroken.agent.memory_source import MemorySource, name_of
 from unbroken.agent.peer_copy import copy_part
 from unbroken.agent.peer_messages import CopyPart
@@ -40,11 +42,15 @@ class _Snapshot:
     num_orders_done: int = 0
     is_copy_done: bool = False
 
+    @cached_property
+    def layout_id(self) -> str:
+        return layout_id(self.slots)
+
 
 class NodeMemory:
     """Gives other threads and other nodes access to the slots. A copy lives as long as this node's own part of its snapshot.
 
-    `source` and `peers` are thread-safe. Call the other methods from the event loop.
+    `source`, `peers` and `layouts` are thread-safe. Call the other methods from the event loop.
 
     Attributes:
         copies_from: The first rank of the node that was copied last. The health monitor probes the links from it.
@@ -59,6 +65,7 @@ class NodeMemory:
         self._server: SnapshotServer | None = None
         self._secret = b""
         self.secret_file = ""
+        self.layouts = Layouts()
         self.copies_from: int | None = None
         self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
         self._is_failing = self._has_news = False
@@ -94,17 +101,20 @@ class NodeMemory:
         """Return the parts of a snapshot that are here, this node's own first."""
         if (found := self._snapshots.get(snapshot)) is None:
             return ()
-        host, port = (self._server.host, self._server.port) if self._server else ("", 0)
-        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, port=port)
-        return (own, *(replace(part, host=host, port=port, is_copy=True) for part in found.copies))
+        host, port, layout = (self._server.host, self._server.port, found.layout_id) if self._server else ("", 0, "")
+        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, port=port, layout_id=layout)
+        # A copy omits replicated pieces, so it does not have the layout of its original.
+        return (own, *(replace(part, host=host, port=port, is_copy=True, layout_id="") for part in found.copies))
 
     def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
         """Return the part of a snapshot that holds this rank. Raises Damaged if it is gone or corrupt."""
         found = self._snapshots.get(snapshot)
         if found and rank in found.ranks:
             with self._lock, contextlib.suppress(ValueError):  # the slots were closed meanwhile
-                found.own = found.own or MemorySource.of(NodeSnapshot(found.slots))
-                return found.own
+                if found.own is None and (read := NodeSnapshot(found.slots)).step == snapshot.step:  # or the slots were reused
+                    found.own = MemorySource.of(read)
+                if found.own is not None:
+                    return found.own
         for copy in found.copies.values() if found else ():
             if rank in copy.ranks:
                 return copy
@@ -174,7 +184,7 @@ class NodeMemory:
                 raise UnbrokenError("this node's memory plan has no room for a copy")
             older = [copy for one in self._snapshots.values() for copy in one.copies.values()]
             with self.peers(order.id, order.parts, pace) as peers:
-                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older)
+                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older, self.layouts)
             found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
             found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind == "frozen")
             found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind != "frozen")

@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from unbroken.agent.memory_source import Entry, MemorySource, Source, shard_map
+from unbroken.agent.layouts import Layouts
+from unbroken.agent.memory_source import Entry, MemorySource, Source
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import SnapshotPart
@@ -74,7 +75,7 @@ def unreplicated(entries: Iterable[Entry], shards: ShardMap, parts: Sequence[Sna
     return [e for e in entries if e.piece.scope == "rank" or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))]
 
 
-def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource]) -> MemorySource:
+def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource], layouts: Layouts) -> MemorySource:
     """Fetch and verify another node's part of a snapshot.
 
     Args:
@@ -82,12 +83,14 @@ def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older
         peers: The sources of `order.parts`.
         own: This node's part.
         older: Earlier copies. Their unchanged pieces, such as frozen tensors, are reused.
+        layouts: The layouts that this node knows.
 
     Raises:
         UnbrokenError: Memory is short, or the part is corrupt or gone.
     """
     peer, target = peers[order.source], [part.ranks for part in order.parts].index(own.ranks)
-    entries = unreplicated(peer.entries(), shard_map(peers, own.layout()), order.parts, order.source, target)
+    shards = layouts.shard_map(order.parts, peers, own.layout())
+    entries = unreplicated(peer.entries(), shards, order.parts, order.source, target)
     known = {one.checksum: one.data for copy in older for one in copy.staged.values()}
     need_bytes, have_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known), available_memory_bytes()
     if HEADROOM * need_bytes > have_bytes:

@@ -14,7 +14,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from unbroken.agent.memory_source import Diverged, Key, MemorySource, first_few, shard_map
+from unbroken.agent.memory_source import Diverged, Key, MemorySource, first_few
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import Done, Prepare, Report, Task
 from unbroken.checkpoint.node_state import NodeState
@@ -32,7 +32,7 @@ def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     source, request = memory.source(task.id, task.parts[task.node].ranks[0]), task.request
     with memory.peers(task.id, task.parts) as peers:
         if isinstance(request, Prepare):
-            fingerprints = fingerprints_of(source, shard_map(peers, source.layout()))
+            fingerprints = fingerprints_of(source, memory.layouts.shard_map(task.parts, peers, source.layout()))
             return Report(holdings=node_state(source).holdings(), fingerprints=fingerprints)
         receipt = writer.write(
             request.ticket,

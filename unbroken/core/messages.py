@@ -335,6 +335,7 @@ class SnapshotPart(Struct, frozen=True, kw_only=True):
     faster_host: str = ""  # an address on a better interface, tried first
     port: int = 0
     is_copy: bool = False
+    layout_id: str = ""  # equal for parts with the same logical pieces, or "" if unknown
 
 
 class FindSlots(Struct, frozen=True, kw_only=True, tag="find_slots"):

@@ -113,6 +113,16 @@ def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     )
 
 
+def test_replicas_are_compared_by_the_new_layout_after_it_changes(job):
+    until(lambda: is_copied(job), "the copies")
+    job.train(1)
+    job.ranks[1].state["/new"], job.ranks[2].state["/new"] = b"a", b"b"
+    job.snapshot()
+    assert all("/new (ranks 2)" in rank.expect(m.Failed).text for rank in job.ranks)
+    parts = [rank.ask(m.FindSlots(generation=0, step=job.step), m.FindSlots).parts for rank in job.ranks]
+    assert all(bool(part.layout_id) != part.is_copy for found in parts for part in found)
+
+
 def test_replicas_that_differ_within_a_followers_node_count_as_diverged(tmp_path, monkeypatch):
     with run_folder(tmp_path, monkeypatch) as directory:
         job = ThreeNodes(directory, 3)

@@ -11,6 +11,7 @@ import pytest
 from tests.rigs.certificates import tls_folder
 from tests.rigs.torture_runs import wait_until
 from unbroken.agent import node_memory, peer_copy, signed_http, transfer
+from unbroken.agent.layouts import Layouts
 from unbroken.agent.memory_source import Key, MemorySource
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_copy import complete_set, copy_part, divert, pair_up
@@ -192,12 +193,12 @@ def test_a_copy_omits_replicas_and_unchanged_pieces_and_needs_free_memory(server
     own, order, fetched = source_of(0, "/w"), CopyPart(SNAPSHOT, parts_in("ab"), 1, 1.0), []
     with peer_of(server) as peer:
         monkeypatch.setattr(peer, "read", lambda key, read=peer.read: fetched.append(key) or read(key))
-        copy = copy_part(order, [own, peer], own, [])
-        again = copy_part(order, [own, peer], own, [copy])
+        copy = copy_part(order, [own, peer], own, [], Layouts())
+        again = copy_part(order, [own, peer], own, [copy], Layouts())
     assert [key.pointer for key in again.staged] == ["/stage"] and fetched == list(copy.staged)
     monkeypatch.setattr(peer_copy, "available_memory_bytes", lambda: 2 * len(DATA))
     with pytest.raises(UnbrokenError, match="available memory"):
-        copy_part(order, [own, remote], own, [])
+        copy_part(order, [own, remote], own, [], Layouts())
 
 
 @pytest.mark.parametrize("domains", ["ab", "abc", "aabb", "abab", "aabbc", "aaabbc"])
