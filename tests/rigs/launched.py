@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import signal
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -42,6 +43,9 @@ COLD = ("--preload", "")
 
 WARM = ("--preload", PRELOAD)
 """For those that train, and so import torch in each process that a restart makes."""
+
+SHORT_TMPDIR = {"TMPDIR": tempfile.gettempdir()}
+"""For toys with loader workers. These bind a socket in TMPDIR, and a test's folder can be too long for its address."""
 
 
 def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = 60.0) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import unbroken
-from tests.rigs.launched import WARM, Launched, launched
+from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched
 
 SCRIPT = """
 import torch, unbroken
@@ -86,7 +86,7 @@ def script(kills=(), mode="plain", more="", **options) -> str:
 def train(folder: Path, ranks: int, *flags: str, **given) -> Launched:
     """Run the toy to its end on one node."""
     folder.mkdir(parents=True, exist_ok=True)
-    with launched(folder, script(**given), "--nproc-per-node", str(ranks), *WARM, *flags) as job:
+    with launched(folder, script(**given), "--nproc-per-node", str(ranks), *WARM, *flags, env=SHORT_TMPDIR) as job:
         assert job.wait(200) == 0, job.stderr
     return job
 

@@ -14,7 +14,7 @@ import msgspec
 import psutil
 
 import unbroken
-from tests.rigs.launched import WARM, Launched, launched, wait_until
+from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched, wait_until
 from unbroken.core.os import is_alive
 from unbroken.core.records import EventRecord, JournalLine
 
@@ -101,7 +101,7 @@ class Strike:
 
 def environment(strike: Strike, total: int) -> dict[str, str]:
     given = {"STAGE": strike.stage, "DWELL_S": strike.dwell_s, "TOTAL": total, "LOADERS": strike.loaders}
-    return {name: str(value) for name, value in given.items()} | {
+    return {name: str(value) for name, value in given.items()} | SHORT_TMPDIR | {
         "OWN_HANDLER": strike.own_handler, "LOSE": strike.lose, "OMP_NUM_THREADS": "1"
     }  # fmt: skip
 
