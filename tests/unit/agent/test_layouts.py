@@ -56,6 +56,8 @@ def test_the_id_depends_on_the_descriptions_of_the_logical_pieces_only(table):
     assert ids[0] == ids[1] and len(set(ids)) == 3 and all(ids)
     slot.free()
     assert layout_id([slot]) == ""
+    table.close()
+    assert layout_id([slot]) == ""
 
 
 def test_a_reused_slot_is_not_served_as_the_older_step(table):
