@@ -29,7 +29,15 @@ SetOption = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALU
 ExplainOption = Annotated[bool, typer.Option("--explain", help="Show every input and whether it is measured, published or assumed.")]
 PriceOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")]
 BudgetOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k.")]
-TotalStepsOption = Annotated[int | None, typer.Option(min=1, max=1 << 62, metavar="N", help="Length of the run, if it is not recorded.")]
+
+
+def _step_count(steps: int | None) -> int | None:
+    if steps is not None and not 1 <= steps <= 1 << 62:  # typer's own `max` would be printed in the help
+        raise typer.BadParameter("must be from 1 to 2**62")
+    return steps
+
+
+TotalStepsOption = Annotated[int | None, typer.Option(callback=_step_count, metavar="N", help="Length of the run, if it is not recorded.")]
 
 
 @contextlib.contextmanager

@@ -97,3 +97,10 @@ def test_released_folders(folder: Path, tmp_path: Path) -> None:
     report = ask(f"report {folder} --price 2 --html {tmp_path}/report.html")
     assert report["step"] > 0 and report["productive_s"] + sum(report["lost_s"].values()) == pytest.approx(report["wall_s"])
     assert ask(f"status {folder}")["state"] in ("stopped", "dead")
+
+
+@pytest.mark.parametrize("steps", [0, 2**62 + 1])
+def test_an_impossible_length_is_refused_and_its_bound_is_not_in_the_help(tmp_path: Path, steps: int) -> None:
+    result = CliRunner().invoke(app, ["status", str(tmp_path), "--total-steps", str(steps)])
+    assert result.exit_code == 2 and "must be from 1 to" in result.output
+    assert str(2**62)[:8] not in CliRunner().invoke(app, ["status", "--help"]).output
