@@ -100,8 +100,37 @@ def test_tasks_with_folders_of_their_own_are_a_sweep(slurm, tmp_path, folder):
     assert sorted(slurm.run("srun", "--nodes=2", "--gpus-per-node=2", *sweep).splitlines()) == ["0 0 1 2", "1 0 1 2"]
 
 
+COMPETING = """
+import os, sys, time, pathlib, torch, unbroken
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 2)
+data = unbroken.Batches(torch.utils.data.TensorDataset(torch.ones(8, 2)), global_batch=2, seed=0)
+for folder in map(pathlib.Path, sys.argv[1:]):
+    try:
+        run = unbroken.Run(folder, model=model, optimizer=torch.optim.SGD(model.parameters()), data=data, total_steps=2)
+        break
+    except unbroken.Fenced:
+        if str(folder) == sys.argv[-1]:
+            raise
+if os.environ["RANK"] == "0":
+    print(folder.name, os.environ["WORLD_SIZE"])
+folder.with_suffix(".taken").touch()
+while len(list(folder.parent.glob("*.taken"))) < 2 and os.environ["GROUP_WORLD_SIZE"] == "1":
+    time.sleep(0.1)
+run.close()
+"""
+
+
+@pytest.mark.parametrize("task", ["exec {run} a b", "{run} a || {run} b"], ids=["in the script", "in the shell"])
+def test_tasks_that_take_the_next_folder_when_refused_are_a_sweep(slurm, tmp_path, task):
+    (tmp_path / "sweep.py").write_text(COMPETING)
+    task = task.format(run="unbroken run --preload= --max-restarts=0 --nproc-per-node=2 sweep.py")
+    assert sorted(slurm.run("srun", "--nodes=2", f"--chdir={tmp_path}", "sh", "-c", task).splitlines()) == ["a 2", "b 2"]
+
+
 def test_tasks_that_open_no_run_are_jobs_with_their_own_exit_codes(slurm):
     task = "unbroken run --preload= --max-restarts=0 --no-python sh -c 'echo -n $RANK/$WORLD_SIZE; exit $((3 * SLURM_PROCID))'; echo =$?"
+    task = f"unset SLURM_TASK_PID; {task}"  # the launchers vote as if no shell had started them
     shown = slurm.run("srun", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "sh", "-c", task)
     assert sorted(shown.splitlines()) == ["0/1=0", "0/1=3"]
 

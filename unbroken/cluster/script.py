@@ -20,7 +20,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from unbroken.cluster.restarting import Restarting, exit_without_teardown
-from unbroken.core.errors import StepLost, UnbrokenError
+from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 
@@ -117,10 +117,10 @@ def _report(error: BaseException) -> None:
 
 
 def _is_consequence(error: BaseException) -> bool:
-    """Return True for an error that every survivor of a failure has, and whose text says all."""
+    """Return True for an error that another process has caused, and whose text says all."""
     if isinstance(error, StepLost):
         return error.__cause__ is not None
-    return isinstance(error, RuntimeError) and bool(_PEER_GONE.search(str(error)))
+    return isinstance(error, HeldByTask) or (isinstance(error, RuntimeError) and bool(_PEER_GONE.search(str(error))))
 
 
 def warm_file() -> str:

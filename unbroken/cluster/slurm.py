@@ -51,6 +51,7 @@ class Step:
         variable: Lists `gpus`, the GPUs that this task sees.
         node_gpus: The number of GPUs that the step has on this node.
         is_undecided: The tasks may be independent jobs.
+        is_wrapped: The task is another program, such as a shell script, that has started this launcher.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Step:
     gpus: tuple[str, ...]
     node_gpus: int
     is_undecided: bool = False
+    is_wrapped: bool = False
 
     @property
     def is_first(self) -> bool:
@@ -109,6 +111,7 @@ def current_step(env: Mapping[str, str]) -> Step | None:
             variable=variable,
             gpus=tuple(name for name in env.get(variable, "").split(",") if name not in ("", "-1", "NoDevFiles")),
             node_gpus=int(env.get("SLURM_GPUS_ON_NODE") or 0),
+            is_wrapped=env.get("SLURM_TASK_PID", "") not in ("", str(os.getpid())),
         )
         if not 0 <= step.local_task < step.tasks[step.node]:
             raise ValueError("SLURM_LOCALID exceeds SLURM_STEP_TASKS_PER_NODE")

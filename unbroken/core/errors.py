@@ -7,6 +7,7 @@
     ├── NoCheckpoint                 exit 3   a checkpoint had to be there and none is usable
     ├── Refused                      exit 4   the operation would be unsafe
     │   ├── Fenced                   exit 4   a newer generation exists, or another writer holds the run
+    │   │   └── HeldByTask           exit 4   the writer is another task of the Slurm step
     │   ├── NewerFormat              exit 4   written by a newer version
     │   ├── ForeignFolder            exit 4   not a run folder
     │   └── LayoutMismatch           exit 4   stored state cannot be mapped onto the live one
@@ -92,6 +93,10 @@ class Refused(UnbrokenError):
 
 class Fenced(Refused):
     """Another writer holds the run, or a newer generation has been opened."""
+
+
+class HeldByTask(Fenced):
+    """Another task of the Slurm step has asked for the run first. If this ends the script, the tasks start again as one job."""
 
 
 class NewerFormat(Refused):

@@ -25,6 +25,9 @@ DASHBOARD_TOKEN_VARIABLE = "UNBROKEN_DASHBOARD_TOKEN"
 UNDECIDED_SUFFIX = ".undecided"
 """While the launch file with this suffix exists, it is not known whether this Slurm task is a job of its own."""
 
+REFUSED_SUFFIX = ".refused"
+"""The launch file with this suffix names a run that another Slurm task has asked for first."""
+
 ROUND_VARIABLE = "UNBROKEN_ROUND"
 """Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
 

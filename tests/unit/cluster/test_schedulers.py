@@ -120,6 +120,11 @@ def test_only_nnodes_makes_the_tasks_start_as_one_job(parsed, env, flags, nodes)
     assert (config.max_nodes, config.nproc_per_node) == (nodes, 1 if nodes == 1 else 2)
 
 
+@pytest.mark.parametrize(("task", "is_wrapped"), [(os.getpid, False), (os.getppid, True)])
+def test_a_launcher_knows_whether_it_is_the_task_itself(parsed, task, is_wrapped):
+    assert parsed(step(TASK_PID=task()), is_one_job=False).slurm_step.is_wrapped == is_wrapped
+
+
 def test_the_tasks_of_one_job_on_a_node_must_have_the_same_command(runtime, parsed, monkeypatch):
     first, second = (LocalTasks(current_step(step("2", local=local)), [word]) for local, word in enumerate("ab"))
     with ThreadPoolExecutor(1) as pool:

@@ -13,7 +13,7 @@ from tests.rigs.torture_runs import wait_until
 from unbroken.cluster import task_vote
 from unbroken.cluster.slurm import Step
 from unbroken.cluster.task_vote import TaskVote
-from unbroken.core.hosts import UNDECIDED_SUFFIX, Timeouts, listen
+from unbroken.core.hosts import REFUSED_SUFFIX, UNDECIDED_SUFFIX, Timeouts, listen
 from unbroken.core.ports import SystemClock
 from unbroken.training.recovery import attempts
 
@@ -32,6 +32,15 @@ def name_with_a_free_port():
             return name
 
 
+def ask_for(vote, run):
+    with contextlib.suppress(FileNotFoundError), open(os.open(vote._gate, os.O_WRONLY | os.O_APPEND), "w") as file:
+        file.write("\0".join(map(str, (*run, "", ""))))
+
+
+def refused(*votes):
+    return wait_until(lambda: next((vote for vote in votes if vote._refusal.exists()), None), 60, "a refusal")
+
+
 @pytest.fixture
 def tasks(tmp_path, runtime, monkeypatch):
     """Start a task of a step of three. `run` is the folder and lineage that its worker opens."""
@@ -40,9 +49,9 @@ def tasks(tmp_path, runtime, monkeypatch):
 
     def start(number, run=None, argv=("train.py",), timeouts=PATIENT):
         votes.append(vote := TaskVote(step_of(name, number), argv, str(tmp_path / f"launch{len(votes)}"), timeouts, SystemClock()))
-        if vote.start() and run:
-            with contextlib.suppress(FileNotFoundError), vote._gate.open("r+") as file:
-                file.write("\0".join(map(str, (*run, "", ""))))
+        vote.start()
+        if run:
+            ask_for(vote, run)
         return vote
 
     yield start
@@ -74,8 +83,26 @@ def test_the_first_two_runs_decide_for_all_and_nothing_is_left(tasks, tmp_path, 
     (folder := tmp_path / "runs").mkdir()
     runs = [(place if "://" in place else folder / place, lineage) for place, lineage in map(str.split, (first, second))]
     early = tasks(2, runs[0]), tasks(0, runs[1])
+    if is_one_job:
+        refused(*early).report_failure()
     assert results(*early) + results(tasks(1)) == [is_one_job] * 3
     assert not os.listdir(folder)
+
+
+@pytest.mark.parametrize("reaction", [lambda vote: ask_for(vote, ("/runs/b", "main")), TaskVote.close], ids=["another run", "exit 0"])
+def test_tasks_whose_script_handles_the_refusal_are_a_sweep(tasks, tmp_path, reaction):
+    votes = [tasks(number, (tmp_path, "main")) for number in (1, 2)] + [tasks(0)]
+    reaction(second := refused(*votes))
+    assert results(*votes) == [False] * 3 and not second._refusal.exists()
+
+
+def test_a_failure_without_a_refusal_decides_nothing(tasks, tmp_path):
+    votes = [tasks(0), tasks(1)]
+    for vote in votes:
+        vote.report_failure()
+        ask_for(vote, (tmp_path, "main"))
+    ask_for(refused(*votes), (tmp_path, "other"))
+    assert results(*votes) == [False, False]
 
 
 def test_equal_paths_on_different_disks_are_a_sweep(tasks, tmp_path, monkeypatch):
@@ -118,9 +145,8 @@ def test_a_task_that_ends_before_it_has_connected_tries_once_more(tasks, tmp_pat
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["alone", "unreachable"])
-def test_I11_a_task_waits_only_once_for_others_that_open_no_run(tasks, tmp_path, number):
+def test_I11_a_task_stops_waiting_for_others_that_open_no_run(tasks, tmp_path, number):
     assert results(tasks(number, (tmp_path, "main"), timeouts=Timeouts(0.5))) == [False]
-    assert not tasks(number)._gate.exists()
 
 
 def test_a_worker_names_its_run_and_waits_for_the_result(tmp_path, monkeypatch):
@@ -129,6 +155,9 @@ def test_a_worker_names_its_run_and_waits_for_the_result(tmp_path, monkeypatch):
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(attempts.wait_for_other_tasks, "/runs/a", "main", SystemClock())
         assert wait_until(gate.read_bytes, 60, "the name") == b"/runs/a\0main\0\0" and not worker.done()
+        (tmp_path / f"launch{REFUSED_SUFFIX}").write_bytes(b"/runs/c\0main\0\0")
+        assert attempts.wait_for_other_tasks("/runs/c", "main", SystemClock())
         gate.unlink()
+        assert worker.result() is False
     attempts.wait_for_other_tasks("/runs/b", "main", SystemClock())
     assert not gate.exists()

@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
+from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.hosts import UNDECIDED_SUFFIX, node_timeout_s
+from unbroken.core.hosts import REFUSED_SUFFIX, UNDECIDED_SUFFIX, node_timeout_s
 from unbroken.core.limits import REPLY_TIMEOUT_S
 from unbroken.core.ports import Clock, environment
 from unbroken.core.records import MAIN_LINEAGE
@@ -37,18 +38,23 @@ def attempt() -> int:
     return int(text) if text.isdigit() else 0
 
 
-def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> None:
+def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:
     """Name the run that this worker is about to open, and wait while the launcher compares it with those of the other Slurm tasks.
 
-    If they are the same, the launcher kills this process and starts one job. See `cluster.task_vote`.
+    Returns True if another task has asked for it first. The launcher may also kill this process and start one job: see `cluster.task_vote`.
     """
     if not (launch_file := environment("UNBROKEN_LAUNCH_FILE")):
-        return
+        return False
     path, deadline_s = launch_file + UNDECIDED_SUFFIX, clock.monotonic() + 4 * node_timeout_s() + REPLY_TIMEOUT_S
+    run = os.fsencode(f"{location}\0{lineage}\0\0")
     with contextlib.suppress(FileNotFoundError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "wb") as file:
-        file.write(os.fsencode(f"{location}\0{lineage}\0\0"))
+        file.write(run)
     while os.path.exists(path) and clock.monotonic() < deadline_s:
+        with contextlib.suppress(FileNotFoundError):
+            if Path(launch_file + REFUSED_SUFFIX).read_bytes() == run:
+                return True
         clock.sleep(0.05)
+    return False
 
 
 def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> None:
