@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from unbroken.cluster.control import Notice, Report, WorkerLinks
 from unbroken.cluster.forked import ForkedContext
+from unbroken.cluster.policy_options import policy_in_force
 from unbroken.core.limits import STAY_S
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock
@@ -82,6 +83,7 @@ class WorkerReplacer:
     def __init__(self, links: WorkerLinks | None, clock: Clock) -> None:
         self._links, self._clock = links, clock
         self._reports = links.reports if links is not None else {}
+        self._continues = policy_in_force().continues
         self._told: set[int] = set()
         self._since_s = 0.0
         self.notice: Notice | None = None
@@ -166,5 +168,7 @@ class WorkerReplacer:
     def _stays(self, report: Report | None) -> bool:
         if report is None or report.state == "leaves":
             return False
-        is_meeting = self.notice is not None and self.notice.is_started
-        return not is_meeting or (report.state != "joining" and self.notice is not None and report.attempt >= self.notice.attempt)
+        if self.notice is None or not self.notice.is_started:
+            return True
+        # Under barrier, a worker that has not answered yet may be joining. Under the other policies it takes notices in any number.
+        return report.state != "joining" and (report.attempt >= self.notice.attempt or self._continues)

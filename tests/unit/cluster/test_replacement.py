@@ -109,6 +109,15 @@ def test_a_replacement_does_not_wait_for_survivors_that_have_finished(node):
     assert node.has_failed()
 
 
+@pytest.mark.parametrize(("policy", "can_stay"), [("barrier", False), ("async", True), ("shadow", True)])
+def test_two_ranks_may_die_before_the_survivors_have_heard_of_the_first(node, monkeypatch, policy, can_stay):
+    monkeypatch.setenv("UNBROKEN_POLICY", policy)
+    node.replacer = WorkerReplacer(node.links, SimpleNamespace(monotonic=float))
+    node.start()
+    node.attempt.codes[1] = -9
+    assert node.replacer.can_stay(node.attempt) == can_stay
+
+
 def test_a_further_loss_overtakes_a_replacement_only_if_the_survivors_train_on(node):
     node.start()
     node.attempt.codes[1] = -9
