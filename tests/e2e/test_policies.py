@@ -163,10 +163,20 @@ def before(step):
     assert (certificate(job).final_step, certificate(job).certified) == (8, True), job.stderr
 
 
+SLOW_EXIT = """
+from unbroken.training.policies import membership
+membership.REPLICA_EXIT_S = 60
+warn, connect = membership.logger.warning, membership.Membership._connect
+membership.logger.warning = lambda text, *more: ("its replica" in text and time.sleep(1), warn(text, *more))
+membership.Membership._connect = lambda self: (mark("group", lost=sorted(self.view.lost)), connect(self))[1]
+"""
+
+
 @pytest.mark.long
 def test_hsdp_continues_on_the_complete_replicas(tmp_path, unsharded_reference):
-    kills = [(4, 0, "step.backward", 2), (12, 3, "exchange.scatter", 3)]
-    job = train(tmp_path / "faults", 4, *ASYNC, mode="hsdp", kills=kills, more=AWAIT_REPLACEMENT.format(step=8), lose_at_most="3 steps")
+    kills, more = [(4, 0, "step.backward", 2), (12, 3, "exchange.scatter", 3)], AWAIT_REPLACEMENT.format(step=8) + SLOW_EXIT
+    job = train(tmp_path / "faults", 4, *ASYNC, mode="hsdp", kills=kills, more=more, lose_at_most="3 steps")
+    assert {tuple(mark["lost"]) for mark in job.marks("group")} == {(), (0, 1), (2, 3)}, "no group is formed while a replica is exiting"
     found = certificate(job, unsharded_reference)
     assert (found.grade, found.problems, found.steps_lost_total) == ("exact", [], 0), job.stderr
     assert len({mark["pid"] for mark in job.marks("applied") if mark["rank"] == 2 and mark["step"] < 12}) == 1

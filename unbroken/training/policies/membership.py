@@ -33,6 +33,9 @@ POLLS_PER_S = 20_000
 """The limit on the store requests of all waiting ranks together."""
 
 MIN_POLL_S, MAX_POLL_S = 0.0005, 0.01
+REPLICA_EXIT_S = 5.0
+"""How long survivors wait for the notice that the other ranks of a broken replica have exited."""
+
 _ADMIT = 1 << 32
 """Added to a roll call by a rank that asks to admit the replacements."""
 
@@ -96,7 +99,10 @@ class Membership:
             ExchangeFailed: Another rank was lost meanwhile. Call again.
             StepLost: The others did not come.
         """
-        notice = self._notice
+        # A notice that arrives while the group forms stops some ranks, and those that are further along would wait for them.
+        with self._changed:
+            self._changed.wait_for(self._are_replicas_gone, REPLICA_EXIT_S)
+            notice = self._notice
         if notice is not None and (view := self.view.after(notice.attempt, notice.lost)) != self.view:
             self.view, self._address, self._round = view, notice.store, 0
         are_coming = notice is not None and notice.is_started and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
@@ -113,6 +119,11 @@ class Membership:
         self._address, self._round = _master({}), 0
         self._roll_call(1)
         return self._connect()
+
+    def _are_replicas_gone(self) -> bool:
+        """Return True if the launcher has declared all ranks of the broken replicas lost."""
+        lost = (self.view if self._notice is None else self.view.after(self._notice.attempt, self._notice.lost)).lost
+        return len(lost) + len(survivors(self.world_size, lost, self.replica_size)) == self.world_size
 
     def _roll_call(self, amount: int) -> int:
         """Add to a counter, and return its value once all members have."""
