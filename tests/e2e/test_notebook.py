@@ -6,6 +6,7 @@ import asyncio
 import json
 import signal
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -68,7 +69,8 @@ class Notebook:
     def __init__(self, folder: Path) -> None:
         self._loop = asyncio.new_event_loop()
         self._notebook = nbformat.v4.new_notebook()
-        manager = AsyncKernelManager(kernel_name="python3")
+        self._sockets = tempfile.TemporaryDirectory(prefix="ub")  # another test could take a TCP port before the kernel binds it
+        manager = AsyncKernelManager(kernel_name="python3", transport="ipc", ip=f"{self._sockets.name}/kernel")
         self.client = NotebookClient(self._notebook, km=manager, timeout=90, resources={"metadata": {"path": str(folder)}})
         self._loop.run_until_complete(self._start(str(folder)))
 
@@ -95,6 +97,7 @@ class Notebook:
         self.client.kc.stop_channels()
         self._loop.run_until_complete(manager.shutdown_kernel())
         self._loop.close()
+        self._sockets.cleanup()
 
 
 def text_of(output: Any) -> str:

@@ -27,7 +27,8 @@ def run():
 
         @cache
         def jobs(rig):
-            return stack.enter_context(contextlib.closing(Jobs(rig, "torch", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")))
+            # Without the engines on the path: Accelerate would import DeepSpeed in each rank, which takes longer than the job.
+            return stack.enter_context(contextlib.closing(Jobs(rig, "torch", PYTHONPATH="", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")))
 
         def run(folder, loop, layout, ranks, **options):
             answer = jobs("sharded_loops" if loop == "follow" else "sharded_trainers").run(

@@ -53,6 +53,7 @@ class Jobs:
             text=True,
             cwd=ROOT,
         )
+        self._unanswered = 0
 
     def run(self, folder: Path, num_ranks: int, kill: tuple[Any, ...] | None = None, **options: Any) -> str | None:
         """Return the result of rank 0, or None if a rank failed.
@@ -61,7 +62,10 @@ class Jobs:
         """
         assert self._process.stdin is not None and self._process.stdout is not None
         print(json.dumps([str(folder), num_ranks, kill, options]), file=self._process.stdin, flush=True)
-        found: str | None = json.loads(self._process.stdout.readline())
+        self._unanswered += 1
+        while self._unanswered:  # a test that timed out has left its answer behind
+            found: str | None = json.loads(self._process.stdout.readline())
+            self._unanswered -= 1
         return found
 
     def run_killed(self, folder: Path, num_ranks: int, seed: int, last: int, **options: Any) -> str | None:
