@@ -21,7 +21,7 @@ def layout_id(slots: Sequence[Slot]) -> str:
     """Return a digest of the descriptions of the logical pieces in a node's slots, or "" if a slot cannot be read."""
     try:
         indexes = sorted((slot.index() for slot in slots if not slot.frozen_id), key=lambda index: index.rank)
-    except (Damaged, ValueError):  # corrupt, reused or closed; whoever reads the snapshot reports it
+    except (Damaged, ValueError):  # corrupt, reused or closed; reported when the snapshot is read
         return ""
     pieces = [placed.piece for index in indexes for placed in index.pieces if placed.piece.scope == "logical"]
     return digest(msgspec.msgpack.encode(pieces))[:16]
