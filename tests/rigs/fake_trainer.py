@@ -268,6 +268,15 @@ def lives(pid: int) -> bool:
         return False
 
 
+def open_files(pid: int) -> list[str]:
+    """The targets of a process's descriptors. One that closes during the listing is left out."""
+    found = []
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.append(os.readlink(f"/proc/{pid}/fd/{fd}"))
+    return found
+
+
 def kill(pid: int, sig: int = signal.SIGKILL) -> None:
     """End a process and wait until it is gone."""
     with contextlib.suppress(ProcessLookupError):

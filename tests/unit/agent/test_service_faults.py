@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import socket
@@ -22,6 +21,7 @@ from tests.rigs.fake_trainer import (
     events_of,
     journal_of,
     lives,
+    open_files,
     open_run,
     prepared_agent,
     run_folder,
@@ -210,11 +210,7 @@ arm({place!r}, strike)
 
 
 def memory_files(pid: int) -> list[str]:
-    found = []
-    for fd in os.listdir(f"/proc/{pid}/fd"):
-        with contextlib.suppress(FileNotFoundError):
-            found.append(os.readlink(f"/proc/{pid}/fd/{fd}"))
-    return [path for path in found if "memfd:unbroken" in path]
+    return [path for path in open_files(pid) if "memfd:unbroken" in path]
 
 
 def test_the_agent_ends_after_its_clients_with_everything_durable_and_nothing_left(directory: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.rigs.fake_trainer import FakeRank, run_folder, until
+from tests.rigs.fake_trainer import FakeRank, open_files, run_folder, until
 from unbroken.agent import channel
 from unbroken.agent.warm import claim_warm, start_warm
 from unbroken.core.os import is_alive
@@ -64,6 +64,6 @@ def test_an_unused_agent_exits_with_its_launcher(directory):
     with subprocess.Popen([sys.executable, "-uc", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
         launcher.stdout.readline()
         (agent,) = warm_agents()
-        until(lambda: any("pidfd" in os.path.realpath(fd) for fd in Path(f"/proc/{agent.pid}/fd").iterdir()), "its imports")
+        until(lambda: any("pidfd" in path for path in open_files(agent.pid)), "its imports")
         launcher.communicate(b"\n")
     until(lambda: not is_alive(agent.pid), "its exit")
