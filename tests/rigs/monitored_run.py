@@ -10,13 +10,16 @@ from pathlib import Path
 
 from tests.rigs.tiny_run import loss_of, open_run
 
+SLOW_UNIT_S = 0.5
+"""On a saturated CPU, a straggler must take four times as long as the median rank, which then needs about 0.05 s."""
+
 if __name__ == "__main__":
     run = open_run(sys.argv[1], units=4, lose_at_most=os.environ.get("MONITORED_INTERVAL", "100000 steps"), total_steps=100_000)
     folder, rank = Path(sys.argv[1]).parent, os.environ["RANK"]  # after the run is open, so that a spare's hot standby gets that far
     (folder / f"rank{rank}.pid").write_text(str(os.getpid()))
     for batch in run:
         for micro in batch:
-            time.sleep(0.15 if rank in sys.argv[2:] else float(os.environ.get("MONITORED_UNIT_S", "0.005")))
+            time.sleep(SLOW_UNIT_S if rank in sys.argv[2:] else float(os.environ.get("MONITORED_UNIT_S", "0.005")))
             micro.backward(loss_of(run.model, micro))
         if run.step(clip_grad_norm=1.0) and os.environ["RANK"] == "0":
             with (folder / "times").open("a") as times:
