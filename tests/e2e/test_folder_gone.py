@@ -15,7 +15,7 @@ import pytest
 
 from tests.rigs.tiny_run import agent_pid, commits, loss_of, open_run
 from tests.rigs.torture_runs import wait_until
-from unbroken.core.os import is_alive
+from unbroken.core.os import pidfd, wait_any
 from unbroken.training.recovery.agent_client import SaveWarning
 
 
@@ -39,8 +39,10 @@ def train(directory: Path, steps: int, strike: Callable[[], None], at: int, wait
 def kill_agent(directory: Path) -> None:
     pid = agent_pid(directory)
     assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not is_alive(pid), 20, "the agent is dead")
+    with open(pidfd(pid), "rb", 0) as process:
+        os.kill(pid, signal.SIGKILL)
+        # The main thread can be a zombie while other threads still keep the sockets open.
+        assert wait_any([process.fileno()], 20), "the agent has not exited"
 
 
 @pytest.mark.parametrize("then", ["gone", "empty", "another run"])
