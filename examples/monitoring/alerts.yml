@@ -32,7 +32,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The run continues, but has a problem: {{ $labels.kind }}."
+          summary: "The run has a problem that can wait: {{ $labels.kind }}."
           dashboard: "http://{{ $labels.instance }}/"
 
       - alert: UnbrokenLowETTR

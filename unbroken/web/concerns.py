@@ -32,6 +32,7 @@ KINDS: dict[str, Level] = {
     "poisoned": "watch",
     "diverged": "watch",
     "copy_failed": "watch",
+    "node_repair": "watch",
     "node_suspect": "watch",
     "link": "watch",
     "budget": "watch",
@@ -61,9 +62,9 @@ def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern
     """Return the concerns about a run with these nodes at the Unix time `now_s`, most urgent first."""
     found = list(_about_reading(view, now_s))
     if view.status is not None:
-        found += [*_about_state(view, view.status), *_about_checkpoints(view)]
-        if view.status.state != "stopped":
-            found += _about_nodes(view, nodes)
+        found += [*_about_state(view, view.status), *_about_checkpoints(view), *_about_nodes(view, view.status, nodes)]
+    if view.history is not None:
+        found += _about_corruption(view, view.history.ledger)
     if view.history is not None and view.is_live:
         found += _about_failures(view, view.history.ledger)
         if view.history.cost and view.history.cost.warning:
@@ -121,24 +122,45 @@ def _about_failures(view: View, ledger: Ledger) -> Iterator[Concern]:
             yield Concern("crash_loop", text, f"Read the job's output. The last cause was {last[-1].detail}.")
         else:
             yield Concern("frequent_failures", f"The run has recovered from {len(recent)} failures in the last hour.")
-    if ledger.corruptions and any(failure.kind == "rollback" and failure.detail.startswith("silent data") for failure in recent):
-        yield Concern("corruption", f"The run rolled back after {ledger.corruptions[-1]}.")
 
 
-def _about_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Concern]:
+def _about_corruption(view: View, ledger: Ledger) -> Iterator[Concern]:
+    rollbacks = [one for one in ledger.failures if one.kind == "rollback" and one.detail.startswith("silent data")]
+    if not (rollbacks and ledger.corruptions):
+        return
+    # An hour of training without a relapse clears the concern. An hour without training proves nothing.
+    trained_until_s = view.read_s if view.is_live else to_unix(ledger.started) + ledger.wall_s
+    if trained_until_s - to_unix(rollbacks[-1].time) < HOUR_S:
+        last = ledger.corruptions[-1]
+        yield Concern("corruption", f"The run rolled back after {last}.", "Test that device." if last.devices else "")
+
+
+def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[Concern]:
+    """Cover every node that the page shows as failing or suspect. A fault outlives the node's part in the job, and the job."""
+    in_use = [node for node in nodes if node.is_member and status.state != "stopped"]
+    idle = [node for node in nodes if not node.is_member or status.state == "stopped"]
     for state in ("failing", "suspect"):
-        if not (bad := [node for node in nodes if node.state == state and node.is_member]):
+        if not (bad := [node for node in in_use if node.state == state]):
             continue
-        first, others = bad[0], [node.name for node in bad[1 : _NODES_NAMED + 1]]
-        text = f"{first.name} is {state}" + "".join(f": {one.device}, {one.reason}" for one in first.reasons[:1]) + "."
-        if others:
-            more = len(bad) - 1 - len(others)
-            text += f" So {'is' if len(others) == 1 else 'are'} {', '.join(others)}{f' and {more:,} more' if more else ''}."
+        first, text = bad[0], _name_nodes(bad)
         if first.drain is not None:
             yield Concern(f"node_{state}", text, "Its drain was requested. The job moves when a spare is available.")
         elif state == "failing" and view.is_live:
             yield Concern("node_failing", text, "Move the job off it:", shlex.join(["unbroken", "drain", view.directory, first.name]))
         else:
             yield Concern(f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1]))
+    for state, kind, verb in (("failing", "node_repair", "Repair"), ("suspect", "node_suspect", "Test")):
+        if bad := [node for node in idle if node.state == state]:
+            yield Concern(kind, _name_nodes(bad), f"{verb} {bad[0].name if len(bad) == 1 else 'them'} before the next use.")
     for fault in view.health.link_faults[:1] if view.health else ():
         yield Concern("link", f"A link is degraded: {fault.device}, {fault.reason}.", fault.remedy)
+
+
+def _name_nodes(nodes: Sequence[Node]) -> str:
+    """Describe the first of several nodes in one state, and name a few of the others."""
+    first, others = nodes[0], [node.name for node in nodes[1 : _NODES_NAMED + 1]]
+    text = f"{first.name} is {first.state}" + "".join(f": {one.device}, {one.reason}" for one in first.reasons[:1]) + "."
+    if others:
+        more = len(nodes) - 1 - len(others)
+        text += f" So {'is' if len(others) == 1 else 'are'} {', '.join(others)}{f' and {more:,} more' if more else ''}."
+    return text
