@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 from blake3 import blake3
-from xxhash import xxh3_128_digest
+from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES, SMALL_PIECE_BYTES
@@ -42,6 +42,7 @@ HEADROOM = 0.2
 
 _LINE_BYTES = 64
 _FILL_BYTES = 32 << 20
+_LONG_HASH_BYTES = 1 << 20
 _MADV_POPULATE_READ = 22
 _FREE, _WRITING, _READY = 0, 1, 2
 _STATE_WORD, _HOLD_WORD, _MILESTONE_WORD = 5, 6, 7
@@ -62,7 +63,12 @@ class Hashes(NamedTuple):
 
 def checksum(data: Buffer) -> bytes:
     """Return the XXH3-128 of `data`. It runs at memory bandwidth, and slots need no protection against forgery."""
-    return xxh3_128_digest(data)
+    if memoryview(data).nbytes < _LONG_HASH_BYTES:
+        return xxh3_128_digest(data)
+    # Before xxhash 4, only `update` releases the GIL. A background thread would otherwise stop training for a second per 13 GB.
+    hasher = xxh3_128()
+    hasher.update(data)
+    return hasher.digest()
 
 
 def _align(size_bytes: int) -> int:

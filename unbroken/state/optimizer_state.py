@@ -9,7 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.errors import Refused
-from unbroken.state import local_shards, pointers, sharded
+from unbroken.state import local_shards, optimizer_memory, pointers, sharded
 from unbroken.state.flatten import flatten
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for
@@ -134,7 +134,7 @@ class OptimizerState:
             _state_of(self._members[path]).clear()
         self._assign(groups, states)
         own = self._pointer("", "own")
-        if own in pieces or _overrides(self._optimizer, "load_state_dict") or _has_hooks(self._optimizer, "load_state_dict"):
+        if own in pieces or _has_load_code(self._optimizer):
             current = self._optimizer.state_dict()
             self._call_load_state_dict(current | (build_for(pieces, own, current) if own in pieces else {}))
             self._assign(groups, states)  # load_state_dict casts state to the dtype of its parameter
@@ -204,17 +204,20 @@ class OptimizerState:
         groups, top = self._members[path].param_groups, self._pointer(path, "state")
         step_on_device = {id(p) for group in groups if group.get("capturable") or group.get("fused") for p in group["params"]}
         found: dict[Any, Any] = {}
-        builder = Builder(pieces)
-        for name in builder.keys(top):
+        member, names = self._members[path], Builder(pieces).keys(top)
+        owners = {f"{top}/{pointers.token(name)}": self._parameters[name] for name in names}
+        filled = optimizer_memory.refill(member, _state_of(member), owners, pieces)
+        builder = Builder(pieces, built=filled)
+        for name in names:
             parameter = self._parameters[name]
             builder.device = sharded.local(parameter).device  # the state must not pile up in host memory
             values = builder.build(f"{top}/{pointers.token(name)}")
             for key, value in values.items():
-                if key != "step" or id(parameter) in step_on_device:
+                pointer = f"{top}/{pointers.token(name)}/{pointers.token(key)}"
+                if pointer not in filled and (key != "step" or id(parameter) in step_on_device):
                     values[key] = _beside(sharded.local(parameter), value)
                 if torch.is_tensor(value):
-                    piece = pieces[f"{top}/{pointers.token(name)}/{pointers.token(key)}"][0]
-                    values[key] = local_shards.placed(parameter, values[key], piece)
+                    values[key] = local_shards.placed(parameter, values[key], pieces[pointer][0])
             if values:
                 found[parameter] = values
         shared = self._pointer(path, "shared")
@@ -276,6 +279,12 @@ def _overrides(optimizer: Optimizer, method: str) -> bool:
     return not is_zero(optimizer) and getattr(type(optimizer), method) is not getattr(Optimizer, method)
 
 
+def _has_load_code(optimizer: Optimizer) -> bool:
+    # The method of bitsandbytes only moves the state to the parameters' device, after making a deep copy of all of it.
+    is_custom = _overrides(optimizer, "load_state_dict") and not optimizer_memory.is_bitsandbytes(type(optimizer).load_state_dict)
+    return is_custom or _has_hooks(optimizer, "load_state_dict")
+
+
 def _has_hooks(optimizer: Optimizer, method: str) -> bool:
     return any(vars(optimizer).get(f"_optimizer_{method}_{when}_hooks") for when in ("pre", "post"))
 
@@ -300,7 +309,11 @@ def _beside(parameter: torch.Tensor, value: Any) -> Any:
         return value
     if value.shape != parameter.shape or parameter.is_contiguous():
         return value.to(parameter.device)
-    return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
+    if (value.device, value.stride()) == (parameter.device, parameter.stride()):
+        return value
+    # Assigning to `data` frees the contiguous copy at once, although the builder still refers to the tensor.
+    value.data = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
+    return value
 
 
 def _set_options(optimizer: Optimizer, saved: list[dict[str, Any]]) -> None:

@@ -63,19 +63,15 @@ def part_of(value: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
     return value if box is None else value[box.slices(whole(value.shape))]
 
 
-def alike(parameter: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
+def alike(parameter: Any, part: torch.Tensor) -> torch.Tensor:
     """Wrap the local shard `part` as a DTensor placed like `parameter`. For a plain parameter, return it unchanged."""
     if not is_distributed(parameter):
         return part
-    kind: Any = type(parameter)
-    made: torch.Tensor = kind.from_local(
-        part,
-        parameter.device_mesh,  # type: ignore[attr-defined]
-        parameter.placements,  # type: ignore[attr-defined]
-        run_check=False,
-        shape=parameter.shape,
-        stride=parameter.stride(),
-    )
+    if not parameter.is_meta:
+        part = part.to(local(parameter).device)
+    # `from_local` would move the shard to the mesh's device, but with CPU offloading the parameter's shard is on the host.
+    spec = parameter._spec.shallow_copy_with_tensor_meta(parameter._spec.tensor_meta._replace(dtype=part.dtype))
+    made: torch.Tensor = type(parameter)(part.detach(), spec, requires_grad=False)
     return made
 
 

@@ -108,7 +108,7 @@ def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
 
 
 class Placed(np.ndarray[Any, Any]):
-    """Stored bytes that are in `tensor` already. `read` returns that tensor, and `fill` does not copy into it again."""
+    """Stands for stored bytes that are in `tensor` already. `read` and `fill` use that tensor, and never read the buffer."""
 
     tensor: torch.Tensor
 
@@ -135,8 +135,8 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
     With `adopt`, the tensor takes over `data` if that is an exclusive memory mapping. Its storage is then not resizable.
     """
     check(dtype, shape, data)
-    if isinstance(data.obj, Placed) and data.obj.tensor.device == (device or torch.device("cpu")):
-        return data.obj.tensor
+    if isinstance(data.obj, Placed):
+        return data.obj.tensor.to(device or "cpu")
     if device is not None and device.type != "cpu":
         return _borrowed(dtype, shape, data).to(device)
     if adopt and isinstance(data.obj, mmap.mmap) and not data.readonly and len(data):
@@ -152,7 +152,9 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
 
     The bytes are copied once, without a temporary in host memory.
     """
-    if isinstance(data.obj, Placed) and type(target) in _PLAIN and data.obj.tensor.is_set_to(target):
+    if isinstance(data.obj, Placed):
+        if view_key(target) != view_key(data.obj.tensor):
+            target.detach().copy_(data.obj.tensor)
         return
     is_direct = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
     with torch.no_grad():

@@ -226,7 +226,6 @@ class OwnLoop:
         directory = absolute(directory)
         self._config = _config_of(lose_at_most, resume, options, goes_on=goes_on)
         device = device_of(parts.models)
-        device = sharded.compute_device(parts.models) or device
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False
         self._units: list[tuple[str, int, Any]] = []

@@ -25,6 +25,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.data.loader import OrderedSource, Source
 from unbroken.health.doctor.capacity import Capacity, look_around
 from unbroken.state import environment as facts
+from unbroken.state import sharded
 from unbroken.state.finite import first_poison
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
@@ -460,12 +461,16 @@ def rules_of(config: RunConfig) -> Rules:
 
 
 def device_of(models: Mapping[str, nn.Module]) -> torch.device:
-    """Return the parameters' device. Raises TypeError if a model is not a module, and ValueError if there are no parameters."""
+    """Return the device that computes: that of the parameters, unless FSDP offloads them.
+
+    Raises TypeError if a model is not a module, and ValueError if there are no parameters.
+    """
     for model in models.values():
         if not isinstance(model, nn.Module):
             raise TypeError(f"model= got {model!r:.100}: pass a torch.nn.Module (compiling a compiled model gives a plain function)")
+    for model in models.values():
         for parameter in model.parameters():
-            return parameter.device
+            return sharded.compute_device(models) or parameter.device
     raise ValueError("model has no parameters: pass the module whose parameters the optimizer holds")
 
 
