@@ -36,11 +36,19 @@ class Work(dist.Work):
     def __init__(self, stream: torch.Stream, tensors: list[torch.Tensor]) -> None:
         super().__init__()
         self._device, self._done, self._tensors = stream.device, stream.record_event(), tensors
+        self._stream = stream
 
     def wait(self, timeout: Any = None) -> bool:
         torch.accelerator.current_stream(self._device).wait_event(self._done)
         self._tensors = []
         return True
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        """DDP waits for this instead. Like NCCL's, it is complete at once, and orders the waiting stream after the collective."""
+        future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future(devices=[self._device])
+        with self._stream:
+            future.set_result(self._tensors[:1])
+        return future
 
 
 class Collectives(dist.ProcessGroup):
@@ -54,6 +62,10 @@ class Collectives(dist.ProcessGroup):
         self._stream: torch.Stream | None = None
         self._num_collectives = 0
         self._name = ""
+        # DDP asks the group for its backend. This one has no peers and refuses device tensors, so it can hide no missing collective.
+        unused = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout)
+        self._register_backend(torch.device("standin"), dist.ProcessGroup.BackendType.CUSTOM, unused)
+        self._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
 
     def all_to_all_single(self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any) -> Work:
         return self._run(out, given, lambda out, given: self._gloo.alltoall_base(out, given, received, sent))
@@ -67,6 +79,16 @@ class Collectives(dist.ProcessGroup):
     def all_gather_single_coalesced(self, outs: list[torch.Tensor], givens: list[torch.Tensor], *_: Any) -> Work:
         return self.all_gather_single(*outs, *givens)
 
+    def allgather(self, outs: list[list[torch.Tensor]], givens: list[torch.Tensor], *_: Any) -> Work:
+        (parts,), (given,) = outs, givens
+        joined = given.new_empty(len(parts), *given.shape)
+        self.all_gather_single(joined, given).wait()
+        torch._foreach_copy_(parts, joined.unbind())
+        return Work(torch.accelerator.current_stream(given.device), parts)
+
+    def reduce_scatter_single(self, out: torch.Tensor, given: torch.Tensor, options: Any) -> Work:
+        return self._run(out, given, lambda out, given: self._gloo._reduce_scatter_base(out, given, options))
+
     def allreduce(self, tensors: list[torch.Tensor], *options: Any) -> Work:
         return self._run(*tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options))
 
@@ -76,7 +98,7 @@ class Collectives(dist.ProcessGroup):
     def barrier(self, opts: Any = None) -> Work:
         return self.allreduce([torch.zeros(1, device="standin")])
 
-    alltoall_base, _allgather_base = all_to_all_single, all_gather_single
+    alltoall_base, _allgather_base, _reduce_scatter_base = all_to_all_single, all_gather_single, reduce_scatter_single
 
     def abort(self) -> None:
         self._aborted.set()
@@ -90,6 +112,9 @@ class Collectives(dist.ProcessGroup):
 
     def _get_sequence_number_for_group(self) -> int:
         return self._num_collectives
+
+    def getBackendName(self) -> str:
+        return "standin_gloo"
 
     def setGroupName(self, name: str) -> None:
         self._name = name
