@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
+import json
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -34,6 +37,9 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would b
 
 PIPE_COLUMNS = 4096
 """Width used for pipes and files, where lines must not be truncated."""
+
+
+_NON_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def seconds(option: str, text: str, *, at_most_h: int = 480, allow_zero: bool = False) -> float:
@@ -79,7 +85,24 @@ def say(line: str) -> None:
 
 def print_json(value: Any) -> None:
     """Print one line of JSON. Records become objects."""
-    print(msgspec.json.encode(value).decode(), flush=True)
+    try:
+        text = msgspec.json.encode(value).decode()
+    except UnicodeEncodeError:
+        text = msgspec.json.encode(_as_unicode(msgspec.to_builtins(value))).decode()
+    if not codecs.lookup(getattr(sys.stdout, "encoding", None) or "utf-8").name.startswith("utf"):
+        text = _NON_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
+    print(text, flush=True)
+
+
+def _as_unicode(value: Any) -> Any:
+    """Read as UTF-8 the bytes of paths, arguments and variables that the locale could not decode."""
+    if isinstance(value, str):
+        return value.encode(errors="surrogateescape").decode(errors="replace")
+    if isinstance(value, dict):
+        return {_as_unicode(key): _as_unicode(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_unicode(item) for item in value]
+    return value
 
 
 def size(num_bytes: int) -> str:

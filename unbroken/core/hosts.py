@@ -9,6 +9,8 @@ import socket
 import struct
 from dataclasses import dataclass
 
+from unbroken.core.log import logger
+from unbroken.core.os import hostname
 from unbroken.core.ports import environment
 
 NODE_TIMEOUT_S = 30.0
@@ -21,6 +23,10 @@ TLS_VARIABLE = "UNBROKEN_PEER_TLS"
 """Names the folder with the certificates for transfers between nodes."""
 
 DASHBOARD_TOKEN_VARIABLE = "UNBROKEN_DASHBOARD_TOKEN"
+MIN_TOKEN_CHARS, GOOD_TOKEN_CHARS = 8, 16
+
+NODE_NAME_VARIABLE = "UNBROKEN_NODE_NAME"
+"""Tells a launcher's processes the name that it has chosen for their node."""
 
 UNDECIDED_SUFFIX = ".undecided"
 """While the launch file with this suffix exists, it is not known whether this Slurm task is a job of its own."""
@@ -64,6 +70,11 @@ def node_timeout_s() -> float:
         return NODE_TIMEOUT_S
 
 
+def own_node_name() -> str:
+    """Return the name of this node in messages, incidents and verdicts. Unlike a host name, it need not resolve."""
+    return environment(NODE_NAME_VARIABLE) or environment("SLURMD_NODENAME") or hostname()
+
+
 def listen(host: str, port: int) -> socket.socket:
     """Listen on `host` if it is a loopback address, and otherwise on all interfaces. Raises OSError if the port is taken."""
     if is_loopback(host):
@@ -81,8 +92,13 @@ def is_loopback(host: str) -> bool:
 
 
 def dashboard_token(host: str) -> str | None:
-    """Return the token of a dashboard that listens on `host`. Raises ValueError if there is none and the address is not loopback."""
+    """Return the token of a dashboard that listens on `host`. Raises ValueError if it is easy to guess, or missing off loopback."""
     token = environment(DASHBOARD_TOKEN_VARIABLE)
+    if 0 < len(token) < GOOD_TOKEN_CHARS:
+        problem = f"{DASHBOARD_TOKEN_VARIABLE} is short enough to guess: set it to the output of `openssl rand -hex 24`"
+        if len(token) < MIN_TOKEN_CHARS:
+            raise ValueError(problem)
+        logger.warning("%s", problem)
     if not token and not is_loopback(host):
         raise ValueError(f"a dashboard on {host!r} can be reached from other hosts: set {DASHBOARD_TOKEN_VARIABLE} to a long random text")
     return token or None

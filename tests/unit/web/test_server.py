@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from tests.rigs.large_job import large_job
 from tests.rigs.launched import wait_until
 from unbroken.cli.app import app
+from unbroken.core.hosts import dashboard_token
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.web.server import make_app
@@ -105,3 +106,11 @@ def test_the_command_refuses_with_the_fix(tmp_path) -> None:
         assert code == 2 and "set UNBROKEN_DASHBOARD_TOKEN" in text
         (tmp_path / "notes.txt").touch()
         assert refusal(port)[0] == 4
+
+
+def test_a_token_that_is_easy_to_guess_is_refused(monkeypatch) -> None:
+    monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", "x")
+    with pytest.raises(ValueError, match="openssl rand"):
+        dashboard_token("127.0.0.1")
+    monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", "3f" * 24)
+    assert dashboard_token("127.0.0.1") == "3f" * 24
