@@ -28,6 +28,7 @@ from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, UnbrokenError
+from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
@@ -102,6 +103,8 @@ class Coordinator(NodeAgent):
             clock, self._clocks_due_s = self._registry.table.clock, now_s + HEARTBEAT_S
             self._clocks = {"memory": clock()[:MAX_CLOCK_ENTRIES], "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES]}
         nodes = {"workers": workers, "nodes": len(hosts), "hosts": hosts[:MAX_HOSTS_SHOWN], "clocks": self._clocks}
+        if (names := [own_node_name(), *self._followers.names]) != hosts:
+            nodes["node_names"] = names[:MAX_HOSTS_SHOWN]
         self._folder.publish(self._registry.facts() | nodes)
 
     def _hear_followers(self) -> None:

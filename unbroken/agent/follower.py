@@ -21,6 +21,7 @@ from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
+from unbroken.core.hosts import own_node_name
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
 from unbroken.health.network.routes import Routes
@@ -106,7 +107,9 @@ class Follower(NodeAgent):
         snapshots = tuple(
             LocalSnapshot(one, memory.parts(one), one in held, memory.is_copy_done(one)) for one in memory.update(self._table)
         )
-        inventory = Inventory(host=hostname(), ranks=self._server.ranks, snapshots=snapshots, activity=self._watchdog.activity)
+        inventory = Inventory(
+            host=hostname(), name=own_node_name(), ranks=self._server.ranks, snapshots=snapshots, activity=self._watchdog.activity
+        )
         if inventory != self._reported and self._send(inventory):
             self._reported = inventory
 

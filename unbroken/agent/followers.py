@@ -52,6 +52,11 @@ class Followers:
         return [inventory.host for inventory in sorted(self._inventories.values(), key=lambda inventory: inventory.ranks)]
 
     @property
+    def names(self) -> list[str]:
+        """The names of the followers' nodes, in the order of `hosts`."""
+        return [one.name or one.host for one in sorted(self._inventories.values(), key=lambda inventory: inventory.ranks)]
+
+    @property
     def activity(self) -> Activity:
         return overall(inventory.activity for inventory in self._inventories.values())
 
@@ -97,7 +102,7 @@ class Followers:
                 yield message
         while self._unreachable:
             lost = self._forget(self._unreachable.pop())
-            yield from (Left(self._registry.generation, rank, f"the agent on {lost.host} was lost") for rank in lost.ranks)
+            yield from (Left(self._registry.generation, rank, f"the agent on {lost.name or lost.host} was lost") for rank in lost.ranks)
         self._registry.settle()
 
     def tell(self, message: m.Committed | m.Failed | m.DamageFound | m.Verdict, rank: int | None = None) -> None:
@@ -141,5 +146,5 @@ class Followers:
 
     def _forget(self, agent: str) -> Inventory:
         inventory = self._inventories.pop(agent, Inventory(host="another node"))
-        self._registry.receipts.fail(agent, f"the agent on {inventory.host} was lost")
+        self._registry.receipts.fail(agent, f"the agent on {inventory.name or inventory.host} was lost")
         return inventory

@@ -30,6 +30,7 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     """A follower's state, sent when it changes. `ranks` are its connected workers."""
 
     host: str
+    name: str = ""
     ranks: tuple[int, ...] = ()
     snapshots: tuple[LocalSnapshot, ...] = ()
     activity: Activity = "stopped"

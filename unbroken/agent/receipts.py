@@ -21,8 +21,8 @@ from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
+from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import DRAIN_TIMEOUT_S
-from unbroken.core.os import hostname
 from unbroken.core.ownership import ShardMap
 from unbroken.store.packs.parts import Part
 
@@ -58,7 +58,7 @@ def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     except Exception as error:  # noqa: BLE001
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
-        return Report(error=f"node {task.node} ({hostname()}): {describe(error)}", is_diverged=isinstance(error, Diverged))
+        return Report(error=f"node {task.node} ({own_node_name()}): {describe(error)}", is_diverged=isinstance(error, Diverged))
 
 
 def node_state(source: MemorySource) -> NodeState:

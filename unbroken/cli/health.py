@@ -12,7 +12,7 @@ from rich.table import Table
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds, styled
 from unbroken.cli.progress import showing_progress
-from unbroken.core.os import hostname
+from unbroken.core.hosts import own_node_name
 from unbroken.core.ports import SystemClock
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def command(
         else:
             interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
             collectors = node_collectors(clock, timeout_s=timeout_s, since_s=seconds("--since", since), dcgm_url=dcgm, checks=check or ())
-            monitor = Monitor(clock, predictor, Recorder(record, hostname(), record_mib * MIB) if record else None, model)
+            monitor = Monitor(clock, predictor, Recorder(record, own_node_name(), record_mib * MIB) if record else None, model)
             show(report := monitor.update(collect(collectors, clock, timeout_s)))
             with contextlib.suppress(KeyboardInterrupt):
                 while watch:

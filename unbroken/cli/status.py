@@ -114,7 +114,8 @@ def _print(status: Status, *, clear: bool) -> None:
         out.clear()
     out.print(styled(status.state, _STYLES[status.state], f": {status.detail}"))
     out.print(", ".join(progress))
-    out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(status.hosts)})" if status.hosts else ""))
+    names = status.node_names or status.hosts
+    out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(names)})" if names else ""))
     rows = [["tier", "newest step", "steps at risk"]]
     for name, tier in status.tiers.items():
         rows.append([name, f"{tier.step:,}", f"{tier.at_risk_steps:,}" + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else "")])
@@ -128,7 +129,7 @@ def _print_health(health: JobHealth, now_s: float) -> None:
     for drain in health.drains:
         out.print(f"drain of {drain.node}, {duration(max(0, now_s - drain.time_s))} ago: {drain.reason}")
     if health.silent:
-        out.print(f"no health report from node {', '.join(map(str, health.silent))}")
+        out.print(f"no health report from {', '.join(map(health.silent_name, health.silent))}")
     if ranks := health.rank_times.values():
         phases = {phase: median(getattr(times, f"{phase}_s") for times in ranks) for phase in ("compute", "collective", "loader")}
         out.print("median rank: " + ", ".join(f"{phase} {duration(seconds)}" for phase, seconds in phases.items()))

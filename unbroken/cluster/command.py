@@ -36,6 +36,7 @@ class Command(Struct, frozen=True, kw_only=True):
 
     config: LaunchConfig
     endpoint: Endpoint | None
+    node_name: str
     slurm_step: Step | None
     timeouts: Timeouts
     leaves_on_signal: bool
@@ -138,7 +139,10 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         options = _restart_options(args, settings)
         named(args.signals_to_handle)
         config, _, _ = config_from_args(args)
-        endpoint = endpoint_of(config, [args.training_script, *args.training_script_args], timeouts, has_spares=":" in args.nnodes)
+        name = settings["health_node"].value
+        endpoint = endpoint_of(
+            config, [args.training_script, *args.training_script_args], timeouts, has_spares=":" in args.nnodes, name=name
+        )
         policy.require_workers(options.min_workers * config.min_nodes)
         survivors = _survivors(args, settings, policy, has_leader=config.max_nodes == 1 or endpoint is not None)
         leaves = endpoint.leaves_on_signal if endpoint else leaves_on_signal(config, default=False)
@@ -148,6 +152,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     return Command(
         config=config,
         endpoint=endpoint,
+        node_name=endpoint.node.host if endpoint else name or "",
         slurm_step=step,
         timeouts=timeouts,
         leaves_on_signal=leaves,

@@ -33,7 +33,8 @@ from unbroken.cluster.progress import Progress, ProgressMonitor
 from unbroken.cluster.replacement import REAP_TIMEOUT_S, Attempt, WorkerReplacer
 from unbroken.cluster.root_cause import EARLY_MISTAKES, MISTAKES, has_error, is_mistake, root_cause, whole_message
 from unbroken.cluster.signals import SignalInbox
-from unbroken.core.os import HANG_EXIT_CODE, hostname, kill_group, pidfd, wait_any
+from unbroken.core.hosts import own_node_name
+from unbroken.core.os import HANG_EXIT_CODE, kill_group, pidfd, wait_any
 from unbroken.core.ports import Clock, stop_signals
 from unbroken.core.restart_policy import Failure, Options, Place, decide, describe, exit_code, workers_without
 from unbroken.planner.launches import LaunchRecorder
@@ -357,7 +358,7 @@ class ElasticAgent(LocalElasticAgent):
             committed=progress.committed,
             asked_to_end=self.end_signal is not None,
             is_mistake=len(failed) == len(attempt.pids) and self._only_mistakes(causes | late),
-            place=None if device is None or is_programs else Place(hostname(), device),
+            place=None if device is None or is_programs else Place(own_node_name(), device),
             message=message,
         )
         self._latest = progress

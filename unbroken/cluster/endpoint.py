@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
+from msgspec import structs
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from torch.distributed.launcher.api import LaunchConfig
 
 import unbroken
+from unbroken.cluster.health.options import node_name
 from unbroken.cluster.job_state import NodeState
 from unbroken.cluster.membership import Rules
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import TLS_VARIABLE, Timeouts
-from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister
@@ -38,6 +39,7 @@ class Endpoint:
         is_host: None if the first launcher to bind the port hosts.
         lease: Holds the leader's lease. None means the run's storage, which is known once workers have opened it.
         leaves_on_signal: A signal ends only this node's part in the job.
+        given_name: The setting `health_node`.
     """
 
     host: str
@@ -48,12 +50,20 @@ class Endpoint:
     node: NodeState
     lease: Register | None = None
     leaves_on_signal: bool = False
+    given_name: str | None = None
+
+    def node_name(self, index: int | None) -> str:
+        """Return this node's name. Only launchers that share a host need their index for it, unless the job has spares."""
+        label = os.getpid() if self.rules.has_spares else index
+        return node_name(self.given_name, self.host, label or 0, 1 if label is None else self.rules.max_nodes)
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
 
 
-def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *, has_spares: bool) -> Endpoint | None:
+def endpoint_of(
+    config: LaunchConfig, program: list[str], timeouts: Timeouts, *, has_spares: bool, name: str | None = None
+) -> Endpoint | None:
     """Return the endpoint, or None for a single node and for the backends that are left to TorchElastic.
 
     Args:
@@ -61,6 +71,7 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
         program: The script and its arguments.
         timeouts: The job's timeouts.
         has_spares: `--nnodes` was given as MIN:MAX.
+        name: The name that the user gave this node.
 
     Raises:
         ValueError: A flag is invalid.
@@ -87,9 +98,9 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
     join_s = conf.get_as_int("join_timeout") or (conf.get_as_int("timeout") if is_static else None) or JOIN_TIMEOUT_S
     last_call_s = min(conf.get_as_int("last_call_timeout", LAST_CALL_S) or 0, join_s / 2)
     node = NodeState(
-        id=SystemNonces().nonce(), host=hostname(), address=config.local_addr or "", workers=config.nproc_per_node, index=index, config=same
+        id=SystemNonces().nonce(), host="", address=config.local_addr or "", workers=config.nproc_per_node, index=index, config=same
     )
-    return Endpoint(
+    endpoint = Endpoint(
         host=host,
         port=port,
         rules=Rules(
@@ -98,9 +109,11 @@ def endpoint_of(config: LaunchConfig, program: list[str], timeouts: Timeouts, *,
         is_host=conf.get_as_bool("is_host") if index is None else index == 0,
         connect_timeout_s=conf.get_as_int("read_timeout") or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
         node=node,
+        given_name=name,
         lease=lease_at(conf.get("lease"), f"{config.run_id}@{host}:{port}", timeouts) if conf.get("lease") else None,
         leaves_on_signal=leaves_on_signal(config, default=has_spares or is_pod),
     )
+    return replace(endpoint, node=structs.replace(node, host=endpoint.node_name(index)))
 
 
 def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:

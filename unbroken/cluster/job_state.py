@@ -28,6 +28,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     """What one launcher publishes.
 
     Attributes:
+        host: The node's name.
         index: The node index that it has or asks for; None accepts any.
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.

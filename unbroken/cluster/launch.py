@@ -28,7 +28,7 @@ from unbroken.cluster.progress import ProgressMonitor
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.task_vote import OneJob, TaskAgent, TaskVote, process_state, voting
-from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
+from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock
 from unbroken.core.restart_policy import Failure
 from unbroken.planner.launches import LaunchRecorder
@@ -158,6 +158,7 @@ def _surroundings(command: Command, launch_file: str, say: Callable[[str], None]
     """Export the workers' variables, and create what the agent depends on. Starts no process."""
     clock, end_signals = SystemClock(), named(command.end_signals) | set(ALWAYS)
     os.environ[NODE_TIMEOUT_VARIABLE] = str(command.timeouts.node_s)
+    os.environ[NODE_NAME_VARIABLE] = command.node_name
     _set_environment(launch_file, end_signals)
     os.environ.update(command.policy.environment())
     links = _open_links(command, launch_file, say)

@@ -299,6 +299,9 @@ class Membership:
         else:
             cause = replace(min(causes, key=_precedence), codes=tuple(code for one in causes for code in one.codes))
         progress = reports[0] if reports else cause  # node 0's agent keeps the journal, so it knows the exact step
+        if lost or causes:  # a loss of contact singles out no node
+            names = (node.state.host for index, node in self._members.items() if cause.rank in self.job.ranks_of(index))
+            cause = replace(cause, node=next(names, ""))
         return replace(cause, run=progress.run, step=progress.step, committed=progress.committed)
 
     def _assign(self, waiting: list[_Node]) -> None:

@@ -22,7 +22,7 @@ from unbroken.cluster.restarting import announce_restart
 from unbroken.cluster.roles import serve
 from unbroken.cluster.spare import Spare
 from unbroken.core.errors import GaveUp, Refused
-from unbroken.core.hosts import ROUND_VARIABLE, interface_towards, is_loopback, own_addresses
+from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE, interface_towards, is_loopback, own_addresses
 from unbroken.core.os import hostname, wait_any
 
 PAUSE_S = 300.0
@@ -58,7 +58,7 @@ class MultiNodeAgent(ElasticAgent):
         try:
             self._meeting.open()
         except OSError as error:
-            text = f"node 0 ({hostname()}) {error}. Give each node its own --node-rank, or choose another port"
+            text = f"node 0 ({self._meeting.node.host}) {error}. Give each node its own --node-rank, or choose another port"
             return self._end(_ended(Refused.exit_code, text))
         try:
             detected_s: float | None = None
@@ -77,7 +77,9 @@ class MultiNodeAgent(ElasticAgent):
     def _recovered(self, detected_s: float) -> None:
         job = self._job
         self.num_restarts += 1
-        facts = {"nodes": len(job.members), "node_lost": job.failure is not None and job.failure.error == NODE_LOST}
+        facts: dict[str, Any] = {"nodes": len(job.members), "node_lost": job.failure is not None and job.failure.error == NODE_LOST}
+        if job.failure is not None and job.failure.node:
+            facts["node"] = job.failure.node
         self._tell_recovery(job.failure, detected_s, facts | ({"replaced": list(job.lost)} if job.lost else {}))
 
     def _run_round(self) -> float:
@@ -233,7 +235,8 @@ class MultiNodeAgent(ElasticAgent):
         """Make `job` the current round. Returns the notice for the workers if it starts only some ranks."""
         self._job, index = job, job.index_of(self._meeting.node.id)
         fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0}
-        self._meeting.publish(index=index, round=job.round, status="running", is_prepared=False, **fresh)
+        name = os.environ[NODE_NAME_VARIABLE] = self._meeting.endpoint.node_name(index)
+        self._meeting.publish(host=name, index=index, round=job.round, status="running", is_prepared=False, **fresh)
         self._worker_store, self._next_store = self._next_store, None
         self._kept_stores.append(self._worker_store)
         self._remaining_restarts = self._worker_group.spec.max_restarts - job.round  # the workers' restart count is the round

@@ -44,6 +44,7 @@ class Failure(Struct, frozen=True, kw_only=True):
         place: The device of `rank`. None if it has no device of its own or the error is a programming error.
         evicted: The device was excluded after this failure.
         message: The full error, if `error` is only its first line.
+        node: The name of the node of `rank`, in a job with several nodes.
     """
 
     at_s: float
@@ -58,6 +59,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     place: Place | None = None
     evicted: bool = False
     message: str = ""
+    node: str = ""
 
 
 class Options(Struct, frozen=True, kw_only=True):

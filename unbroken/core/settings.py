@@ -36,6 +36,7 @@ OTHER_VARIABLES = frozenset(
     for name in (
         *("CONFIG", "LAUNCHER_PID", "KEEPER_PID", "LAUNCH_FILE", "STOP_FILE", "STOP_SIGNALS", "REPLAY", "SEVERAL_NODES"),
         *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE", "FAILURE_DOMAIN", "PEER_TLS", "DASHBOARD_TOKEN"),
+        "NODE_NAME",
     )
 )
 """UNBROKEN_* variables that are not settings."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from unbroken.core.os import hostname
+from unbroken.core.hosts import own_node_name
 from unbroken.core.ports import Clock
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
@@ -35,7 +35,7 @@ class Monitor:
         """Assess and record the newest sample."""
         findings, risk = self.assess(sample)
         report = build_report(sample, findings)
-        report.time, report.node, report.risk = self._clock.utc(), hostname(), risk
+        report.time, report.node, report.risk = self._clock.utc(), own_node_name(), risk
         if self._recorder is not None:
             self._recorder.record(report.time, sample, failed=report.verdict == "failing")
             update_verdict(self._recorder.root, report.node, unix_time(self._clock), findings, risk)

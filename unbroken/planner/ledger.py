@@ -45,7 +45,10 @@ Kind = Literal["failure", "hang", "rollback", "stop"]
 
 
 class Incident(Struct, frozen=True, kw_only=True):
-    """One interruption, after `step`. `outage_s` is the time without training; `lost_s` also has the recomputed work."""
+    """One interruption, after `step`. `outage_s` is the time without training; `lost_s` also has the recomputed work.
+
+    `node` names the node of the rank that failed, if the job had several.
+    """
 
     time: str
     at_s: float
@@ -55,6 +58,12 @@ class Incident(Struct, frozen=True, kw_only=True):
     resumed_step: int
     outage_s: float
     lost_s: dict[str, float]
+    node: str = ""
+
+    @property
+    def text(self) -> str:
+        """The detail, with the node."""
+        return f"{self.detail} ({self.node})" if self.node else self.detail
 
 
 class Ledger(Struct, frozen=True, kw_only=True):
@@ -147,6 +156,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
                 resumed_step=attempt.generation.base_step,
                 outage_s=sum(lost_s[name] for name in _OUTAGE),
                 lost_s={name: seconds for name, seconds in lost_s.items() if seconds},
+                node=_node_of(attempt) if kind in ("failure", "hang") else "",
             )
         )
     wall_s = book.now_s - start_s
@@ -300,6 +310,11 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if before.number("start", "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", "cause not recorded"
+
+
+def _node_of(attempt: Attempt) -> str:
+    recovery = attempt.events.get("recovery")
+    return str(recovery.facts.get("node", "")) if recovery else ""
 
 
 def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:

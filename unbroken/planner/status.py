@@ -30,7 +30,7 @@ class TierStatus(Struct, frozen=True, kw_only=True):
 
 
 class Status(Struct, frozen=True, kw_only=True):
-    """A run as its folder shows it. `tiers` may have "memory", "disk" and "copy"."""
+    """A run as its folder shows it. `tiers` may have "memory", "disk" and "copy". `hosts` and `node_names` list the first nodes."""
 
     state: State
     detail: str
@@ -42,6 +42,7 @@ class Status(Struct, frozen=True, kw_only=True):
     ranks: int = 0
     nodes: int = 0
     hosts: list[str] = []
+    node_names: list[str] = []
     tiers: dict[str, TierStatus] = {}
 
 
@@ -54,6 +55,7 @@ class _Progress(Struct):
     workers: int | None = None
     nodes: int = 0
     hosts: list[str] = []
+    node_names: list[str] = []
 
 
 def read_status(
@@ -118,6 +120,7 @@ def read_status(
         ranks=generation.world_size,
         nodes=progress.nodes or int(attempt.number("start", "nodes") or 1),
         hosts=progress.hosts or ([lease.host] if lease else []),
+        node_names=progress.node_names or progress.hosts,
         tiers={
             tier: TierStatus(step=saved, at_risk_steps=step - saved, at_risk_s=(step - saved) / rate if rate else None)
             for tier, saved in newest.items()

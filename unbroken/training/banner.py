@@ -5,10 +5,10 @@ from __future__ import annotations
 import warnings
 
 from unbroken.core.errors import EnvironmentChanged
+from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
-from unbroken.core.os import hostname
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.health.doctor.findings import size
@@ -31,13 +31,13 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
     local = local_folder(startup.directory, plan.run_id)
     if memory.disk_bytes and startup.exchange.rank == startup.start.nodes.first_rank:
         logger.warning(
-            f"{hostname()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
+            f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
             f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
             f"{local}. This is slower. To avoid it, raise the job's memory limit"
         )
     if not memory.keeps_copies and startup.exchange.rank == startup.start.nodes.first_rank:
         logger.warning(
-            f"{hostname()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
+            f"{own_node_name()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
             "If that node is lost, the run resumes from storage. To avoid it, raise the job's memory limit"
         )
     if startup.exchange.rank != 0:

@@ -144,7 +144,7 @@ def timeline_chart(ledger: Ledger) -> Html:
 
 
 def _marker(at: float, incident: Incident) -> Html:
-    return marker(at, incident.kind, f"step {incident.step:,}: {incident.kind}, {incident.detail}")
+    return marker(at, incident.kind, f"step {incident.step:,}: {incident.kind}, {incident.text}")
 
 
 def _short(step: float) -> str:

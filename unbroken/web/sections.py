@@ -103,4 +103,4 @@ def incident_section(history: History, most: int | None = None) -> Html:
 
 def describe(incident: Incident) -> str:
     """Name an incident's cause."""
-    return incident.detail if incident.kind == "failure" else f"{incident.kind}: {incident.detail}"
+    return incident.text if incident.kind == "failure" else f"{incident.kind}: {incident.text}"

@@ -130,11 +130,13 @@ class View(Struct, frozen=True, kw_only=True):
             )
 
         if self.health is None:
-            names = status.hosts if status.nodes == len(status.hosts) == 1 else [f"node {index}" for index in range(status.nodes)]
+            known = status.node_names or (status.hosts if status.nodes == 1 else [])
+            names = [*known, *(f"node {index}" for index in range(len(known), status.nodes))]
             return [node(name, "unmonitored", index * per_node) for index, name in enumerate(names)]
         members = [(min(health.ranks.get(name, ()), default=index * per_node), name, "healthy") for index, name in enumerate(health.links)]
-        members += [(index * per_node, f"node {index}", "silent") for index in health.silent]
-        former = [name for name in verdicts | drains if name not in health.links]
+        members += [(index * per_node, health.silent_name(index), "silent") for index in health.silent]
+        present = {name for _, name, _ in members}
+        former = [name for name in verdicts | drains if name not in present]
         return [*(node(name, state, rank) for rank, name, state in sorted(members)), *(node(name, "unmonitored", None) for name in former)]
 
     def _mean_outage_s(self) -> float:

@@ -26,6 +26,7 @@ from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.faults import reported_faults
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
+from unbroken.health.job.readings import node_readings
 from unbroken.health.job.reports import BASELINE_FILE, Baseline, NodeReport, RankTimes, read_reports, report_path, write_report
 from unbroken.health.monitor import Monitor
 from unbroken.health.network.links import Link
@@ -131,6 +132,7 @@ class NodeMonitor:
         findings, risk = self._hardware.assess(sample)
         findings = sorted([*self._faults, *findings], key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
         self._report = replace(self._report, findings=findings, model_risk=risk, cpu_busy_pct=psutil.cpu_percent(), time=self._clock.utc())
+        self._report = replace(self._report, readings=node_readings(sample.devices))
         self._publish()
         if self._options.record_mib:
             self._recorder = self._recorder or self._recorder_for(self._report.node)

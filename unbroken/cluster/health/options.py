@@ -191,7 +191,7 @@ SETTINGS = (
         check=lambda value: whole(value, at_least=0, at_most=1 << 13),
         from_text=number,
     ),
-    Setting(name="health_node", default=None, accepts="a host name", help="This node's name in verdicts.", check=_node),
+    Setting(name="health_node", default=None, accepts="a host name", help="This node's name in all reports.", check=_node),
     Setting(name="health_check", default=None, accepts="a command line", help="Your own check, run with each sample.", check=_command),
     Setting(name="health_dcgm", default=None, accepts="an HTTP address", help="A DCGM exporter to scrape.", check=_exporter),
     Setting(name="health_model", default=None, accepts="a file", help="A model from `unbroken health train`.", check=_model),

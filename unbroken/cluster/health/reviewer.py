@@ -85,14 +85,18 @@ class Reviewer:
             self._consider_draining(now_s, reports)
 
         self.baseline = Baseline(good_rates(reports), self._avoided(reports))
+        silent = sorted(set(range(self._placement.num_nodes)) - {report.index for report in reports})
         summary = JobHealth(
             checked_s=now_s,
             nodes=list(self._verdicts.values()),
-            silent=sorted(set(range(self._placement.num_nodes)) - {report.index for report in reports}),
+            silent=silent,
             link_faults=findings[""],
             rank_times={rank: times for report in reports for rank, times in report.rank_times.items()},
             links={report.node: report.links for report in reports},
             ranks={report.node: report.ranks for report in reports},
+            silent_names={index: self._members[index].node for index in silent if index in self._members and index not in self._lost},
+            readings={report.node: report.readings for report in reports if report.readings},
+            telemetry=str(self._nodes.absolute()),
         )
         for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
             write_json(self._directory / name, record)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from unbroken.health.drains import Drain, read_drains
 from unbroken.health.files import job_directory, read_json, write_json
+from unbroken.health.job.readings import Readings
 from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Contact
 from unbroken.health.records import Finding
@@ -45,6 +46,7 @@ class NodeReport(Struct, frozen=True):
     rank_times: dict[int, RankTimes] = {}
     links: list[Link] = []
     contact: Contact | None = None
+    readings: Readings = {}
 
 
 class Baseline(Struct, frozen=True):
@@ -64,6 +66,9 @@ class JobHealth(Struct, frozen=True):
         links: The links to each node.
         ranks: The ranks of each node that reports.
         drains: The standing drain requests. `read_health` adds them.
+        silent_names: The names of the `silent` nodes that have reported before, and are not known to be lost.
+        readings: The newest readings of each node that has accelerators.
+        telemetry: The directory with the nodes' telemetry, as node 0 sees it.
     """
 
     checked_s: float
@@ -74,6 +79,13 @@ class JobHealth(Struct, frozen=True):
     links: dict[str, list[Link]] = {}
     drains: list[Drain] = []
     ranks: dict[str, tuple[int, ...]] = {}
+    silent_names: dict[int, str] = {}
+    readings: dict[str, Readings] = {}
+    telemetry: str = ""
+
+    def silent_name(self, index: int) -> str:
+        """Return the name of a silent node, or else its position."""
+        return self.silent_names.get(index, f"node {index}")
 
 
 def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:

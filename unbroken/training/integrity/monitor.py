@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.hosts import own_node_name
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
-from unbroken.core.os import hostname
 from unbroken.core.records import EventRecord, Piece
 from unbroken.health.faults import report_fault
 from unbroken.health.files import job_directory, read_json, write_json
@@ -127,9 +127,9 @@ class IntegrityMonitor:
         """Return the name of this rank's device, which identifies it across restarts."""
         device = self._startup.device
         if device.type == "cpu":
-            return f"{hostname()} cpu of rank {self._exchange.rank}"
+            return f"{own_node_name()} cpu of rank {self._exchange.rank}"
         properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
-        return f"{hostname()} {device} {getattr(properties, 'uuid', '')}".rstrip()
+        return f"{own_node_name()} {device} {getattr(properties, 'uuid', '')}".rstrip()
 
     def roll_back(self) -> tuple[Plan, Counters]:
         """Restore the last verified step in a new generation. Call on all ranks.

@@ -18,7 +18,7 @@ from unbroken.agent.peer_copy import complete_set
 from unbroken.agent.secret import read_secret
 from unbroken.core import os as host
 from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenError
-from unbroken.core.hosts import ROUND_VARIABLE
+from unbroken.core.hosts import ROUND_VARIABLE, own_node_name
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
@@ -48,6 +48,7 @@ class RankInfo(Struct, frozen=True):
     real_folder: str
     lineage: str
     is_held_by_task: bool = False
+    node_name: str = ""
 
 
 class Nodes:
@@ -77,14 +78,14 @@ class Nodes:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ."""
         is_held = wait_for_other_tasks(unique_name_of(self._directory), self._lineage, self._clock)
         launcher, folders = environment("GROUP_RANK"), (self._directory, identity_of(self._directory))
-        own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage, is_held)
+        own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage, is_held, own_node_name())
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         if any(info.is_held_by_task for info in infos):  # all ranks raise, so that they take the next folder together
             raise HeldByTask(f"{self._directory} is in use by another task of this Slurm step")
         groups: dict[object, list[int]] = {}
         for rank, info in enumerate(infos):
             groups.setdefault((info.boot_id, info.host, info.launcher), []).append(rank)
-        self.groups, self._hosts = [tuple(ranks) for ranks in groups.values()], [info.host for info in infos]
+        self.groups, self._hosts = [tuple(ranks) for ranks in groups.values()], [info.node_name or info.host for info in infos]
         for rank, info in enumerate(infos):
             self._require_same(rank, info, infos[0])
 
