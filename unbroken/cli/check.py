@@ -28,7 +28,7 @@ def command(
     The script's run and checkpoint folders, copies and metric sinks are not changed. Other files that it writes are written.
     A script that uses Store or DCP runs until it has saved twice.
 
-    Give these options before any torchrun flags.
+    Give these options before `--attach` and any torchrun flags.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.training.check import check

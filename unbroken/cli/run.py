@@ -11,6 +11,7 @@ import typer
 
 from unbroken.cli.output import errors_as_exit_codes, print_json, say
 from unbroken.cli.planning import opened
+from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import duration
@@ -22,12 +23,19 @@ PASS_EVERYTHING_ON = {"ignore_unknown_options": True, "allow_interspersed_args":
 """Pass all arguments to torchrun's parser, including `--help` and `--json`."""
 
 
+NOTHING_ATTACHED = (
+    "WARNING: the job has opened no run, so it had no snapshots. --attach needs the Hugging Face Trainer, Lightning or torchtitan, and "
+    "a command that keeps PYTHONPATH when it sets it (PYTHONPATH=src:$PYTHONPATH). See docs/attach.md"
+)
+
+
 def command(
     args: Annotated[list[str] | None, typer.Argument(metavar="[torchrun flags] script [args]", show_default=False)] = None,
 ) -> None:
     """Start a training script like torchrun does, and start it again when a worker dies.
 
     Takes all of torchrun's flags (`unbroken run --help` lists them) and `--json`, before the script.
+    `--attach DIR -- COMMAND` protects an unchanged command that is built on a trainer.
     """
     with errors_as_exit_codes(as_json="--json" in (args or [])):
         from unbroken.cluster import start
@@ -38,6 +46,8 @@ def command(
         outcome, wants_json = start(args or [], say)
     if outcome.restarts:
         say(_summary(outcome))
+    if attachment_in_force() and outcome.directory is None and not (outcome.exit_code or outcome.end_signal):
+        say(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)
     if outcome.exit_code and outcome.failures and outcome.failures[-1].message:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import uuid
 from argparse import ArgumentParser, Namespace
@@ -14,6 +15,7 @@ from msgspec import Struct, structs
 from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
+from unbroken.cluster.attach import attach
 from unbroken.cluster.dashboard import require_dashboard
 from unbroken.cluster.devices import Devices, visible
 from unbroken.cluster.endpoint import Endpoint, endpoint_of, leaves_on_signal
@@ -23,6 +25,7 @@ from unbroken.cluster.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.cluster.settings import LAUNCH, modules
 from unbroken.cluster.signals import named
 from unbroken.cluster.slurm import Step, fill_flags
+from unbroken.core.attachment import Attachment
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import environment, whole_environment
 from unbroken.core.restart_policy import Options
@@ -54,6 +57,7 @@ class Command(Struct, frozen=True, kw_only=True):
     dashboard: tuple[str, int] | None
     wants_json: bool
     log_dir: str | None
+    attachment: Attachment | None
 
 
 class UsageError(ValueError):
@@ -66,6 +70,12 @@ def parser() -> ArgumentParser:
     made.prog = "unbroken run"
     made.description = "Start a training script like torchrun does, and start it again when a worker dies."
     made.add_argument("--json", action="store_true", help="Print how it ended as one JSON object on the last line.")
+    made.add_argument(
+        "--attach",
+        metavar="DIR",
+        help="Protect an unchanged job that is built on the Hugging Face Trainer, Lightning or torchtitan, and keep its run in DIR. "
+        "The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
+    )
     made.add_argument(
         "--preload",
         default=None,
@@ -130,9 +140,11 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     made = parser()
     args = made.parse_args(list(argv))
     given, log_dir = _given_flags(made, argv), args.log_dir
-    args.log_dir = log_dir or os.path.join(scratch, "logs")
     try:
-        program, settings = _program(args), _settings(args)
+        attachment = None if args.attach is None else attach(made, args, given)
+        is_command = attachment is not None and not attachment.is_rank
+        args.log_dir = log_dir or os.path.join(scratch, "logs")
+        program, settings = _program(args), _settings(args, is_command=is_command)
         policy, timeouts = policy_options(settings), Timeouts(settings["node_timeout_s"].value)
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
@@ -170,6 +182,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         dashboard=settings["dashboard"].value,
         wants_json=args.json,
         log_dir=log_dir,
+        attachment=attachment,
     )
 
 
@@ -178,17 +191,27 @@ def _program(args: Namespace) -> tuple[str, ...]:
     if args.run_path:
         raise ValueError("--run-path is not supported: give the script itself")
     if not (args.module or args.no_python or os.path.exists(args.training_script)):
-        raise ValueError(f"no such script: {args.training_script}")
+        hint = f". To protect a command, use: unbroken run --attach DIR -- {args.training_script} ..." if _is_command(args) else ""
+        raise ValueError(f"no such script: {args.training_script}{hint}")
     how = ["-m"] if args.module else ["--exec"] if args.no_python else []
     python = [environment("PYTHON_EXEC", sys.executable), "-u", "-m", "unbroken.cluster.worker"]
     return (*python, *how, args.training_script, *args.training_script_args)
 
 
-def _settings(args: Namespace) -> dict[str, Found]:
-    """Resolve the launcher settings from flags, variables and the settings file."""
+def _is_command(args: Namespace) -> bool:
+    return args.attach is None and shutil.which(args.training_script) is not None
+
+
+def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
+    """Resolve the launcher settings from flags, variables and the settings file.
+
+    A command is a single worker without peers. The settings about peers are left to the launcher inside it.
+    """
     if args.steer:
         os.environ["UNBROKEN_STEER"] = "true"
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
+    if is_command:
+        given |= {"survivors": "restart", "standby": "plain"}
     settings = gather(LAUNCH, given, read_file(find_file()))
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])

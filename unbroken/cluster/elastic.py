@@ -253,11 +253,16 @@ class ElasticAgent(LocalElasticAgent):
             self._around.monitor.look()
             living = [fd for local, fd in attempt.fds.items() if local not in attempt.codes]
             if not wait_any([*living, *self._wake_fds], self._patience_s()) and self._around.server is not None:
-                # now that this attempt has started and nothing is urgent
-                self._around.server.learn(self._pcontext, self._around.say)
-                held = environments_of(self._pcontext) if self._around.standby_holds_context else []
-                self._around.server.stand_by(len(attempt.pids), held)
-                self._fill_hot_standbys()
+                self._prepare_restart(attempt)
+
+    def _prepare_restart(self, attempt: Attempt) -> None:
+        """Warm up what the next attempt needs. Called when this one has started and nothing is urgent."""
+        server = self._around.server
+        assert server is not None
+        server.learn(self._pcontext, self._around.say)
+        held = environments_of(self._pcontext) if self._around.standby_holds_context else []
+        server.stand_by(len(attempt.pids), held)
+        self._fill_hot_standbys()
 
     def _fill_hot_standbys(self) -> None:
         """Wait until this attempt has completed a step. Its start is more urgent, and a script that opens no run would never park."""
@@ -369,7 +374,7 @@ class ElasticAgent(LocalElasticAgent):
         self.history = [*older, *self.history[1 - MAX_HISTORY :], failure]
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
-        with started_by(self._around.server, self._around.inbox.interrupting) as why:
+        with started_by(self._around.server, self._around.inbox.interrupting, self._worker_environment) as why:
             pids: dict[int, int] = super()._start_workers(worker_group)
         for line in why:
             self._around.say(line)
@@ -379,6 +384,10 @@ class ElasticAgent(LocalElasticAgent):
         group: Any = worker_group
         self._around.launches.started(ranks=group.workers[0].world_size, nodes=group.group_world_size, node=group.group_rank)
         return pids
+
+    def _worker_environment(self, env: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables that a worker gets besides the launcher's own, given those that TorchElastic would set."""
+        return dict(env)
 
     def _meet(self, worker_group: WorkerGroup) -> None:
         """Run TorchElastic's rendezvous. A signal interrupts it, because no worker has anything to finish."""

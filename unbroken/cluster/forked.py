@@ -20,7 +20,7 @@ from torch.distributed.elastic.multiprocessing import start_processes
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
 from unbroken.cluster import imports
-from unbroken.cluster.forkserver import Extend, Order, Park, StandBy, Standing, Started
+from unbroken.cluster.forkserver import THREADS_VARIABLE, Extend, Order, Park, StandBy, Standing, Started
 from unbroken.core.os import adopt_orphans, pidfd, wait_any
 from unbroken.core.ports import whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
@@ -329,22 +329,28 @@ def environments_of(context: Any) -> list[dict[str, str]]:
 
 
 def can_fork(arguments: dict[str, Any]) -> bool:
-    """Return True if the workers can be forked: they run this interpreter, with OMP_NUM_THREADS set and no NUMA options."""
+    """Return True if the workers can be forked: they run this interpreter, with a given thread count and no NUMA options."""
     args, envs = arguments["args"], arguments["envs"]
     is_ours = arguments["entrypoint"] == sys.executable and all(a[: len(WORKER_COMMAND)] == WORKER_COMMAND for a in args.values())
     is_python = all(a[len(WORKER_COMMAND)] != "--exec" for a in args.values()) if is_ours else False
-    return is_python and arguments.get("numa_options") is None and all("OMP_NUM_THREADS" in env for env in envs.values())
+    has_threads = all("OMP_NUM_THREADS" in env or THREADS_VARIABLE in env for env in envs.values())
+    return is_python and arguments.get("numa_options") is None and has_threads
 
 
 @contextlib.contextmanager
-def started_by(server: ForkServer | None, waiting: Callable[[], AbstractContextManager[None]]) -> Iterator[list[str]]:
+def started_by(
+    server: ForkServer | None,
+    waiting: Callable[[], AbstractContextManager[None]],
+    environment_of: Callable[[dict[str, str]], dict[str, str]] = dict,
+) -> Iterator[list[str]]:
     """Make TorchElastic start workers from the fork server, with its own method as the fallback. Yields a list of warnings.
 
-    The wait for the server to warm up happens inside `waiting()`.
+    The wait for the server to warm up happens inside `waiting()`. `environment_of` may change the variables of each worker.
     """
     why: list[str] = []
 
     def start(**arguments: Any) -> Any:
+        arguments["envs"] = {local: environment_of(env) for local, env in arguments["envs"].items()}
         if server is None or not can_fork(arguments):
             return start_processes(**arguments)
         with waiting():

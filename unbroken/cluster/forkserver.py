@@ -44,6 +44,9 @@ ADOPTION_TIMEOUT_S = 5.0
 GROUP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """Job-wide scheduler signals. They are meant for the workers; the server exits with the launcher."""
 
+THREADS_VARIABLE = "UNBROKEN_WORKER_THREADS"
+"""The thread count of a worker that must not get OMP_NUM_THREADS, because a launcher inside it would pass that on to all ranks."""
+
 _exported: dict[str, str] = {}
 """Variables that a successor's imports have set. Workers get them, as if they had run the imports themselves."""
 
@@ -119,6 +122,7 @@ def main(argv: list[str]) -> None:
     launcher = os.getppid()
     connection = Connection(int(argv[0]))
     given = dict(os.environ)
+    script.install_hooks()  # the workers' imports are compared with a successor's, so both must be patched
     with early_environment.recording(argv[1:]):
         connection.send_bytes(msgspec.json.encode(preload(argv[1:])))
     os.environ.clear()  # workers do not get the variables that these imports set, so a successor must not see them either
@@ -338,7 +342,7 @@ def _become_worker(order: Order, on_interrupt: Any, before_script: Callable[[], 
     tempfile.tempdir = None  # torch has looked it up in the server's environment
     _take_streams(order)
     _draw_anew()
-    _use_threads(order.env.get("OMP_NUM_THREADS", ""))
+    _use_threads(order.env.get("OMP_NUM_THREADS") or order.env.get(THREADS_VARIABLE, ""))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
     if "UNBROKEN_LAUNCHER_PID" in order.env:
         early_environment.watch(order.argv)

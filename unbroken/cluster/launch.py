@@ -17,6 +17,7 @@ from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCP
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.command import Command, parse
+from unbroken.cluster.command_agent import CommandAgent, Delegated
 from unbroken.cluster.control import REPLACED_VARIABLE, SOCKET_VARIABLE, WorkerLinks
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.elastic import ElasticAgent, Surroundings
@@ -28,9 +29,10 @@ from unbroken.cluster.progress import ProgressMonitor
 from unbroken.cluster.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.task_vote import OneJob, TaskAgent, TaskVote, process_state, voting
+from unbroken.core.attachment import ATTACHMENT, Roster
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock
-from unbroken.core.restart_policy import Failure
+from unbroken.core.restart_policy import Failure, describe
 from unbroken.planner.launches import LaunchRecorder
 
 LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
@@ -62,6 +64,13 @@ class Outcome(Struct, frozen=True, kw_only=True):
     committed: int | None = None
     evicted: tuple[str, ...] = ()
 
+    @classmethod
+    def of_error(cls, exit_code: int, reason: str) -> Outcome:
+        """Return the outcome of a launch that has started no worker."""
+        return cls(
+            exit_code=exit_code, reason=reason, restarts=0, seconds=0, worker_exit_codes={}, failures=(), log_dir=None, directory=None
+        )
+
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
     """Run a command line to its end. Returns the outcome, and whether JSON was asked for. Takes over the process's signals."""
@@ -83,8 +92,11 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
             raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
         tasks.gather()
         launch_file = os.path.join(scratch, "launch.jsonl")
-        with voting(command.slurm_step, argv, launch_file, command.timeouts, say) as vote:
-            outcome = _run(command, launch_file, say, vote)
+        try:
+            with voting(command.slurm_step, argv, launch_file, command.timeouts, say) as vote:
+                outcome = _run(command, launch_file, say, vote)
+        except Delegated as ended:
+            return _delegated_outcome(_roster(launch_file), ended.code), command.wants_json
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
@@ -104,18 +116,24 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
     around.inbox.install()
     if around.server is not None:
         around.server.open()
-    agent = _make_agent(command, around, vote)
+    agent = _make_agent(command, around, vote, _roster(launch_file))
     health = supervise_health(command.health, command.config, agent, launch_file) if command.health else None
     dashboard = command.dashboard and DashboardSupervisor(command.dashboard, launch_file, command.log_dir)
+
+    def close_helpers() -> None:
+        for helper in (dashboard, health, around.server, around.links):
+            if helper is not None:
+                helper.close()
+
+    if isinstance(agent, CommandAgent):
+        agent.stand_down = close_helpers
     result: RunResult | None = None
     try:
         result = agent.run()
     except Interrupted as error:
         agent.end_signal = error.signal
     finally:
-        for helper in (dashboard, health, around.server, around.links):
-            if helper is not None:
-                helper.close()
+        close_helpers()
         if around.hot_standbys is not None:
             around.hot_standbys.clear()
         agent.get_worker_group().spec.rdzv_handler.shutdown()
@@ -140,6 +158,23 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
     )
 
 
+def _roster(launch_file: str) -> Roster:
+    return Roster(f"{launch_file}.roster")
+
+
+def _delegated_outcome(roster: Roster, code: int) -> Outcome:
+    """Return the outcome of the command's last launcher. If that one has finished its job, the command's exit code counts."""
+    ended = f"the command ended with {describe(code)}"
+    exit_code = code if code >= 0 else 128 - code
+    outcomes = roster.values("outcome")
+    if len(outcomes) < len(roster.values("launcher")):
+        return Outcome.of_error(exit_code or 1, f"{ended}, and the launcher inside it did not finish")
+    outcome = msgspec.json.decode(outcomes[-1], type=Outcome)
+    if outcome.exit_code or outcome.end_signal or not code:
+        return outcome
+    return structs.replace(outcome, exit_code=exit_code, reason=f"{ended} after its training had finished", failures=())
+
+
 def _exit_status(command: Command, agent: ElasticAgent, result: RunResult | None) -> tuple[int, str]:
     """Return the launcher's exit code and its reason. `result` is None if a signal interrupted the launcher."""
     end_signal, reason = agent.end_signal, agent.reason or "another node closed the meeting"
@@ -161,6 +196,8 @@ def _surroundings(command: Command, launch_file: str, say: Callable[[str], None]
     os.environ[NODE_NAME_VARIABLE] = command.node_name
     _set_environment(launch_file, end_signals)
     os.environ.update(command.policy.environment())
+    if command.attachment is not None:
+        os.environ[ATTACHMENT] = structs.replace(command.attachment, roster=_roster(launch_file).path, supervisor=os.getpid()).encoded()
     links = _open_links(command, launch_file, say)
     server = ForkServer(command.preload, f"{launch_file}.imports" if command.learns_imports else "") if command.preload else None
     return Surroundings(
@@ -215,7 +252,7 @@ def _set_environment(launch_file: str, end_signals: set[signal.Signals]) -> None
     os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)  # each attempt has a store of its own; rank 0 must not make another
 
 
-def _make_agent(command: Command, around: Surroundings, vote: TaskVote | None) -> ElasticAgent:
+def _make_agent(command: Command, around: Surroundings, vote: TaskVote | None, roster: Roster) -> ElasticAgent:
     config, endpoint = command.config, command.endpoint
     assert config.logs_specs is not None, "torchrun's config always has them"
     if endpoint is not None:
@@ -233,6 +270,8 @@ def _make_agent(command: Command, around: Surroundings, vote: TaskVote | None) -
         **config.rdzv_configs,
     )
     spec = _worker_spec(config, command.program, get_rendezvous_handler(parameters))
+    if command.attachment is not None and not command.attachment.is_rank:
+        return CommandAgent(spec, config.logs_specs, around, config.log_line_prefix_template, roster)
     if vote is not None:
         return TaskAgent(spec, config.logs_specs, around, config.log_line_prefix_template, vote)
     return ElasticAgent(spec, config.logs_specs, around, config.log_line_prefix_template)

@@ -20,11 +20,15 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from unbroken.cluster.restarting import Restarting, exit_without_teardown
+from unbroken.core.attachment import add_bootstrap, attachment_in_force
 from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 
 USAGE = "usage: python -m unbroken.cluster.worker [-m | --exec] program [args]"
+LOCAL_RANK = "${local_rank}"
+"""TorchElastic replaces this in each worker's arguments."""
+
 _PEER_GONE = re.compile(r"gloo/transport/.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
 
 
@@ -37,6 +41,11 @@ def main(argv: list[str]) -> NoReturn:
         how = "script"
     if not argv:
         sys.exit(USAGE)
+    if (attachment := attachment_in_force()) is not None:
+        install_hooks()
+        argv = [word.replace(LOCAL_RANK, environment("LOCAL_RANK")) if LOCAL_RANK in word else word for word in argv]  # in a hot standby
+        if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process
+            add_bootstrap()
     if how == "--exec":
         os.execvp(argv[0], argv)
     sys.argv = argv
@@ -54,6 +63,14 @@ def main(argv: list[str]) -> NoReturn:
         _report(error)
         sys.exit(_exit_code(error))
     sys.exit(0)
+
+
+def install_hooks() -> None:
+    """Install the hooks of `--attach` in this process, if the job has that flag."""
+    if attachment_in_force() is not None:
+        from unbroken.worker.import_hooks import install
+
+        install()
 
 
 def _exit_code(error: BaseException) -> int:

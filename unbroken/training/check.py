@@ -72,7 +72,7 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         _train(command, whole, lambda saved: saved[-1] >= steps and any(whole.kill_step <= step for step in saved[:-1]))
         folder = max(_folders(whole), key=lambda name: len(_saved(whole, name)), default=None)
         if folder is None:
-            raise CheckFailed("the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback")
+            raise CheckFailed("the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback, or pass --attach")
         middle, last = _span(whole, folder)
         first, second = (Trial(directory=path, kill_step=middle, last_step=last if folder else steps) for path in whole.copies)
 

@@ -1,0 +1,79 @@
+"""Run an unchanged command, with or without `unbroken run --attach`, and kill its workers through `unmodified/saboteur`."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+UNMODIFIED = Path(__file__).parent / "unmodified"
+ROOT = Path(__file__).parents[2]
+
+QUIET = {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_TELEMETRY": "1", "GRADIO_ANALYTICS_ENABLED": "False", "TOKENIZERS_PARALLELISM": "false"}
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+class Job:
+    """One command in `folder`. With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`."""
+
+    def __init__(self, folder, command, *, attach=None, kills="", env=None, programs=Path(sys.executable).parent, path=(), name="job"):
+        self.folder, self.run = Path(folder), Path(folder, "run")
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._stdout, self._stderr = self.folder / f"{name}.stdout", self.folder / f"{name}.stderr"
+        variables = {
+            "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": os.pathsep.join(map(str, [UNMODIFIED / "saboteur", ROOT, *path])),
+            "SABOTAGE": kills,
+            "SABOTAGE_DIR": str(self.folder),
+            "UNBROKEN_LOSE_AT_MOST": "2 steps",
+        }
+        if attach is not None:
+            command = ["python", "-m", "unbroken", "run", "--json", "--attach", self.run, *attach, "--", *command]
+        with open(self._stdout, "wb") as stdout, open(self._stderr, "wb") as stderr:
+            self.process = subprocess.Popen(
+                [str(word) for word in command],
+                cwd=self.folder,
+                env=os.environ | QUIET | variables | (env or {}),
+                stdin=subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+            )
+
+    def finish(self, code=0, timeout_s=1200):
+        """Wait for this exit code, and return the job."""
+        try:
+            self.process.wait(timeout_s)
+        finally:
+            self.process.kill()
+        assert self.process.returncode == code, self.errors[-6000:]
+        return self
+
+    @property
+    def output(self):
+        return self._stdout.read_text(errors="replace")
+
+    @property
+    def errors(self):
+        return self._stderr.read_text(errors="replace")
+
+    @property
+    def outcome(self):
+        return json.loads(self.output.splitlines()[-1])
+
+    def events(self):
+        """Return what the saboteur has recorded: (what, step, time, pid)."""
+        path = self.folder / "events"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [(what, int(step), float(at), int(pid)) for what, step, at, pid in map(str.split, lines)]
+
+    def steps(self):
+        return [step for what, step, *_ in self.events() if what == "step"]
+
+    def release(self):
+        (self.folder / "release").touch()

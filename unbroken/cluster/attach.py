@@ -1,0 +1,118 @@
+"""The command line of `unbroken run --attach`: decide what the program is, and merge flags with those of a launcher inside it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from argparse import ArgumentParser, Namespace
+from collections.abc import Collection, Mapping
+
+from unbroken.cluster.slurm import current_step
+from unbroken.core.attachment import Attachment
+from unbroken.core.ports import whole_environment
+from unbroken.store.tiers.choose import absolute
+
+MEETING = ("standalone", "nnodes", "node_rank", "master_addr", "master_port", "rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf")
+"""The flags that say how the nodes meet."""
+
+_NOT_PASSED_ON = ("attach", "json", "module", "no_python", "run_path")
+_PYTHON = re.compile(r"python[\d.]*")
+_MAX_FIRST_LINE = 4096
+
+
+def attach(made: ArgumentParser, args: Namespace, given: Collection[str]) -> Attachment:
+    """Return the attachment, and rewrite `args` to start either the script's ranks or the command as one process.
+
+    Args:
+        made: The parser of `args`.
+        args: The parsed flags.
+        given: The names of those that the user gave.
+
+    Raises:
+        ValueError: The folder is invalid, or there is no such program.
+    """
+    if not args.attach:
+        raise ValueError("--attach needs a run folder")
+    directory = absolute(args.attach)
+    _drop_interpreter(args)
+    is_script = args.no_python or args.module or args.training_script.endswith(".py")
+    if is_script and _wants_ranks(given) and not _is_launcher(args):
+        return Attachment(directory=directory, is_rank=True)
+    flags = flags_of(made, args, [name for name in given if name not in _NOT_PASSED_ON])
+    if not is_script:
+        _find_program(args)
+    vars(args).update(nnodes="1", nproc_per_node="1", node_rank=0, master_port=None, rdzv_endpoint="", rdzv_conf="", standalone=True)
+    return Attachment(directory=directory, flags=flags)
+
+
+def flags_of(made: ArgumentParser, args: Namespace, names: Collection[str] | None = None) -> dict[str, str]:
+    """Turn parsed flags back into text, by name: those in `names`, or else those that differ from their defaults."""
+    flags = {}
+    for action in made._actions:
+        value = getattr(args, action.dest, None)
+        is_wanted = str(value) != str(action.default) if names is None else action.dest in names
+        if not action.option_strings or not is_wanted or value is None or value is False:
+            continue
+        flag = next(option for option in action.option_strings if option.startswith("--"))
+        text = ",".join(value) if isinstance(value, list) else str(value)
+        flags[action.dest] = flag if action.nargs == 0 else f"{flag}={text}"
+    return flags
+
+
+def combined(theirs: Mapping[str, str], ours: Mapping[str, str]) -> list[str]:
+    """Return the flags of a launcher inside the command, overridden by those of `unbroken run`.
+
+    If ours place the nodes, they do so alone. Stacks pass a loopback address and a random port, which the nodes could not agree on.
+    """
+    has_address = "rdzv_endpoint" in ours or "master_addr" in ours
+    if "nnodes" in ours and (has_address or current_step(whole_environment()) is not None):
+        theirs = {name: flag for name, flag in theirs.items() if name not in MEETING}
+    return list({**theirs, **ours}.values())
+
+
+def _wants_ranks(given: Collection[str]) -> bool:
+    if "nproc_per_node" in given or "nnodes" in given:
+        return True
+    step = None if "standalone" in given else current_step(whole_environment())
+    return step is not None and sum(step.tasks) > 1
+
+
+def _is_launcher(args: Namespace) -> bool:
+    launchers = ("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.", "llamafactory.cli", "trl.cli", "swift.cli.main")
+    return bool(args.module and args.training_script.startswith(launchers))
+
+
+def _drop_interpreter(args: Namespace) -> None:
+    """Turn `python train.py` and `python -m train` into the forms that the fork server runs, if `python` is this interpreter."""
+    if args.module or args.no_python or not _is_this_python(shutil.which(args.training_script) or ""):
+        return
+    words = list(args.training_script_args)
+    if words[:1] == ["-u"]:  # workers are unbuffered anyway
+        del words[0]
+    if len(words) > 1 and words[0] == "-m":
+        args.module, args.training_script, args.training_script_args = True, words[1], words[2:]
+    elif words and words[0].endswith(".py"):
+        args.training_script, args.training_script_args = words[0], words[1:]
+
+
+def _find_program(args: Namespace) -> None:
+    """Look the command up as a shell does. One that this interpreter would run, such as a package's entry point, is forked."""
+    path = shutil.which(args.training_script)
+    if path is None:
+        raise ValueError(f"no such command: {args.training_script}")
+    with open(path, "rb") as file:
+        first_line = os.fsdecode(file.readline(_MAX_FIRST_LINE)).strip()
+    if first_line.startswith("#!") and _is_this_python(first_line[2:]):
+        args.training_script = path
+    else:
+        args.no_python = True
+
+
+def _is_this_python(path: str) -> bool:
+    """Compare the folders too: the interpreters of all virtual environments are links to one file."""
+    folder, name = os.path.split(path)
+    if not _PYTHON.fullmatch(name) or not os.path.exists(path):
+        return False
+    return os.path.samefile(folder, os.path.dirname(sys.executable)) and os.path.samefile(path, sys.executable)
