@@ -1,6 +1,6 @@
-"""Describe the parameters of FullyShardedDataParallel (FSDP1) as shards.
+"""Describe the flattened tensors of FullyShardedDataParallel (FSDP1) and DeepSpeed as shards.
 
-FSDP1 gives each rank a range of a flattened parameter, as a plain tensor. Such a range is not a box of the original tensor, so the
+Both give each rank a range of a flattened parameter, as a plain tensor. Such a range is not a box of the original tensor, so the
 checkpoint stores these parameters and their optimizer state in one dimension. The padding depends on the world size and is left out.
 """
 
@@ -19,6 +19,7 @@ from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state import sharded
+from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces
 
@@ -27,24 +28,33 @@ Owners = Mapping[str, torch.Tensor]
 
 
 class FlatShards:
-    """The ranges that this rank holds. False if no model is sharded by FSDP1."""
+    """The ranges that this rank holds. False if there are none.
 
-    def __init__(self, models: Mapping[str, nn.Module]) -> None:
-        self._ranges: dict[int, tuple[Box, int]] = {}
+    Args:
+        models: The models, whose parameters FSDP1 or ZeRO 3 may shard.
+        others: Further owners, each with its range and the size of the full tensor. The caller keeps them alive.
+    """
+
+    def __init__(self, models: Mapping[str, nn.Module], others: Iterable[tuple[torch.Tensor, Box, int]] = ()) -> None:
+        self._ranges = {id(owner): (box, size) for owner, box, size in others}
+        self.placement = "ZeRO"
         for handle in sharded.fsdp1_handles(models):
+            self.placement = "FSDP1"
             self._add(handle)
+        for parameter in (p for model in models.values() for p in model.parameters() if zero3.is_partitioned(p)):
+            self._ranges[id(parameter)] = zero3.box_of(parameter), zero3.full_shape(parameter).numel()
 
     def __bool__(self) -> bool:
         return bool(self._ranges)
 
     def shape(self, parameter: torch.Tensor) -> tuple[int, ...]:
         """Return the shape that a parameter has in the checkpoint."""
-        return (self._ranges[id(parameter)][1],) if id(parameter) in self._ranges else tuple(parameter.shape)
+        return (self._ranges[_key(parameter)][1],) if _key(parameter) in self._ranges else tuple(parameter.shape)
 
     def boxes(self, stored: Iterable[Piece], owners: Owners) -> dict[str, Box]:
-        """Return this rank's range of each stored tensor that FSDP1 shards."""
+        """Return this rank's range of each stored tensor that is flattened."""
         found = ((piece, self._owner(piece, owners)) for piece in stored)
-        return {piece.pointer: self._ranges[id(p)][0] for piece, p in found if p is not None and piece.shape == self.shape(p)}
+        return {piece.pointer: self._ranges[_key(p)][0] for piece, p in found if p is not None and piece.shape == self.shape(p)}
 
     def to_stored(self, items: Iterable[Item], owners: Owners) -> list[Item]:
         """Mark local ranges as shards."""
@@ -56,7 +66,7 @@ class FlatShards:
             elif (tied := first.setdefault(id(item.data), piece.pointer)) != piece.pointer:  # `flatten` finds no tie of empty tensors
                 found.append(Item(replace(piece, dtype=ALIAS, shape=(), kind="parameter"), tied.encode()))
             else:
-                box, size = self._ranges[id(parameter)]
+                box, size = self._ranges[_key(parameter)]
                 shard = replace(piece, shape=box.shape, offsets=box.offsets, global_shape=(size,))
                 found.append(Item(shard, item.data if item.data.shape == box.shape else item.data.detach()[: box.volume]))
         return found
@@ -83,4 +93,8 @@ class FlatShards:
 
     def _owner(self, piece: Piece, owners: Owners) -> torch.Tensor | None:
         parameter = owners.get(piece.pointer, owners.get(piece.pointer.rpartition("/")[0]))
-        return parameter if id(parameter) in self._ranges else None
+        return parameter if parameter is not None and _key(parameter) in self._ranges else None
+
+
+def _key(owner: torch.Tensor) -> int:
+    return id(zero3.parameter_of(owner))

@@ -1,0 +1,63 @@
+"""Find the DeepSpeed engines among the objects that a loop has passed. All loop drivers share this."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from unbroken.state import names
+from unbroken.state.deepspeed.engine import Engine, is_engine
+from unbroken.state.training_state import Parts
+
+_MAX_WRAPPERS = 4
+
+
+def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
+    """Change `parts` in place: replace each engine by its model and its torch optimizer, and add its scheduler and counters.
+
+    Args:
+        parts: The live objects. The optimizer and scheduler of an engine may be missing, or wrapped by a framework.
+        wrapped: Further candidates, for drivers that pass the bare model in `parts`.
+
+    Raises:
+        Refused: An engine uses a feature that is not supported.
+    """
+    live = {id(names.unwrap(one.module)): one for one in (*parts.models.values(), *wrapped) if is_engine(one)}
+    for model_key, model in parts.models.items() if live else ():
+        module = model.module if is_engine(model) else model
+        if id(names.unwrap(module)) not in live:
+            continue
+        engine = Engine(live[id(names.unwrap(module))])
+        parts.models[model_key] = module
+        label = f"deepspeed {model_key}".strip()
+        parts.extras[label] = engine
+        if engine.optimizer is None:
+            continue
+        given = [key for key, optimizer in parts.optimizers.items() if _holds(optimizer, "optimizer", engine.optimizer)]
+        key = given[0] if given else model_key
+        if not given and (key in parts.optimizers or "" in parts.optimizers):
+            raise ValueError(
+                "optimizer= does not include the optimizer of the DeepSpeed engine: leave it out, or pass all of them in a dict"
+            )
+        parts.optimizers[key], parts.engines[key] = engine.optimizer, engine
+        _add_scheduler(parts, engine, key, label)
+
+
+def _add_scheduler(parts: Parts, engine: Engine, key: str, label: str) -> None:
+    scheduler = engine.scheduler
+    if scheduler is None or any(_holds(given, "scheduler", scheduler) for given in parts.schedulers.values()):
+        return
+    if parts.schedulers:
+        parts.extras[f"{label} scheduler"] = scheduler
+    else:
+        parts.schedulers[key] = scheduler
+
+
+def _holds(outer: Any, attribute: str, wanted: Any) -> bool:
+    return any(layer is wanted for layer in _layers(outer, attribute))
+
+
+def _layers(outer: Any, attribute: str) -> Iterator[Any]:
+    for _ in range(_MAX_WRAPPERS):
+        yield outer
+        outer = getattr(outer, attribute, None)
