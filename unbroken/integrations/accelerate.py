@@ -25,6 +25,7 @@ from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
+from unbroken.training.controls import Controls
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 
 VERSIONS = (1, 10), (2,)
@@ -72,7 +73,7 @@ class _Progress:
         self.epoch, self.batches = saved["epoch"], saved["batches"]
 
 
-class AcceleratedRun:
+class AcceleratedRun(Controls):
     """An Accelerate loop that resumes at the same batch with the same RNG state.
 
     Args:
@@ -123,42 +124,39 @@ class AcceleratedRun:
             self._placed.mismatch,
         )
         try:
-            self._own_loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), **options)
+            self._loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), **options)
         except BaseException:  # raised again: the loader must be as it was
             self._placed.remove()
             raise
-        self._streams_then = self._own_loop.streams.read()
+        self._streams_then = self._loop.streams.read()
         self._resumes_mid_epoch = bool(self._progress.batches)
-        change = self._own_loop.split_change
+        change = self._loop.split_change
         if change is not None:
             self._progress.batches = change.batches(self._progress.batches)
-        if self._own_loop.is_resumed:
-            self._placed.restore(self._own_loop.rank_state["place"], is_resplit=change is not None)
+        if self._loop.is_resumed:
+            self._placed.restore(self._loop.rank_state["place"], is_resplit=change is not None)
         self._rewind: Rewind | None = None
-        self._is_entered = self._is_inside = False
+        self._is_entered = self._is_inside = self._is_in_epochs = self._is_between_epochs = False
+        self._is_at_end = False
+        """Whether the epoch's last update is applied, and its boundary waits for the code at the end of the epoch."""
         self._epoch = self._progress.epoch
         self._digest, self._samples, self._seen = "", 0, 0
-
-    @property
-    def completed(self) -> int:
-        """The number of optimizer steps since the run was created."""
-        return self._own_loop.completed
-
-    @property
-    def loss(self) -> float:
-        """The last update's loss, averaged over the ranks. NaN if `step` was given none."""
-        return self._own_loop.loss
 
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run.
 
-        After a restart, code that follows `batches`, such as an evaluation, runs again if it was interrupted or belongs to the last epoch.
+        The code at the end of an epoch, such as an evaluation, belongs to its last step. It runs again if it was interrupted.
         """
+        self._is_in_epochs = True
         for epoch in range(self._progress.epoch, num):
             self._epoch = epoch
-            if self._own_loop.is_resumed and not self._is_entered:  # every snapshot, even step 0, follows its epoch's opening code
-                self._rewind = self._own_loop.hold()
+            if self._loop.is_resumed and not self._is_entered:
+                self._resume_epoch()
             yield epoch
+            if self._is_at_end:
+                self._is_at_end = False
+                self._progress.epoch, self._progress.batches = epoch + 1, 0
+                self._loop.boundary(last=epoch + 1 == num)
         self.close()
 
     def batches(self) -> Iterator[Any]:
@@ -169,7 +167,7 @@ class AcceleratedRun:
         loader, saved = self._loader, None
         is_mid = False
         if not self._is_entered:
-            saved = self._own_loop.rank_state["place"] if self._own_loop.is_resumed else None
+            saved = self._loop.rank_state["place"] if self._loop.is_resumed else None
             is_mid = self._resumes_mid_epoch
         self._begin_pass(saved, is_mid=is_mid)
         self._seen = self._progress.batches if is_mid else 0
@@ -179,18 +177,19 @@ class AcceleratedRun:
             loader.set_epoch(self._epoch)
         iterator = iter(loader)
         while True:
-            self._next_step()
+            if not self._is_at_end:
+                self._next_step()
             batch = next(iterator, _END)
             self._placed.put_back()
             if is_mid:
-                self._placed.catch_up(self._own_loop.streams, self._streams_then, saved)
+                self._placed.catch_up(self._loop.streams, self._streams_then, saved)
                 is_mid = False
             if batch is _END:
                 break
             self._digest, self._samples = content_digest(batch), num_samples(batch)
-            self._own_loop.computing()
+            self._loop.computing()
             yield batch
-        self._is_inside = not self._own_loop.no_data()
+        self._is_inside = not (self._is_at_end or self._loop.no_data())
 
     def step(self, loss: torch.Tensor | float | None = None) -> bool:
         """Record a batch. Call after each `optimizer.step()`.
@@ -207,33 +206,37 @@ class AcceleratedRun:
         """
         self._seen += 1
         share = None if loss is None else loss / self._accelerator.gradient_accumulation_steps
-        self._own_loop.unit(self._digest, self._samples, share)
+        self._loop.unit(self._digest, self._samples, share)
         if not self._accelerator.sync_gradients:
             return False
         self._progress.epoch, self._progress.batches = self._epoch, self._seen
-        self._own_loop.step(skipped=bool(self._accelerator.optimizer_step_was_skipped))
+        self._loop.step(skipped=bool(self._accelerator.optimizer_step_was_skipped))
         self._is_inside = False
         if self._accelerator.gradient_state.end_of_dataloader:
-            self._own_loop.save()  # before an evaluation, which a restart repeats, advances the RNGs
+            self._loop.save()
+            self._is_at_end = self._is_in_epochs and self._loop.version > 1
         return True
-
-    def log(self, **metrics: Any) -> None:
-        """Log metrics for the update just applied, like `Run.log`."""
-        self._own_loop.log(metrics)
-
-    def save(self, *, milestone: bool = False) -> None:
-        """Take a snapshot at the coming boundary; a milestone is never pruned."""
-        self._own_loop.save(milestone=milestone)
 
     def close(self) -> None:
         """Commit the last update, wait until it is durable, and release the run. The end of `epochs` calls it. Idempotent."""
         self._placed.remove()
-        self._own_loop.boundary(last=True)
-        self._own_loop.close()
+        if self._is_at_end:  # the script has left its loop, for example to stop early
+            self._is_at_end = False
+            self._progress.epoch, self._progress.batches = self._epoch + 1, 0
+        self._loop.boundary(last=True)
+        self._loop.close()
+
+    def _resume_epoch(self) -> None:
+        """Prepare for the code at the start of the epoch, which has already run if the snapshot is of step 0 or from inside the epoch."""
+        if self._resumes_mid_epoch or not self.completed:
+            self._rewind = self._loop.hold()
+        else:
+            self._loop.streams.write(self._streams_then)
+            self._is_between_epochs = True
 
     def _begin_pass(self, saved: Mapping[str, Any] | None, *, is_mid: bool) -> None:
-        streams = self._own_loop.streams
-        if saved is not None:
+        streams = self._loop.streams
+        if saved is not None and not self._is_between_epochs:
             streams.write(self._streams_then)  # what the script has drawn since it opened the run counts for nothing
         if is_mid and saved is not None:
             self._placed.enter(self._epoch, streams, saved)
@@ -241,12 +244,12 @@ class AcceleratedRun:
             self._placed.begin(self._epoch, streams, saved)
         if not self._is_entered:
             self._is_entered = True
-            self._own_loop.enter()
+            self._loop.enter()
 
     def _next_step(self) -> None:
         if not self._is_inside:
-            self._own_loop.boundary()
-            self._own_loop.begin()
+            self._loop.boundary()
+            self._loop.begin()
             self._is_inside = True
 
 

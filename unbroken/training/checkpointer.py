@@ -252,8 +252,7 @@ class Checkpointer:
         if (urgent or self._pace.due) and is_lost:
             self._reattach()
         if self._wanted is not None:
-            wanted, self._wanted = self._wanted, None
-            self.save(wanted[0] or milestone, wanted[1])
+            self.save_wanted(milestone=milestone)
         elif first or urgent or (self._pace.due and not put_off):
             periodic_s = SLOT_WAIT_S if self._pace.is_behind else LEAVE_WAIT_S
             self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s, overlap=not (first or urgent))
@@ -281,6 +280,22 @@ class Checkpointer:
         """Request a save at the next boundary."""
         before = self._wanted or (False, False)
         self._wanted = (milestone or before[0], wait or before[1])
+
+    def save_wanted(self, *, milestone: bool = False) -> None:
+        """Serve the request of `want`, if there is one."""
+        wanted, self._wanted = self._wanted, None
+        if wanted is not None:
+            self.save(wanted[0] or milestone, wanted[1])
+
+    def save_wanted_late(self) -> None:
+        """Serve a request that came after the step's boundary, when the state may have changed since."""
+        if self._wanted is None or self.num_unsaved:
+            self.save_wanted()
+            return
+        # A step has only one state root, so it cannot be saved again as a milestone. The next step becomes one instead.
+        milestone, wait = self._wanted
+        self._wanted = (milestone, wait) if milestone else None
+        self.save(False, wait)
 
     def save(self, milestone: bool, wait: bool) -> None:
         """Save now; with `wait`, return when it is durable or raise SaveFailed.

@@ -29,6 +29,7 @@ from unbroken.state.rewind import Rewind
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
+from unbroken.training.controls import Controls
 from unbroken.training.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 from unbroken.training.recovery.attempts import attempt
@@ -102,7 +103,7 @@ class _Position:
         vars(self).update(saved)
 
 
-class FollowedRun:
+class FollowedRun(Controls):
     """The run that `unbroken.follow` returns. All ranks must run the same number of iterations."""
 
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
@@ -138,11 +139,6 @@ class FollowedRun:
         self._losses: list[Any] = []
 
     @property
-    def completed(self) -> int:
-        """The number of optimizer steps since the run was created."""
-        return self._loop.completed
-
-    @property
     def epoch(self) -> int:
         """The current epoch, from 0."""
         return self._position.epoch
@@ -152,16 +148,14 @@ class FollowedRun:
         """The index of the current batch in its epoch. Use it instead of `enumerate`, which starts at 0 again after a restart."""
         return self._position.done - 1
 
-    @property
-    def loss(self) -> float:
-        """The last step's loss, averaged over its batches and all ranks. NaN if `step` was given none."""
-        return self._loop.loss
-
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run. A larger `num` extends a finished run."""
         position, self._num_epochs = self._position, num
-        for epoch in range(position.epoch, num) if self._enter() else ():
+        if not self._enter():
+            num = 0
+        for epoch in range(position.epoch, num):
             self._loop.boundary()
+            self._loop.save_if_requested()
             self._is_exhausted = False
             self._rewind = self._loop.hold() if position.done or self._resumes_mid_epoch else None
             self._resumes_mid_epoch = False
@@ -251,14 +245,6 @@ class FollowedRun:
         self._loop.step()
         return True
 
-    def log(self, metrics: Mapping[str, Any] | None = None, /, **more: Any) -> None:
-        """Log metrics of the last step, as `Run.log` does. Call it after `step`, or at the end of the epoch."""
-        self._loop.log({**(metrics or {}), **more})
-
-    def save(self, *, milestone: bool = False) -> None:
-        """Take a snapshot of the last step, even if none is due. A milestone is never pruned. Call on all ranks."""
-        self._loop.save(milestone=milestone)
-
     def close(self) -> None:
         """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent."""
         for hook in filter(None, self._hooks):
@@ -294,6 +280,7 @@ class FollowedRun:
 
     def _finish(self) -> None:
         self._loop.boundary(last=True)
+        self._loop.save_if_requested(last=True)
         self._loop.no_data()
         self.close()
 
@@ -308,6 +295,7 @@ class FollowedRun:
         if self._is_exhausted:
             position.epoch, position.done = position.epoch + 1, 0
         position.has_left = True
+        self._loop.save_if_requested(last=True)
         self._loop.save_now()
 
     def _optimizer_stepped(self, *_: Any) -> None:

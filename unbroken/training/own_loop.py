@@ -18,16 +18,12 @@ from __future__ import annotations
 import dataclasses
 import os
 import warnings
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from types import MappingProxyType
-from typing import Any, ClassVar, NoReturn, Unpack
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import Any, NoReturn, Unpack
 
-import numpy as np
 import torch
-from blake3 import blake3
-from msgspec import msgpack, structs
-from torch.nn.parallel import DistributedDataParallel
+from msgspec import structs
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
@@ -37,160 +33,29 @@ from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import GaveUp, Refused, SaveWarning, StepLost
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
-from unbroken.core.records import Piece
-from unbroken.data.source import Grade, Unit
-from unbroken.data.split import SplitChange, split_of, with_split
 from unbroken.state import sharded
 from unbroken.state.finite import first_poison
-from unbroken.state.flatten import flatten, view
-from unbroken.state.rebuild import rebuild
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
-from unbroken.state.tensors import host_bytes
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
+from unbroken.training.batch_digest import content_digest
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers
+from unbroken.training.own_startup import OwnLoopData, OwnLoopStartup
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
 from unbroken.training.session import DriverHooks, Session
-from unbroken.training.startup import Startup, device_of
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.startup import device_of
+from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
-from unbroken.training.step.roles import Roles
 from unbroken.training.step.update import Applied
-from unbroken.training.step_report import MAX_GATHERED_RANKS, StepReport, StepTotal, add_reports, gather_reports
+from unbroken.training.step_report import StepReport, StepTotal, add_reports, gather_reports
+
+__all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
-
-
-@dataclass
-class OwnLoopData:
-    """Describes the data of an external loop.
-
-    Attributes:
-        given: JSON-serializable metadata, fixed when the run is created and compared at each start.
-        per_step: Micro-batches per step over all ranks.
-        rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
-        inexact: Why the data cannot be reproduced exactly, or "".
-        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
-        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its first step.
-    """
-
-    given: Mapping[str, Any]
-    per_step: int
-    rank_state: Callable[[], dict[str, Any]] = dict
-    inexact: str = ""
-    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
-    mismatch: Callable[[], str] = str
-    is_resplit: bool = False
-    """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
-    buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
-    """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
-    is_followed: ClassVar[bool] = True
-
-    @property
-    def grade(self) -> Grade:
-        """The exactness that this data allows."""
-        return "order-only" if self.inexact else "equal-world-size"
-
-    @property
-    def limit(self) -> str:
-        """The limitation shown in the startup banner."""
-        return self.inexact or "the loop reduces its own gradients, so it resumes to the same bits on the same number of ranks only"
-
-    def facts(self) -> dict[str, Any]:
-        """Return the metadata. Sample ids are unknown, so the journal records digests of the batch contents."""
-        return {"kind": "foreign", "ids": "content", **self.given}
-
-    def recorded(self) -> dict[str, Any]:
-        return {}
-
-    def default_units(self, world_size: int) -> int:
-        return self.per_step
-
-    def num_steps(self) -> int | None:
-        return None
-
-    def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
-        """Do nothing, because the loop reads its own data. The same holds for the other reading methods."""
-
-    def seek(self, step: int) -> None: ...
-
-    def units(self) -> Iterator[Unit]:
-        return iter(())
-
-    def state(self) -> dict[str, Any]:
-        buckets = {key: order.state() for key, order in self.buckets.items()}
-        return ({"buckets": buckets} if buckets else {}) | self.rank_state() | ({"split": split_of(self.given)} if self.is_resplit else {})
-
-    def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
-
-    def close(self) -> None: ...
-
-
-class OwnLoopStartup(Startup):
-    """Startup for an external loop. It records how gradients are reduced, and imposes no requirement on that."""
-
-    wrapped: tuple[Any, ...] = ()
-    origin: Mapping[str, Any] = MappingProxyType({})
-    source: OwnLoopData
-    split_change: SplitChange | None = None
-
-    def _adopt(self, plan: Plan) -> None:
-        """Accept another batch split or number of processes. `_compare` reports it."""
-        if plan.options.get("loop") == "foreign":
-            created, now = plan.options["data"], self.source.facts()
-            data = with_split(created, now)
-            if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
-                data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
-            self.source.is_resplit = data != created
-            plan = structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.source.per_step})
-        super()._adopt(plan)
-
-    def _compare(self, plan: Plan) -> None:
-        super()._compare(plan)
-        start, world_size = self.start, self.exchange.world_size
-        if world_size > plan.stored_world_size:
-            first = _broadcast(start.loader_state, self.exchange)
-            if self.exchange.rank >= plan.stored_world_size:
-                start.loader_state = first
-        self.source.is_resplit |= "split" in start.loader_state
-        created = plan.options["data"]
-        before = with_split(created, start.loader_state.get("split", created)) | {"world_size": plan.stored_world_size}
-        now = self.source.facts() | {"world_size": world_size}
-        if split_of(before) != split_of(now):
-            resplit = self.source.resplit
-            self.split_change = SplitChange(before, now, resplit(start.loader_state, SplitChange(before, now)) if resplit else None)
-            start.differences += (str(self.split_change),)
-
-    def _roles(self) -> Roles:
-        return Roles(self.exchange.rank, self.exchange.world_size)  # the loop divides the work, so any mesh will do
-
-    def _parallelism(self) -> dict[str, str]:
-        placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
-        return {"placements": "; ".join(sorted(placements))} if placements else {}
-
-    def _birth_facts(self) -> dict[str, Any]:
-        moving = moves_buckets(tuple(model for model in self.wrapped if not can_replay(model)), self.exchange.world_size)
-        threads = self.config.threads or torch.get_num_threads()
-        facts = super()._birth_facts() | {"threads": threads, "loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS}
-        return facts | ({"buckets": "moving"} if moving else {}) | ({"started_from": self.origin} if self.origin else {})
-
-
-def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
-    """Return rank 0's `state` on every rank, without pickling it."""
-    encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
-    size = exchange.share(len(encoded), int)[0]
-    data = exchange.broadcast(torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size).to(exchange.device))
-    pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
-    return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
-
-
-def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
-    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
-    return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
 
 
 class OwnLoop:
@@ -230,6 +95,8 @@ class OwnLoop:
         self._is_inside = self._boundary_open = self._gave_up = False
         self._units: list[tuple[str, int, Any]] = []
         self._flags, self._data = Flags(), data
+        self._early_metrics: dict[str, Any] = {}
+        self._has_computed = False
         self.loss = float("nan")
         self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
         self._ranks_per_batch = _ranks_per_batch(parts)
@@ -254,6 +121,8 @@ class OwnLoop:
         self._buffers = self._track_buffers()
         world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
         self._combine = gather_reports if world_size <= plan.options.get("gathered_ranks", world_size) else add_reports
+        self.version: int = plan.options.get("loop_version", 1)
+        """See `LOOP_VERSION`."""
         self.is_resumed = plan.source != "fresh"
         self._unchecked: Plan | None = plan if self.is_resumed else None
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
@@ -334,6 +203,7 @@ class OwnLoop:
 
     def computing(self) -> None:
         """Record that the forward pass of a micro-batch begins."""
+        self._has_computed = True
         self._session.heartbeat.mark(Phase.UNIT, len(self._units))
         failpoint("step.forward")
 
@@ -376,7 +246,9 @@ class OwnLoop:
         counters.skipped += applied.status == "skipped"
         self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
         self._units.clear()
-        self._boundary_open = True
+        self._boundary_open, self._has_computed = True, False
+        early, self._early_metrics = self._early_metrics, {}
+        self.log(early)
         self._session.heartbeat.done()
         self._session.heartbeat.mark(Phase.OUTSIDE)  # the framework's evaluations and saves may take any time
         failpoint("step.applied")
@@ -440,6 +312,38 @@ class OwnLoop:
         """Log metrics of the last step, as `Run.log` does. They are dropped if its boundary has passed."""
         if self._boundary_open and not self._session.is_closed and self.completed:
             self._session.checkpointer.log(metrics)
+
+    def log_anytime(self, metrics: Mapping[str, Any]) -> None:
+        """Like `log`, but if it is too late for the last step, the metrics go to the next one."""
+        if self._session.is_closed:
+            return
+        checkpointer = self._session.checkpointer
+        is_unsaved = bool(checkpointer.num_unsaved) and not self._has_computed
+        if self.completed and (self._boundary_open or is_unsaved):
+            checkpointer.log(metrics)
+        else:
+            self._early_metrics |= {name: value.detach().clone() if torch.is_tensor(value) else value for name, value in metrics.items()}
+
+    def once(self, key: str) -> bool:
+        """See `Run.once`."""
+        self._require_open()
+        return self._session.startup.once(key)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """See `Run.eval`."""
+        return self._session.evaluating(self.completed - self._boundary_open)
+
+    def request_save(self, *, milestone: bool, wait: bool) -> None:
+        """Like `save`, but a request that misses the last step's boundary is kept for `save_if_requested` or the next boundary."""
+        if not self._session.is_closed:
+            self._session.checkpointer.want(milestone, wait)
+
+    def save_if_requested(self, *, last: bool = False) -> None:
+        """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
+        needs_gradients = self._has_computed and not last  # no snapshot holds them
+        if self._session.is_active and not needs_gradients and not self._gave_up:
+            with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
+                self._session.checkpointer.save_wanted_late()
 
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
@@ -520,40 +424,3 @@ def _ranks_per_batch(parts: Parts) -> int:
     world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
     depth = 1 if parts.stages is None else parts.stages.num_ranks
     return depth * sharded.ranks_per_batch(parts.models, world_size // depth)
-
-
-def content_digest(value: Any) -> str:
-    """Hash a micro-batch to 32 hex digits: tensors, arrays, numbers, text, in dicts (any order), lists and tuples.
-
-    For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns per byte.
-    """
-    digest = blake3()
-    _feed(digest, value)
-    return digest.hexdigest(length=16)
-
-
-def _feed(digest: Any, value: Any) -> None:
-    if torch.is_tensor(value) and value.is_nested:
-        _feed(digest, value.unbind())
-    elif torch.is_tensor(value) and value.layout != torch.strided:
-        sparse = value.detach().to_sparse().coalesce()
-        _feed(digest, (sparse.indices(), sparse.values()))
-    elif torch.is_tensor(value):
-        plain = sharded.local(value.detach()).cpu().contiguous()
-        digest.update(f"{plain.dtype}{list(plain.shape)}".encode())
-        digest.update(host_bytes(plain))
-    elif isinstance(value, np.ndarray) and value.dtype != object:
-        digest.update(f"{value.dtype}{list(value.shape)}".encode())
-        digest.update(np.ascontiguousarray(value).tobytes())
-    elif isinstance(value, Mapping):
-        for key in sorted(value, key=str):
-            digest.update(f"{{{key!r}".encode())
-            _feed(digest, value[key])
-    elif isinstance(value, list | tuple):
-        digest.update(f"[{len(value)}".encode())
-        for child in value:
-            _feed(digest, child)
-    elif value is None or isinstance(value, str | bytes | bool | int | float):
-        digest.update(f"{type(value).__name__}:{value!r}".encode())
-    else:
-        digest.update(type(value).__qualname__.encode())

@@ -21,8 +21,6 @@ from contextlib import contextmanager
 from types import CodeType, TracebackType
 from typing import Any, Self, Unpack
 
-import torch
-
 from unbroken.agent.heartbeat import Phase
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.cluster.interrupt import Interrupt, left_by_error
@@ -364,11 +362,10 @@ class Run:
         After a stop request the block has 2 s to finish, or 12 s if more than one step would be lost; then the process exits. Costs 90 us,
         plus 3 us per module.
         """
-        self._require_open()
-        obeying, began_s = self._session.stop.evaluating(lambda: self._session.checkpointer.num_unsaved), self._clock.monotonic()
-        with obeying, self._session.heartbeat.within(Phase.EVAL), self._streams.aside(), self._stack.evaluating(), torch.no_grad():
+        if not self._session.is_closed:  # a final evaluation follows the loop, whose end has closed the run
+            self._require_open()
+        with self._session.evaluating(self.completed - self._boundary_open):
             yield
-        self._session.checkpointer.evaluations.took(self._clock.monotonic() - began_s, self.completed - self._boundary_open)
 
     def log(self, metrics: Mapping[str, Any] | None = None, /, **more: Any) -> None:
         """Log metrics for the step just completed. Call after `step` and before the next batch. Several calls are merged.

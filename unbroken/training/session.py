@@ -10,11 +10,14 @@ import atexit
 import os
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 from weakref import WeakValueDictionary
+
+import torch
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.cluster.policy_options import policy_in_force
@@ -128,6 +131,15 @@ class Session:
         if self.startup.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved
             raise Fenced(self.startup.link.fenced)
         return stop or (trial is not None and (last or step >= trial.last_step))
+
+    @contextmanager
+    def evaluating(self, boundary: int) -> Iterator[None]:
+        """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
+        stack, clock = self.startup.stack, self.startup.clock
+        obeying, began_s = self.stop.evaluating(lambda: self.checkpointer.num_unsaved), clock.monotonic()
+        with obeying, self.heartbeat.within(Phase.EVAL), stack.streams.aside(), stack.evaluating(), torch.no_grad():
+            yield
+        self.checkpointer.evaluations.took(clock.monotonic() - began_s, boundary)
 
     def stop_if_requested(self) -> None:
         """Exit if any rank has a stop request. Call before the first step; later requests travel with the steps."""

@@ -18,6 +18,7 @@ from unbroken.cluster.parking import parking
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused, SaveFailed, StepLost, UnbrokenError, describe
 from unbroken.core.limits import STAY_S
 from unbroken.core.messages import Failed, Plan, Rules, Status, StatusReply
+from unbroken.core.once import check_key
 from unbroken.core.order.ledger import SKIPS, check_same
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Clock, Tier, set_environment
@@ -36,7 +37,7 @@ from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, tell_launcher
 from unbroken.training.recovery.collective import together
-from unbroken.training.recovery.once import Once, check_key
+from unbroken.training.recovery.once import Once
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.restore import Counters, Restorer, fact_items

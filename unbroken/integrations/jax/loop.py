@@ -10,6 +10,7 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, NamedTuple, TypeVar
@@ -27,6 +28,7 @@ from unbroken.core.errors import Refused, SaveWarning
 from unbroken.core.frames import is_break
 from unbroken.core.intervals import parse_interval
 from unbroken.core.log import logger
+from unbroken.core.once import check_key
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import EventRecord
 from unbroken.core.replay import replay_in_force
@@ -125,7 +127,7 @@ class FollowedRun:
         self._unsaved: list[Any] = []  # the state of step `completed`, until the next iteration may donate it
         self._unjournalled: _Step | None = None
         self._shardings: list[Any] = []
-        self._is_wanted = self._is_milestone = self._is_iterating = self._is_closed = False
+        self._is_wanted = self._is_milestone = self._must_wait = self._is_iterating = self._is_closed = False
 
     def steps(self, num: int) -> Iterator[int]:
         """Yield the unfinished steps of `range(num)`, then save and close the run. A larger `num` extends a finished run.
@@ -175,9 +177,29 @@ class FollowedRun:
             raise RuntimeError("call run.log() after run.step(), in the same iteration")
         self._unjournalled.metrics.update(metric_values.checked({**(metrics or {}), **more}))
 
-    def save(self, *, milestone: bool = False) -> None:
-        """Take a checkpoint when this iteration ends, even if none is due. A milestone is never pruned."""
-        self._is_wanted, self._is_milestone = True, self._is_milestone or milestone
+    def save(self, *, milestone: bool = False, wait: bool = False) -> None:
+        """Take a checkpoint when this iteration ends, even if none is due. Call on all processes.
+
+        Args:
+            milestone: Never prune this checkpoint.
+            wait: Block there until the checkpoint is durable, or raise `SaveFailed`.
+        """
+        self._is_wanted = True
+        self._is_milestone |= milestone
+        self._must_wait |= wait
+
+    @contextmanager
+    def eval(self) -> Iterator[None]:
+        """Mark an evaluation, so that it cannot delay a stop request for more than 12 s. See `Run.eval`."""
+        with self._stop.evaluating(lambda: self.completed - self._saved_step):
+            yield
+
+    def once(self, key: str) -> bool:
+        """Return True on process 0 for the run's first call with this key, across restarts. See `Run.once`."""
+        self._require_open()
+        check_key(key)
+        next_saved = max(self.completed + self._is_iterating, self._saved_step + 1)
+        return self._store.once(key, next_saved)
 
     def close(self) -> None:
         """Save the last step, wait until it is durable, and release the run. The end of `steps` and `break` call it. Idempotent.
@@ -236,8 +258,12 @@ class FollowedRun:
         self._journal_step()
         began_s = self._clock.monotonic()
         self._store.save(self.completed, self._unsaved[0], milestone=self._is_milestone)
-        self._saved_step, self._saved_s = self.completed, self._clock.monotonic()
-        self._is_wanted = self._is_milestone = False
+        must_wait = self._must_wait
+        self._is_wanted = self._is_milestone = self._must_wait = False
+        self._saved_step = self.completed
+        if must_wait:
+            self._store.wait_for(self.completed)
+        self._saved_s = self._clock.monotonic()
         self._store.record(EventRecord(name="captured", step=self.completed, facts={"stall_s": self._saved_s - began_s}))
 
     def _journal_step(self) -> None:

@@ -6,7 +6,7 @@ import math
 import os
 import warnings
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -22,13 +22,18 @@ from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import EnvironmentChanged, NoCheckpoint, Refused, SaveWarning, UnbrokenError
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
+from unbroken.core.once import OnceKeys
 from unbroken.core.ports import SystemClock, Tier
 from unbroken.core.records import CommitEntry, EventRecord, StepRecord
 from unbroken.integrations.jax.flatten import environment
 from unbroken.integrations.jax.pytrees import Pytrees
 from unbroken.state.jax_pieces import MARKER
+from unbroken.store.logs.journal import read_journal
+from unbroken.store.logs.log import reach
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object
+
+_ONCE = "once"
 
 _FLUSH_S = 1.0
 """The journal in a folder is flushed this often, and before each commit. In a bucket, only before each commit."""
@@ -85,6 +90,7 @@ class RunStore(Store):
         super().__init__(url, **options)
         self.pytrees = _JournalledPytrees(self._tier, self._lineage)
         self._clock = SystemClock()
+        self._once: OnceKeys | None = None
         self._next_flush_s = math.inf if is_object(self._place) else 0.0
 
     def start(self, template: Any, init: Callable[[], Any] | None, resume: str, began_s: float) -> tuple[Any, int]:
@@ -119,11 +125,26 @@ class RunStore(Store):
         if logged:
             self.record(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged)))
 
-    def finish(self, step: int) -> None:
-        """Wait for the checkpoint of `step`, and journal the end of the run. Raises SaveFailed if it is not durable."""
+    def once(self, key: str, step: int) -> bool:
+        """Return True on process 0 if the key is new. It counts as used from the checkpoint of `step` on."""
+        if self._saving is None:
+            return False
+        if self._once is None:  # only a script that uses keys pays for reading the journals
+            self._once = OnceKeys(_used_keys(Repository.open(self._tier, self._lineage)))
+        if not self._once.first(key):
+            return False
+        self.record(EventRecord(name=_ONCE, step=step, facts={"key": key}))
+        return True
+
+    def wait_for(self, step: int) -> None:
+        """Wait for the checkpoint of `step`. Raises SaveFailed if it is not durable."""
         self._background.join(DRAIN_TIMEOUT_S)
         if self._failures and self._failures[-1][0] == step:
             super()._raise_failures()
+
+    def finish(self, step: int) -> None:
+        """Wait for the checkpoint of `step` as `wait_for` does, and journal the end of the run."""
+        self.wait_for(step)
         self.record(EventRecord(name="closed", step=step, at={"end": self._clock.monotonic()}))
 
     def close(self) -> None:
@@ -164,3 +185,14 @@ class RunStore(Store):
             reason = f"inexact resume: step {step} was computed with {before}, and continues with {now}"
             warnings.warn(reason, EnvironmentChanged, stacklevel=2)
             self.record(EventRecord(name="diverged", step=step, facts={"reason": reason}))
+
+
+def _used_keys(repository: Repository) -> Iterator[str]:
+    """Yield the keys of `once` that the surviving lineage has journalled."""
+    state = repository.log.state
+    last_steps = reach(state)
+    for generation in state.generations:
+        for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+            record = line.record
+            if isinstance(record, EventRecord) and record.name == _ONCE and record.step <= last_steps.get(generation.number, -1):
+                yield str(record.facts["key"])

@@ -16,6 +16,7 @@ from unbroken.cluster.policy_options import PolicyOptions, policy_in_force
 from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Failed, Plan
+from unbroken.core.once import check_key
 from unbroken.core.os import boot_id
 from unbroken.core.ports import Clock, position
 from unbroken.core.records import EventRecord, StepRecord
@@ -24,7 +25,6 @@ from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.recovery.attempts import tell_launcher
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.nodes import Nodes
-from unbroken.training.recovery.once import check_key
 from unbroken.training.recovery.restore import Counters, Restorer
 from unbroken.training.startup import REMOVED, Startup, rules_of
 from unbroken.training.step.exchange import Exchange, ExchangeFailed

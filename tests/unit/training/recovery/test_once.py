@@ -9,7 +9,8 @@ import pytest
 from unbroken.core.codec.digest import state_root
 from unbroken.core.limits import MAX_ONCE_KEYS
 from unbroken.state.tree import Item, write_item
-from unbroken.training.recovery.once import Once, check_key
+from unbroken.core.once import check_key
+from unbroken.training.recovery.once import Once
 
 
 def stored(items: list[Item]) -> dict[str, Any]:

@@ -1,0 +1,161 @@
+"""Open a run for a loop that belongs to the script or a framework: describe its data, and accept another batch split."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any, ClassVar
+
+import torch
+from msgspec import msgpack, structs
+from torch.nn.parallel import DistributedDataParallel
+
+from unbroken.core.messages import Plan
+from unbroken.core.records import Piece
+from unbroken.data.source import Grade, Unit
+from unbroken.data.split import SplitChange, split_of, with_split
+from unbroken.state.flatten import flatten, view
+from unbroken.state.rebuild import rebuild
+from unbroken.training.ddp_buckets import BucketOrder, can_replay
+from unbroken.training.startup import Startup
+from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.roles import Roles
+from unbroken.training.step_report import MAX_GATHERED_RANKS
+
+LOOP_VERSION = 2
+"""Recorded when a run is created. A run keeps the behaviour of its version, and so its bits and state roots.
+
+Version 1 overwrote every rank's buffers with the first rank's after each step, counted only `optimizer.step()` as an update, and under
+Accelerate took an epoch's last snapshot before the code at the end of the epoch.
+"""
+
+
+@dataclass
+class OwnLoopData:
+    """Describes the data of an external loop.
+
+    Attributes:
+        given: JSON-serializable metadata, fixed when the run is created and compared at each start.
+        per_step: Micro-batches per step over all ranks.
+        rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
+        inexact: Why the data cannot be reproduced exactly, or "".
+        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
+        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its first step.
+    """
+
+    given: Mapping[str, Any]
+    per_step: int
+    rank_state: Callable[[], dict[str, Any]] = dict
+    inexact: str = ""
+    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    mismatch: Callable[[], str] = str
+    is_resplit: bool = False
+    """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
+    buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
+    """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
+    is_followed: ClassVar[bool] = True
+
+    @property
+    def grade(self) -> Grade:
+        """The exactness that this data allows."""
+        return "order-only" if self.inexact else "equal-world-size"
+
+    @property
+    def limit(self) -> str:
+        """The limitation shown in the startup banner."""
+        return self.inexact or "the loop reduces its own gradients, so it resumes to the same bits on the same number of ranks only"
+
+    def facts(self) -> dict[str, Any]:
+        """Return the metadata. Sample ids are unknown, so the journal records digests of the batch contents."""
+        return {"kind": "foreign", "ids": "content", **self.given}
+
+    def recorded(self) -> dict[str, Any]:
+        return {}
+
+    def default_units(self, world_size: int) -> int:
+        return self.per_step
+
+    def num_steps(self) -> int | None:
+        return None
+
+    def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
+        """Do nothing, because the loop reads its own data. The same holds for the other reading methods."""
+
+    def seek(self, step: int) -> None: ...
+
+    def units(self) -> Iterator[Unit]:
+        return iter(())
+
+    def state(self) -> dict[str, Any]:
+        buckets = {key: order.state() for key, order in self.buckets.items()}
+        return ({"buckets": buckets} if buckets else {}) | self.rank_state() | ({"split": split_of(self.given)} if self.is_resplit else {})
+
+    def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class OwnLoopStartup(Startup):
+    """Startup for an external loop. It records how gradients are reduced, and imposes no requirement on that."""
+
+    wrapped: tuple[Any, ...] = ()
+    origin: Mapping[str, Any] = MappingProxyType({})
+    source: OwnLoopData
+    split_change: SplitChange | None = None
+
+    def _adopt(self, plan: Plan) -> None:
+        """Accept another batch split or number of processes. `_compare` reports it."""
+        if plan.options.get("loop") == "foreign":
+            created, now = plan.options["data"], self.source.facts()
+            data = with_split(created, now)
+            if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
+                data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
+            self.source.is_resplit = data != created
+            plan = structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.source.per_step})
+        super()._adopt(plan)
+
+    def _compare(self, plan: Plan) -> None:
+        super()._compare(plan)
+        start, world_size = self.start, self.exchange.world_size
+        if world_size > plan.stored_world_size:
+            first = _broadcast(start.loader_state, self.exchange)
+            if self.exchange.rank >= plan.stored_world_size:
+                start.loader_state = first
+        self.source.is_resplit |= "split" in start.loader_state
+        created = plan.options["data"]
+        before = with_split(created, start.loader_state.get("split", created)) | {"world_size": plan.stored_world_size}
+        now = self.source.facts() | {"world_size": world_size}
+        if split_of(before) != split_of(now):
+            resplit = self.source.resplit
+            self.split_change = SplitChange(before, now, resplit(start.loader_state, SplitChange(before, now)) if resplit else None)
+            start.differences += (str(self.split_change),)
+
+    def _roles(self) -> Roles:
+        return Roles(self.exchange.rank, self.exchange.world_size)  # the loop divides the work, so any mesh will do
+
+    def _parallelism(self) -> dict[str, str]:
+        placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
+        return {"placements": "; ".join(sorted(placements))} if placements else {}
+
+    def _birth_facts(self) -> dict[str, Any]:
+        moving = moves_buckets(tuple(model for model in self.wrapped if not can_replay(model)), self.exchange.world_size)
+        threads = self.config.threads or torch.get_num_threads()
+        facts = super()._birth_facts() | {"threads": threads, "loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS}
+        facts["loop_version"] = LOOP_VERSION
+        return facts | ({"buckets": "moving"} if moving else {}) | ({"started_from": self.origin} if self.origin else {})
+
+
+def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
+    """Return rank 0's `state` on every rank, without pickling it."""
+    encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
+    size = exchange.share(len(encoded), int)[0]
+    data = exchange.broadcast(torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size).to(exchange.device))
+    pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
+    return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
+
+
+def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
+    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
+    return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
