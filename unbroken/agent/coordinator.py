@@ -27,6 +27,7 @@ from unbroken.agent.service import SHORT_TICK_S, NodeAgent, only_workers, say
 from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
+from unbroken.core import unprotected
 from unbroken.core.errors import Fenced, UnbrokenError
 from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import HEARTBEAT_S
@@ -118,9 +119,15 @@ class Coordinator(NodeAgent):
                 self._announce(message)
             elif isinstance(message, m.Refuse):
                 self._arbiter.refuse(message)
+            else:
+                self._hear_events([record for record in message.records if isinstance(record, EventRecord)])
+
+    def _hear_events(self, events: list[EventRecord]) -> None:
+        for event in events:
+            if event.name == unprotected.EVENT:
+                self._registry.note_unprotected(event.facts)
             else:  # the follower's monotonic clock means nothing here
-                events = (record for record in message.records if isinstance(record, EventRecord))
-                self._registry.write_events(structs.replace(e, at=dict.fromkeys(e.at, self._clock.monotonic())) for e in events)
+                self._registry.write_events([structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))])
 
     def _announce(self, ready: m.Ready) -> None:
         self._registry.announce(ready)
@@ -230,6 +237,9 @@ class Coordinator(NodeAgent):
         self._arbiter.refuse(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
+        if note.name == unprotected.EVENT:
+            self._registry.note_unprotected(note.facts)
+            return
         if note.name != "health" or self._server.worker(0) is None:
             self._notes.append(note)
             return

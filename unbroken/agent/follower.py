@@ -21,6 +21,7 @@ from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
+from unbroken.core import unprotected
 from unbroken.core.hosts import own_node_name
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
@@ -57,7 +58,7 @@ class Follower(NodeAgent):
             m.Ready: self._relay,
             m.Refuse: self._relay,
             m.Status: self._status,
-            m.Note: lambda client, note: None,  # the launcher of node 0 journals each restart
+            m.Note: self._note,
         }
 
     def write_events(self, events: Iterable[EventRecord]) -> None:
@@ -176,6 +177,10 @@ class Follower(NodeAgent):
         only_workers(client)
         self._report()
         self._send(message)
+
+    def _note(self, client: Client, note: m.Note) -> None:
+        if note.name == unprotected.EVENT:  # the others are about restarts, which the launcher of node 0 journals
+            self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 
     def _status(self, client: Client, message: m.Status) -> None:
         shared = self._directive.facts if self._directive.facts.get("generation") == self.generation else {}

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+
+from msgspec import structs
 
 from unbroken.agent.cluster_table import ClusterTable
 from unbroken.agent.folder import RunFolder
@@ -18,10 +20,12 @@ from unbroken.agent.persist import Outcome, Persister, PersistJob
 from unbroken.agent.receipts import ReceiptBox
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import MemoryCut
+from unbroken.core import unprotected
 from unbroken.core.errors import StoreError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.records import EventRecord, Record
+from unbroken.core.unprotected import Unprotected
 from unbroken.store.tiers.choose import is_object
 
 Stamp = tuple[int, int, bool]
@@ -62,6 +66,8 @@ class SnapshotRegistry:
         self._forgotten: MemoryCut | None = None
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
+        self._unprotected: Unprotected | None = None
+        self._unprotected_in = -1  # the generation that reported it
         self._has_lost_rank = False
         self._unsynced = 0
         self._sync_due_s = math.inf
@@ -135,6 +141,7 @@ class SnapshotRegistry:
         self._fates.clear()
         self._bases.clear()
         self._last_committed = self._last_milestone = None
+        self._unprotected = None
         self._forgotten = self._draining
         self.settle()
 
@@ -171,6 +178,18 @@ class SnapshotRegistry:
             with contextlib.suppress(StoreError):  # a journal that takes no more lines has said so when it lost the first
                 self._current.add(events := list(events))
                 self._unsynced += len(events)
+
+    def note_unprotected(self, facts: Mapping[str, Any]) -> None:
+        """Record a worker's report that a step cannot be saved. It stands until a newer checkpoint is committed."""
+        problem, known = Unprotected.parse(facts), self._unprotected
+        if problem is None or self._current is None or (known is not None and known.step == problem.step):
+            return  # each rank may report the same step
+        since = problem.since if self._last_committed is None else self._last_committed
+        if since > problem.step or self._last_committed == problem.step:
+            return
+        self._unprotected, self._unprotected_in = structs.replace(problem, since=since), self.generation
+        self.write_events([EventRecord(name=unprotected.EVENT, step=problem.step, facts=structs.asdict(self._unprotected))])
+        self.persister.sync(self._current)
 
     def sync_if_due(self) -> None:
         """Sync the journal if a line has waited for `SYNC_INTERVAL_S`. Call at every turn of the event loop."""
@@ -212,6 +231,7 @@ class SnapshotRegistry:
         if not outcome.error:
             self._set_fate(_stamp(outcome.cut), "committed")
             self._last_committed = step
+            self._review_unprotected(step, generation)
             self._last_milestone = step if milestone else self._last_milestone
             root, seconds = outcome.state_root, outcome.seconds
             self._tell(Committed(step=step, generation=generation, milestone=milestone, state_root=root, seconds=seconds))
@@ -235,7 +255,17 @@ class SnapshotRegistry:
             "last_milestone": self._last_milestone,
             "draining": self._draining.step if self._draining is not None else None,
             "slots_bytes": self.table.total_bytes + self.table.memory.copy_bytes,
-        }
+        } | ({} if self._unprotected is None else {unprotected.EVENT: structs.asdict(self._unprotected)})
+
+    def _review_unprotected(self, step: int, generation: int) -> None:
+        """Update the report after a commit. An older snapshot may still have been on its way when a newer one was rejected."""
+        if self._unprotected is None:
+            return
+        has_restarted = generation > self._unprotected_in and step > self._base_step
+        if step >= self._unprotected.step or has_restarted:
+            self._unprotected = None
+        else:
+            self._unprotected = structs.replace(self._unprotected, since=step)
 
     def _covered(self, cut: MemoryCut) -> bool:
         journal = self._journals.get(cut.generation)

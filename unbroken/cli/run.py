@@ -54,6 +54,8 @@ def command(
         say(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
     if outcome.exit_code or outcome.end_signal:
         say(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
+    if outcome.unprotected is not None:
+        say(f"WARNING: {outcome.unprotected}")
     gc.freeze()  # nothing here waits for a destructor, and to take torch apart object by object costs a second of the grace
     raise typer.Exit(outcome.exit_code)
 

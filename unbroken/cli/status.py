@@ -113,6 +113,8 @@ def _print(status: Status, *, clear: bool) -> None:
     if clear:
         out.clear()
     out.print(styled(status.state, _STYLES[status.state], f": {status.detail}"))
+    if status.unprotected is not None:
+        out.print(styled(str(status.unprotected), "bold red"))
     out.print(", ".join(progress))
     names = status.node_names or status.hosts
     out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(names)})" if names else ""))

@@ -33,6 +33,7 @@ from unbroken.core.attachment import ATTACHMENT, Roster
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock
 from unbroken.core.restart_policy import Failure, describe
+from unbroken.core.unprotected import Unprotected
 from unbroken.planner.launches import LaunchRecorder
 
 LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
@@ -63,6 +64,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     end_signal: str | None = None
     committed: int | None = None
     evicted: tuple[str, ...] = ()
+    unprotected: Unprotected | None = None
 
     @classmethod
     def of_error(cls, exit_code: int, reason: str) -> Outcome:
@@ -139,6 +141,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         agent.get_worker_group().spec.rdzv_handler.shutdown()
         directory = around.monitor.directory
         committed = around.monitor.committed() if agent.end_signal is not None else None
+        unprotected = around.monitor.progress().unprotected
         around.monitor.close()
     code, reason = _exit_status(command, agent, result)
     end_signal = agent.end_signal.name if agent.end_signal is not None else None
@@ -154,6 +157,7 @@ def _run(command: Command, launch_file: str, say: Callable[[str], None], vote: T
         directory=directory,
         end_signal=end_signal,
         committed=committed,
+        unprotected=unprotected,
         evicted=tuple(str(failure.place) for failure in agent.history if failure.evicted),
     )
 

@@ -14,11 +14,13 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.agent.channel import Channel, connect
+from unbroken.core import unprotected
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import REPLY_TIMEOUT_S
 from unbroken.core.messages import Bye, Dismiss, Error, Hello, Message, Note, Status, StatusReply, Welcome
 from unbroken.core.os import pidfd, wait_any
 from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.unprotected import Unprotected
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
@@ -43,6 +45,7 @@ class Progress(Struct, frozen=True, kw_only=True):
         run: The folder and lineage of the most recently opened run.
         hang: The watchdog's report if it terminated this generation's workers, else "".
         hanging: The rank that the watchdog blames.
+        unprotected: Why the run's snapshots are being rejected, if they are.
     """
 
     run: str = ""
@@ -52,6 +55,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     committed: int | None = None
     hang: str = ""
     hanging: int = -1
+    unprotected: Unprotected | None = None
 
 
 class ProgressMonitor:
@@ -210,4 +214,5 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         committed=number("last_committed"),
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
+        unprotected=Unprotected.parse(facts.get(unprotected.EVENT)),
     )

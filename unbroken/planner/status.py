@@ -8,8 +8,10 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core import unprotected
 from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.records import StepRecord
+from unbroken.core.unprotected import Unprotected
 from unbroken.planner.timeline import Attempt, entries_of, has_steps, to_unix
 from unbroken.store.logs.journal import read_ends
 from unbroken.store.logs.lease import LeaseRecord
@@ -44,6 +46,7 @@ class Status(Struct, frozen=True, kw_only=True):
     hosts: list[str] = []
     node_names: list[str] = []
     tiers: dict[str, TierStatus] = {}
+    unprotected: Unprotected | None = None
 
 
 class _Progress(Struct):
@@ -53,6 +56,7 @@ class _Progress(Struct):
     last_applied: int | None = None
     last_ready: int | None = None
     workers: int | None = None
+    unprotected: Unprotected | None = None
     nodes: int = 0
     hosts: list[str] = []
     node_names: list[str] = []
@@ -126,7 +130,17 @@ def read_status(
             for tier, saved in newest.items()
             if saved is not None
         },
+        unprotected=_unprotected(attempt, progress, durable),
     )
+
+
+def _unprotected(attempt: Attempt, progress: _Progress, durable: int | None) -> Unprotected | None:
+    """Return why snapshots are being rejected. The lease also knows it if the journal cannot be written, or after a restart."""
+    event = attempt.events.get(unprotected.EVENT)
+    problem = progress.unprotected or (Unprotected.parse(event.facts) if event else None)
+    if problem is None or durable is None:
+        return problem
+    return msgspec.structs.replace(problem, since=durable) if durable < problem.step else None
 
 
 def _is_live(lease: LeaseRecord, now_s: float) -> bool:

@@ -26,6 +26,7 @@ from unbroken.state.tree import Item
 from unbroken.store.tiers.choose import absolute, local_folder, tier_at
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
+from unbroken.training.protection import NO_MEMORY, STORAGE, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
@@ -126,6 +127,7 @@ class Checkpointer:
         self._snapshots.persists_all = startup.config.keep_best is not None
         self.reporter = Reporter(startup, plan, self._rank)
         self.integrity = IntegrityMonitor(startup, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
+        self.protection = Protection(startup, plan.step)
         self.evaluations = LongEvaluations()
         self._timer = EvaluationTimer(startup.watchdog.heartbeat, clock.monotonic())
         interval = startup.config.interval
@@ -263,6 +265,8 @@ class Checkpointer:
         if not first:
             self._pace.due = told[0].snapshot_next or (self._pace.due and put_off)
         self._was_asked = stop
+        self.protection.review(self._counters.step, last=last)
+        self.protection.stop_if_asked()
         return stop
 
     def log(self, metrics: Mapping[str, Any]) -> None:
@@ -366,6 +370,8 @@ class Checkpointer:
             if is_alone and not self._is_durable(timeout_s) and self._replaces_agent():
                 self._snapshot(milestone=False, wait_s=timeout_s)
             self._startup.link.settle(self._unconfirmed, timeout_s, aloud=self._rank == 0)
+            if whole:
+                self.protection.review(self._counters.step, last=True)
             if whole and self._rank == 0 and self._startup.config.copies_to and not self._was_asked:
                 wait_for_copy(self._startup.link, self._clock, min(timeout_s, COPY_WAIT_S))
             if whole:
@@ -418,10 +424,13 @@ class Checkpointer:
                 raise
             warnings.warn(f"no snapshot at step {self._counters.step}, training continues: {error}", SaveWarning, stacklevel=4)
             self._journal.event("save_failed", self._counters.step, reason=str(error))
+            self.protection.reject(self._counters.step, str(error), UNSTORABLE)
             return False
         taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
         if taken is None:
             self._journal.event("snapshot_skipped", self._counters.step)
+            if self._startup.link.lost is None and self._snapshots.error:
+                self.protection.reject(self._counters.step, self._snapshots.error, NO_MEMORY)
             if self._startup.link.lost is None and not self._snapshots.has_room():
                 self._pace.missed()
             return False
@@ -503,6 +512,7 @@ class Checkpointer:
             self._plan = self._startup.reattach()
         except (UnbrokenError, OSError) as error:
             warnings.warn(f"no agent could be started, nothing is saved for now: {error}", SaveWarning, stacklevel=4)
+            self.protection.reject(self._counters.step, f"no agent could be started: {error}", STORAGE)
             return
         self._journal = self._journal.continued(self._startup.link, self._plan)
         self._snapshots.move(self._startup.link, self._plan.generation)

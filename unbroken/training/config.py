@@ -85,6 +85,7 @@ class Options(TypedDict, total=False):
             None, in a notebook and under a debugger.
         log_to: Metric sinks: "jsonl" (default, metrics.jsonl in the run folder), "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT",
             "mlflow:URI", "swanlab:PROJECT", an `unbroken.loggers.Sink`, a list of these, or None.
+        if_unprotected: What to do while snapshots cannot be saved: "continue" (default) with a warning, or "stop" with `GaveUp`.
         lineage: Branch to train, created by `unbroken branch`. Default: "main".
         anomalies: How to handle NaN and loss spikes. See `unbroken.Anomalies`.
         start_from: Initial state of a new run: another tool's checkpoint, or DIR@STEP. Pass `{"source": ..., "take": ["model"]}` to load
@@ -120,6 +121,7 @@ class Options(TypedDict, total=False):
     collective_timeout: str | timedelta
     hang_timeout: str | timedelta | None
     log_to: LogTo
+    if_unprotected: Literal["continue", "stop"]
     lineage: str
     anomalies: Anomalies | Literal["skip", "stop", "ignore"]
     start_from: str | os.PathLike[str] | dict[str, Any] | None
@@ -147,6 +149,7 @@ class RunConfig:
     keep_best: Best | None = None
     hang_timeout: float | Literal["auto"] | None = "auto"
     log_to: tuple[Target, ...] = (Target(JSON_LINES),)
+    if_unprotected: Literal["continue", "stop"] = "continue"
     snapshot_every: int | None = None
     milestone_every: int | None = None
     full_every: Interval | None = None
@@ -416,6 +419,13 @@ RUN = Table(
             help="Where metrics are sent. In the environment variable, separate sinks with commas or write none.",
             check=targets,
             from_text=_sinks,
+        ),
+        Setting(
+            name="if_unprotected",
+            default="continue",
+            accepts='"continue" or "stop"',
+            help="Whether training continues, with a warning, while its snapshots cannot be saved.",
+            check=lambda value: one_of(value, {"continue": "", "stop": ""}),
         ),
         Setting(
             name="anomalies",

@@ -22,6 +22,7 @@ KINDS: dict[str, Level] = {
     "dead": "act",
     "stalled": "act",
     "crash_loop": "act",
+    "unprotected": "act",
     "save_failed": "act",
     "node_failing": "act",
     "recovering": "watch",
@@ -96,6 +97,11 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
 
 
 def _about_checkpoints(view: View) -> Iterator[Concern]:
+    unprotected = view.status and view.status.unprotected
+    if unprotected:
+        yield Concern(
+            "unprotected", f"The run is not protected since step {unprotected.since}: {unprotected.reason}.", f"{unprotected.remedy}."
+        )
     for event in view.problems:
         reason = event.facts.get("reason", "no reason was recorded")
         if event.name == "save_failed":

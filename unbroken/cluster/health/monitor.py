@@ -17,11 +17,14 @@ from unbroken.cluster.health.clients import ask_agent
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import Reviewer
 from unbroken.cluster.membership import NODE_LOST
+from unbroken.core import unprotected
 from unbroken.core.errors import MissingExtra
 from unbroken.core.log import logger
+from unbroken.core.messages import StatusReply
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import Failure
+from unbroken.core.unprotected import Unprotected
 from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.faults import reported_faults
 from unbroken.health.files import job_directory, read_json, write_json
@@ -94,6 +97,8 @@ class NodeMonitor:
 
     def close(self) -> None:
         """Stop listening, and withdraw this node's report and routes."""
+        if self._options.notify:  # the job may have ended since the last sample
+            self._review_protection(ask_agent(self._placement.run))
         if self._prober is not None:
             self._prober.close()
         if self._placement.is_spare:
@@ -123,6 +128,7 @@ class NodeMonitor:
     def _sample(self) -> None:
         self._sampled_s = self._clock.monotonic()
         status = ask_agent(self._placement.run)
+        self._review_protection(status)
         rank_times = msgspec.convert(status.facts.get("rank_times", {}) if status else {}, dict[int, RankTimes], str_keys=True)
         if status is not None and (rank := status.facts.get("copies_from")) is not None:
             self._source = rank // len(self._placement.ranks)
@@ -137,6 +143,10 @@ class NodeMonitor:
         if self._options.record_mib:
             self._recorder = self._recorder or self._recorder_for(self._report.node)
             self._recorder.record(self._report.time, sample, failed=worst(findings) == "failing")
+
+    def _review_protection(self, status: StatusReply | None) -> None:
+        if status is not None and self._reviewer is not None and self._placement.index == 0:
+            self._reviewer.review_protection(Unprotected.parse(status.facts.get(unprotected.EVENT)))
 
     def _publish(self) -> None:
         self._nodes.mkdir(parents=True, exist_ok=True)

@@ -19,6 +19,7 @@ from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
 from unbroken.core.ports import Clock
+from unbroken.core.unprotected import Unprotected
 from unbroken.health import drains
 from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide
@@ -51,6 +52,7 @@ class Reviewer:
         self._members: dict[int, NodeReport] = {}
         self._lost: dict[int, NodeReport] = {}
         self._first_seen_s: dict[str, float] = {}
+        self._is_unprotected = False
         self._held_back: tuple[str, str] | None = None
         self._undelivered: deque[Note] = deque(maxlen=MAX_UNDELIVERED)
 
@@ -100,6 +102,13 @@ class Reviewer:
         )
         for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
             write_json(self._directory / name, record)
+
+    def review_protection(self, problem: Unprotected | None) -> None:
+        """Notify once when the run's snapshots begin to be rejected. The worker has logged and journalled it."""
+        if problem is not None and not self._is_unprotected and self._options.notify:
+            alert = asdict(Alert(str(problem), "failing", [], snapshot=False)) | {"unprotected": problem}
+            notify(self._options.notify, alert | {"time": self._clock.utc(), "run": self._placement.folder or None})
+        self._is_unprotected = problem is not None
 
     def _avoided(self, reports: Sequence[NodeReport]) -> frozenset[int]:
         now_s = self._clock.monotonic()

@@ -45,6 +45,7 @@ class Snapshots:
         replicas: The ranks that share the staging with this one. By default it stages everything.
         memory: Where the slots go. By default they are in memory if the agent finds room.
         persists_all: No snapshot that was meant for storage may be superseded, as `keep_best` requires.
+        error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
         fingerprints: The step and the fingerprints of the newest snapshot.
     """
 
@@ -52,6 +53,7 @@ class Snapshots:
         self.replicas = Replicas((rank,), (rank,))
         self.memory = MemoryPlan(ranks=(), available_bytes=0)
         self.persists_all = False
+        self.error = ""
         self.fingerprints: tuple[int, dict[Piece, bytes]] = (-1, {})
         self._directory = directory
         self._link = link
@@ -120,6 +122,7 @@ class Snapshots:
         """
         began = self._clock.monotonic()
         self.settle()
+        self.error = ""
         failpoint("capture.begin")
         try:
             if self._newest is not None and self._newest.memory_only and self._newest.step == step and not milestone:
@@ -149,6 +152,7 @@ class Snapshots:
             copied = self._clock.monotonic()
             self._awaited_until[slot] = copied + MILESTONE_WAIT_S if milestone or (self.persists_all and not memory_only) else 0.0
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
+            self.error = str(error)
             warnings.warn(f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=3)
             return None
         failpoint("capture.ready")

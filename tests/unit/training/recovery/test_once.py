@@ -8,8 +8,8 @@ import pytest
 
 from unbroken.core.codec.digest import state_root
 from unbroken.core.limits import MAX_ONCE_KEYS
-from unbroken.state.tree import Item, write_item
 from unbroken.core.once import check_key
+from unbroken.state.tree import Item, write_item
 from unbroken.training.recovery.once import Once
 
 

@@ -1,0 +1,37 @@
+"""The state of a run whose snapshots are being rejected (I21). Every view of the run shows it in the same words."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+from msgspec import Struct
+
+EVENT = "unprotected"
+"""Names the journal event, and the entry in the agent's status."""
+
+
+class Unprotected(Struct, frozen=True, kw_only=True):
+    """Why a run's newest steps are in no checkpoint.
+
+    Attributes:
+        since: The step of the newest checkpoint.
+        step: The newest step that could not be saved.
+        reason: What went wrong, with the name of the object.
+        remedy: What the user can do.
+    """
+
+    since: int
+    step: int
+    reason: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"not protected since step {self.since}: {self.reason}. {self.remedy}"
+
+    @classmethod
+    def parse(cls, facts: object) -> Unprotected | None:
+        """Read the facts of an event or a status. Returns None if there are none, or they are malformed."""
+        with contextlib.suppress(msgspec.ValidationError):
+            return msgspec.convert(facts, cls)
+        return None
