@@ -20,6 +20,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from unbroken.cluster.restarting import Restarting, exit_without_teardown
+from unbroken.cluster.spawned import support_spawned_ranks
 from unbroken.core.attachment import add_bootstrap, attachment_in_force
 from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
@@ -49,6 +50,7 @@ def main(argv: list[str]) -> NoReturn:
     if how == "--exec":
         os.execvp(argv[0], argv)
     sys.argv = argv
+    support_spawned_ranks()
     try:
         if environment("UNBROKEN_POLICY", "barrier") != "barrier":
             from unbroken.cluster.replacement_setup import begin_setup  # other workers need not import it

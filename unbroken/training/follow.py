@@ -17,7 +17,6 @@ from typing import Any, Unpack
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.frames import is_break
@@ -33,6 +32,12 @@ from unbroken.training.controls import Controls
 from unbroken.training.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 from unbroken.training.recovery.attempts import attempt
+from unbroken.training.updates import Updates
+
+MAX_ITERATIONS = 2000
+"""No script is expected to accumulate the gradients of so many iterations."""
+
+NO_UPDATE = "Pass the optimizer that the loop steps, or call run.step(loss, updated=True) after each update"
 
 
 def follow(
@@ -111,6 +116,7 @@ class FollowedRun(Controls):
         self._loader = None if loader is None else PlainLoader(loader, content_digest)
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._epoch_streams: dict[str, Any] = {}
+        self._updates = Updates()
         metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
         inexact = self._loader.inexact if self._loader else ""
         data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit, self._loader.mismatch if self._loader else str)
@@ -131,10 +137,13 @@ class FollowedRun(Controls):
         for optimizer in parts.optimizers.values() if loop.completed else ():
             vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
         self._restored_streams = loop.streams.read() if loop.is_resumed else None
-        self._hooks = [_after_step(optimizer, self._optimizer_stepped) for optimizer in parts.optimizers.values()]
+        self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
+        is_counted_by_hooks = loop.version == 1 and loop.completed > 0
+        self._updates.interval = None if is_counted_by_hooks else loop.rank_state.get("update_interval", 1)
         self._rewind: Rewind | None = None
         self._num_epochs: int | None = None
-        self._has_stepped = self._is_accumulating = self._is_exhausted = False
+        self._is_accumulating = self._is_exhausted = self._is_declared = self._was_denied = False
+        self._iterations = 0  # of the step in progress
         self._digest, self._samples = "", 0
         self._losses: list[Any] = []
 
@@ -199,7 +208,7 @@ class FollowedRun(Controls):
             self._begin_iteration()
             self._digest, self._samples = text_digest(self._digest, digest)[:32], self._samples + num_samples(batch)
             position.done += 1
-            self._loop.computing()
+            self._compute()
             yield batch
             self._finish_iteration()
         self._is_exhausted = True
@@ -213,7 +222,7 @@ class FollowedRun(Controls):
         for index in range(self._position.done, num) if self._enter() else ():
             self._begin_iteration()
             self._position.done = index + 1
-            self._loop.computing()
+            self._compute()
             try:
                 yield index
             except GeneratorExit:
@@ -222,15 +231,17 @@ class FollowedRun(Controls):
             self._finish_iteration()
         self._finish()
 
-    def step(self, loss: torch.Tensor | float | None = None) -> bool:
+    def step(self, loss: torch.Tensor | float | None = None, *, updated: bool | None = None) -> bool:
         """Record an iteration. Call it after `optimizer.step()`; with gradient accumulation, after each batch or after each update.
 
         Args:
             loss: The loss to journal. A restart compares it when the step is recomputed. In a pipeline, pass None on
                 ranks without the last stage.
+            updated: Whether this iteration has updated the weights. By default, `optimizer.step()` tells, or else a sample of the
+                weights, which costs a wait for the device. Pass it if a CUDA graph or your own code applies the update.
 
         Returns:
-            True if an optimizer has stepped. False while gradients accumulate, or if the GradScaler skipped the step.
+            True if the weights were updated. False while gradients accumulate, or if the GradScaler skipped the step.
 
         Raises:
             StepLost: Another rank has failed.
@@ -238,7 +249,12 @@ class FollowedRun(Controls):
         """
         if loss is not None:
             self._losses.append(loss.detach().float().mean() if torch.is_tensor(loss) else loss)
-        if not (self._is_accumulating and (self._has_stepped or not all(self._hooks))):
+        if not self._is_accumulating:
+            return False
+        self._is_declared, self._was_denied = updated is not None, updated is False
+        if updated is None:
+            updated = not self._updates.has_hooks or self._updates.has_updated()
+        if not updated:
             return False
         losses, self._losses, self._is_accumulating = self._losses, [], False
         self._loop.unit(self._digest, self._samples, sum(losses) / len(losses) if losses else None)
@@ -247,8 +263,7 @@ class FollowedRun(Controls):
 
     def close(self) -> None:
         """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent."""
-        for hook in filter(None, self._hooks):
-            hook.remove()
+        self._updates.close()
         self._loop.close()
         if self._loader is not None:
             self._loader.close()
@@ -266,12 +281,23 @@ class FollowedRun(Controls):
         if not self._is_accumulating:
             self._loop.boundary()
             self._loop.begin()
-            self._is_accumulating, self._has_stepped = True, False
+            self._updates.begin_step()
+            self._is_accumulating, self._iterations = True, 0
             self._digest, self._samples = "0" * 32, 0
 
+    def _compute(self) -> None:
+        self._iterations += 1
+        self._was_denied = False
+        if self._iterations % MAX_ITERATIONS == 0:
+            self._loop.report_unprotected(f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE)
+        self._updates.begin_iteration(is_declared=self._is_declared)
+        self._loop.computing()
+
     def _finish_iteration(self) -> None:
-        if self._has_stepped:  # the script did not call `step`, or skipped it with `continue`
+        """Record an update if the script did not call `step`, or skipped it with `continue`."""
+        if self._is_accumulating and not self._was_denied and self._updates.has_updated():
             self.step()
+        self._updates.end_iteration()
 
     def _undo_repeated_code(self) -> None:
         if self._rewind is not None:
@@ -298,20 +324,8 @@ class FollowedRun(Controls):
         self._loop.save_if_requested(last=True)
         self._loop.save_now()
 
-    def _optimizer_stepped(self, *_: Any) -> None:
-        self._has_stepped = True
-
     def _rank_state(self) -> dict[str, Any]:
-        return {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
+        return {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}} | self._updates.state()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
         return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done) if self._loader else None
-
-
-def _after_step(optimizer: Any, hook: Any) -> Any:
-    """Register a hook for `optimizer.step()`. Returns None for an object without hooks; then each `run.step` counts as an update."""
-    if any(isinstance(value, torch.optim.Optimizer) for value in vars(optimizer).values()):
-        return register_optimizer_step_post_hook(hook)  # a wrapper such as SAM may step only its inner optimizer
-    if "_optimizer_step_post_hooks" in vars(optimizer) and getattr(type(optimizer).step, "hooked", False):
-        return optimizer.register_step_post_hook(hook)
-    return None

@@ -172,6 +172,19 @@ class OwnLoop:
         """The process's random streams."""
         return self._stack.streams
 
+    def on_any_shard(self, found: bool) -> bool:
+        """Return True if any rank has found something in its part of the weights. Call on all ranks. Replicas need no collective."""
+        try:
+            return any(self._session.exchange.share(found, bool)) if self.is_sharded else found
+        except ExchangeFailed as error:
+            raise StepLost(f"the connection between the ranks is lost in step {self.completed + 1}: {error}") from error
+
+    def report_unprotected(self, reason: str, remedy: str) -> None:
+        """Report that the work in progress cannot be saved. Raises GaveUp if the run must stop then."""
+        protection = self._session.checkpointer.protection
+        protection.reject(self.completed + 1, reason, remedy)
+        protection.stop_if_asked()
+
     def hold(self) -> Rewind:
         """Copy the training state, to undo the effects of code that runs a second time after a restart."""
         return Rewind(self._stack)

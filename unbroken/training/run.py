@@ -128,6 +128,7 @@ class Run:
         )
         self._policy = choose_policy(self._session)
         first = self._policy.open()
+        self._directory = self._session.startup.directory if config.trial is None else self._directory
         self._is_joining = first is not None  # the other ranks are already inside their loops
         if first is not None:
             self._make_stepper(first)

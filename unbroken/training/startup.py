@@ -37,6 +37,7 @@ from unbroken.training.config import RunConfig
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, tell_launcher
 from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.moved_folder import agree_on_folder
 from unbroken.training.recovery.once import Once
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.resident import Resident
@@ -121,6 +122,7 @@ class Startup:
         # several runs in one process (a notebook) must not meet each other's addresses in the store
         number, _openings[attempt()] = _openings[attempt()], _openings[attempt()] + 1
         self.exchange.connect(f"start/{launch_round()}/{number}")
+        self.directory = agree_on_folder(self.directory, self.exchange)
         require_apart(self.config.copies_to, self.directory)
         is_followed = getattr(self.source, "is_followed", False)  # an external loop reduces the gradients
         together(self.exchange, lambda: require_sound_parts(self.stack, self.exchange, self.config, is_followed))  # before anything is made

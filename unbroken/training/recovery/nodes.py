@@ -34,7 +34,7 @@ from unbroken.training.step.exchange import Exchange
 T = TypeVar("T")
 Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)
 
-RELATIVE = "A relative path means another folder in each working directory (Hydra makes one per start): give an absolute path"
+SAME_FOLDER = "The run folder must be the same at each start and on all ranks, and so must the working directory if its path is relative"
 
 
 class RankInfo(Struct, frozen=True):
@@ -194,7 +194,7 @@ class Nodes:
             return found[0]  # type: ignore[return-value]  # mypy joins the two
         except NoCheckpoint as error:
             moved = f"; the attempt before trained in {elsewhere}" if elsewhere else ""
-            hint = f"{moved}. {RELATIVE}" if isinstance(question, Begin) and question.restart_count else ""
+            hint = f"{moved}. {SAME_FOLDER}" if isinstance(question, Begin) and question.restart_count else ""
             named = str(error).removeprefix(f"{self._directory}: ")  # most of what the agent says names the folder already
             raise NoCheckpoint(f"{self._directory}: {named}{hint}") from None
 
@@ -207,7 +207,7 @@ class Nodes:
     def _require_same(self, rank: int, info: RankInfo, first: RankInfo) -> None:
         if info.real_folder != first.real_folder and rank in self.groups[0]:
             names = " and ".join(sorted((first.real_folder, info.real_folder)))
-            raise ValueError(f"the ranks name 2 run folders, {names}: give all the same one. {RELATIVE}")
+            raise ValueError(f"the ranks name 2 run folders, {names}: give all the same one. {SAME_FOLDER}")
         folder = first.folder if info.real_folder == first.real_folder else info.folder
         compared = {
             "unbroken version": (info.version, first.version),

@@ -1,0 +1,86 @@
+"""Support a script that starts its own ranks with `multiprocessing`, as `torch.multiprocessing.spawn` does.
+
+The launcher sees one worker, and kills its descendants with it. Two things would still go wrong:
+
+- The ranks inherit TORCHELASTIC_USE_AGENT_STORE, so none of them would open the port that the script has chosen.
+- A stop signal would end the parent, and with it the ranks, before they have saved their step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.process import BaseProcess
+from types import FrameType
+from typing import Any, cast
+
+from unbroken.core.ports import environment, stop_signals, temporary_environment
+
+_USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
+
+
+def support_spawned_ranks() -> None:
+    """Wrap the start of this process's children. Call before the script can change MASTER_PORT."""
+    if environment(_USE_AGENT_STORE) != "True":
+        return
+    launchers_port, start = environment("MASTER_PORT"), BaseProcess.start
+    ranks: list[BaseProcess] = []
+
+    def start_child(process: Any) -> None:
+        target = process._target
+        is_rank = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
+        if target is not None and (is_rank or not process.daemon):  # loader workers and pools are daemons
+            process._target = _Child(target, launchers_port)
+        start(process)
+        if is_rank:
+            ranks.append(process)
+            _forward_stop_signals(ranks)
+
+    BaseProcess.start = start_child  # type: ignore[method-assign, assignment]
+
+
+@dataclass
+class _Child:
+    """The target of a child process. It is a class so that `multiprocessing` can send it to a new interpreter."""
+
+    target: Callable[..., Any]
+    launchers_port: str
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        for number in stop_signals():  # a forked child has inherited its parent's handlers
+            if getattr(signal.getsignal(number), "func", None) is _stop_ranks:
+                signal.signal(number, signal.SIG_DFL)
+        rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
+        if rendezvous is not None:
+            rendezvous._create_c10d_store = partial(self._create_store, rendezvous._create_c10d_store)
+        return self.target(*args, **kwargs)
+
+    def _create_store(self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any) -> Any:
+        """Use the launcher's store only if the script asks for its port. On any other port, rank 0 hosts the store."""
+        with temporary_environment(_USE_AGENT_STORE, str(str(port) == self.launchers_port)):
+            return create(hostname, port, *args, **kwargs)
+
+
+def _forward_stop_signals(ranks: list[BaseProcess]) -> None:
+    if threading.current_thread() is threading.main_thread():
+        for number in stop_signals():
+            if signal.getsignal(number) == signal.SIG_DFL:  # the script's own handler stays in charge
+                signal.signal(number, partial(_stop_ranks, ranks))
+
+
+def _stop_ranks(ranks: list[BaseProcess], number: int, _: FrameType | None) -> None:
+    """Let the ranks save their step, then exit. The code after `spawn` is meant for a finished training."""
+    living = [rank for rank in ranks if rank.is_alive()]
+    for rank in living:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(cast(int, rank.pid), number)
+    for rank in living:
+        rank.join()  # the launcher bounds this wait with its grace period
+    has_saved = bool(living) and all(rank.exitcode == 0 for rank in living)
+    sys.exit(0 if has_saved else 128 + number)
