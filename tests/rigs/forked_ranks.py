@@ -31,14 +31,16 @@ from unbroken.store.tiers.disk import DiskTier
 
 ROOT = Path(__file__).resolve().parents[2]
 ENGINES = Path(sys.prefix) / "engines"
+QUANTISERS = Path(sys.prefix) / "quantisers"
 
 
 def engine(package: str) -> str:
     """The search path of a process that imports this engine; without it the test is skipped, in CI it fails."""
-    if not (ENGINES / package).exists() and importlib.util.find_spec(package) is None:
+    folder = QUANTISERS if package in ("torchao", "bitsandbytes") else ENGINES
+    if not (folder / package).exists() and importlib.util.find_spec(package) is None:
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(f"{package} is not installed: `make test` does it, from tests/engines.txt")
-    return os.pathsep.join(filter(None, [str(ENGINES), os.environ.get("PYTHONPATH")]))
+        give_up(f"{package} is not installed: `make test` does it, from tests/{folder.name}.txt")
+    return os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
 
 
 class Jobs:

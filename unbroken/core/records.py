@@ -25,6 +25,9 @@ Layer = Literal["hardware", "framework", "scheduling"]
 Scope = Literal["logical", "rank"]
 
 
+OPAQUE = "opaque"
+"""The `kind` of a piece whose bytes differ each time the same state is serialised. It is restored, but enters no root."""
+
 MAIN_LINEAGE = "main"
 """The lineage that a run starts with."""
 

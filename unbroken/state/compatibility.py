@@ -9,9 +9,13 @@ from msgspec import UNSET
 
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.records import Piece
+from unbroken.state import unportable
 from unbroken.state.flatten import Item
 from unbroken.state.rebuild import Pieces, rebuild
 from unbroken.state.restore import differences
+
+RANK_WEIGHTS = "/rank_weights"
+_FIXED_SHARDS = (RANK_WEIGHTS, unportable.POINTER)
 
 
 class Fit:
@@ -85,14 +89,22 @@ class Fit:
             there = live if live else rebuild(self._pieces, place)
             (self._missing if live else self._unexpected).extend(f"{place[1:]}.{name}" for name in there)
 
+    def differs(self, text: str) -> None:
+        """Record a difference, unless `text` is empty."""
+        if text:
+            self._wrong.append(text)
+
     def require(self) -> None:
         """Raise LayoutMismatch if any difference was found."""
         if not (self._missing or self._unexpected or self._wrong):
             return
         lines = [f"missing in the checkpoint: {p}" for p in self._missing]
         lines += [f"not in the live state: {p}" for p in self._unexpected]
+        lines += self._wrong
+        if any(top in line for line in lines for top in _FIXED_SHARDS):
+            lines.append("Such shards are saved per rank and cannot be divided again. Resume on the mesh that saved them")
         raise LayoutMismatch(
-            "the checkpoint does not fit the live objects, which are untouched:\n  " + "\n  ".join(lines + self._wrong),
+            "the checkpoint does not fit the live objects, which are untouched:\n  " + "\n  ".join(lines),
             tuple(self._missing),
             tuple(self._unexpected),
             tuple(self._wrong),

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import torch
 
-from unbroken.core.codec.finite import NO_NAN, NUMBERS_ONLY, fault
+from unbroken.core.codec.finite import NUMBERS_ONLY, fault, must_be_number
 from unbroken.state.flatten import Item
 from unbroken.state.tensors import host_bytes, name_of
 
@@ -14,7 +14,7 @@ from unbroken.state.tensors import host_bytes, name_of
 def first_poison(items: Iterable[Item]) -> str:
     """Describe the first piece with forbidden non-finite values, or return "". Costs one pass and a few device synchronisations."""
     for item in items:
-        if item.piece.kind in NO_NAN and isinstance(item.data, torch.Tensor):
+        if must_be_number(item.piece) and isinstance(item.data, torch.Tensor):
             found = fault_of(item.data)
             if found == "NaN" or (found and item.piece.kind in NUMBERS_ONLY):
                 return f"{item.piece.pointer} holds {found}"

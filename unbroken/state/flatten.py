@@ -12,8 +12,8 @@ import torch
 from msgspec import UNSET, UnsetType
 
 from unbroken.core.limits import MAX_DEPTH, MAX_PIECES, MAX_POINTER_CHARS
-from unbroken.core.records import Layer, Piece, Role, Scope
-from unbroken.state import generators, pointers, scalars, sharded, structured, tensors
+from unbroken.core.records import OPAQUE, Layer, Piece, Role, Scope
+from unbroken.state import generators, pointers, scalars, sharded, structured, tensors, wrappers
 
 DICTS: dict[type, str] = {dict: "py:dict", OrderedDict: "py:OrderedDict", Counter: "py:Counter"}
 LISTS: dict[type, str] = {list: "py:list", tuple: "py:tuple"}
@@ -21,6 +21,9 @@ SETS: dict[type, str] = {set: "py:set", frozenset: "py:frozenset"}
 DEQUE = "py:deque"
 OBJECT = "py:state_dict"
 ALIAS = "alias"
+
+_SERIALISED_BY_USERS = ("module_state", "extra")
+_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 
 @dataclass(slots=True)
@@ -31,6 +34,10 @@ class Item:
     data: torch.Tensor | bytes
     is_partial: bool = False
     """A logical piece that ranks with the same parameters may lack, such as the state of a ZeRO optimizer."""
+    tied: tuple[torch.Tensor, torch.Tensor] | None = None
+    """For an alias: its live tensor, and the one that it refers to."""
+    mesh: Any = None
+    """The `DeviceMesh` of a DTensor's part."""
 
     @property
     def nbytes(self) -> int:
@@ -58,6 +65,16 @@ def has_state(value: Any) -> bool:
     return not isinstance(value, type) and all(callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
+def _holds_addresses(data: torch.Tensor | bytes) -> bool:
+    """Return True for a pickle of tensors, which names each storage by its address. Transformer Engine's extra state is one."""
+    if isinstance(data, bytes):
+        return data.startswith(_PICKLE_STARTS) and b"torch.storage" in data
+    if data.dtype is not torch.uint8 or data.dim() != 1 or not data.is_cpu:
+        return False
+    content = tensors.host_bytes(data)
+    return bytes(content[:2]) in _PICKLE_STARTS and _holds_addresses(bytes(content))
+
+
 def _remedy(value: Any) -> str:
     if isinstance(value, (dict, list, tuple, set, int, float, str, bytes)):
         base = next(kind for kind in (dict, list, tuple, set, int, float, str, bytes) if isinstance(value, kind))
@@ -74,7 +91,7 @@ class _Walk:
         self._shards = shards
         self._path: list[Any] = pointers.split(like.pointer)
         self._open: set[int] = set()
-        self._views: dict[tensors.View, str] = {}
+        self._views: dict[tensors.View, tuple[str, torch.Tensor]] = {}
 
     def refuse(self, reason: str) -> TypeError:
         return TypeError(f"{pointers.spell(self._path)}: cannot store {reason}")
@@ -92,6 +109,8 @@ class _Walk:
     ) -> None:
         if len(pointer) > MAX_POINTER_CHARS or len(self.items) >= MAX_PIECES:
             raise self.refuse(f"a name of more than {MAX_POINTER_CHARS} characters, or more than {MAX_PIECES} pieces")
+        if self._like.kind in _SERIALISED_BY_USERS and _holds_addresses(data):
+            kind = OPAQUE
         piece = Piece(
             pointer=pointer,
             dtype=dtype,
@@ -123,32 +142,40 @@ class _Walk:
     def _tensor(self, value: torch.Tensor, pointer: str) -> None:
         if self._shards and sharded.is_distributed(value):
             return self._distributed(value, pointer)
+        value = wrappers.waited(value)
+        if wrappers.is_wrapper(value):
+            return self._enter(value, pointer)
         return self._plain(value, pointer)
 
     def _plain(self, value: torch.Tensor, pointer: str) -> None:
         reason = tensors.refusal(value)
         if reason is not None:
             raise self.refuse(reason)
-        view = tensors.view_key(value)
-        first = pointer if view is None else self._views.setdefault(view, pointer)
+        if not self._add_alias(tensors.view_key(value), value, pointer):
+            self.add(pointer, tensors.name_of(value.dtype), value, value.shape)
+
+    def _add_alias(self, view: tensors.View | None, value: torch.Tensor, pointer: str) -> bool:
+        """Add an alias and return True if this view has appeared before."""
+        first, tensor = (pointer, value) if view is None else self._views.setdefault(view, (pointer, value))
         if first != pointer:
-            return self.add(pointer, ALIAS, first.encode())
-        return self.add(pointer, tensors.name_of(value.dtype), value, value.shape)
+            self.add(pointer, ALIAS, first.encode())
+            self.items[-1].tied = value, tensor
+        return first != pointer
 
     def _distributed(self, value: torch.Tensor, pointer: str) -> None:
         """Add this rank's shard of a DTensor with its offsets. A fully replicated one is stored as a plain tensor."""
         reason = sharded.refusal(value)
         if reason is not None:
             raise self.refuse(reason)
-        part, box = sharded.local(value), sharded.box_of(value)
+        part, box = wrappers.values_of(sharded.local(value)), sharded.box_of(value)
+        if wrappers.has_dispatch(type(part)):
+            raise self.refuse(f"a DTensor whose shards are of type {type(part).__qualname__}; pass its to_local() in rank_extras")
         if box is None:
-            return self._plain(part, pointer)
+            self._plain(part, pointer)
         # All ranks must agree on which tensors are tied, including ranks whose shard is empty.
-        view = tensors.view_key(part) or (id(value),)
-        first = self._views.setdefault(view, pointer)
-        if first != pointer:
-            return self.add(pointer, ALIAS, first.encode())
-        return self.add(pointer, tensors.name_of(part.dtype), part, box.shape, offsets=box.offsets, global_shape=tuple(value.shape))
+        elif not self._add_alias(tensors.view_key(part) or (id(value),), part, pointer):
+            self.add(pointer, tensors.name_of(part.dtype), part, box.shape, offsets=box.offsets, global_shape=tuple(value.shape))
+        self.items[-1].mesh = value.device_mesh  # type: ignore[attr-defined]
 
     def _enter(self, value: Any, pointer: str) -> None:
         if id(value) in self._open:

@@ -53,23 +53,3 @@ def placed_like(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict
         return sharded.alike(parameter, own.copy_(sharded.part_of(value, parameter)))
 
     return state | {"state": {n: {key: part(parameters[n], value) for key, value in of.items()} for n, of in state["state"].items()}}
-
-
-def require_like_parameters(parameters: Mapping[str, torch.Tensor], state: Mapping[str, Mapping[str, Any]]) -> None:
-    """Raise TypeError for optimizer state that could not be restored on another mesh."""
-    for name, values in state.items():
-        parameter = parameters[name]
-        for key, value in values.items():
-            if not torch.is_tensor(value) or not (sharded.is_distributed(value) or sharded.is_distributed(parameter)):
-                continue
-            has_its_shape = value.shape == parameter.shape
-            is_like = sharded.is_distributed(value) and sharded.box_of(value) == sharded.box_of(parameter)
-            if has_its_shape != is_like or sharded.is_distributed(value) != is_like:
-                raise TypeError(
-                    f"optimizer.state[{name!r}][{key!r}] is {_words(value)}, its parameter {_words(parameter)}: sharded state of an "
-                    "optimizer must have its parameter's shape and placement, other tensors must be whole on every rank"
-                )
-
-
-def _words(tensor: torch.Tensor) -> str:
-    return f"{list(tensor.shape)} ({sharded.placement(tensor)})"

@@ -9,6 +9,7 @@ depends on the data that a rank has seen, so it is saved per rank, with the scal
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -20,9 +21,11 @@ from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
+from unbroken.core.codec.finite import PACKED
 from unbroken.core.log import logger
-from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors
-from unbroken.state.compatibility import Fit
+from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers
+from unbroken.state.compatibility import RANK_WEIGHTS, Fit
+from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for
@@ -78,8 +81,9 @@ class ModelState:
         self.extended = True
         self.summed: set[str] = set()
         self.first_ranks_buffers: dict[str, torch.Tensor] = {}
-        # Under FSDP1, state_dict() is a collective that gathers the whole model.
-        self._with_state_dict = {key: model for key, model in models.items() if not sharded.fsdp1_handles({key: model})}
+        # Under FSDP1, state_dict() is a collective that gathers the whole model. Under ZeRO 3, its tensors are empty.
+        flat = {key for key, model in models.items() if sharded.fsdp1_handles({key: model}) or zero3.has_partitions(model)}
+        self._with_state_dict = {key: model for key, model in models.items() if key not in flat}
         self._known_modules = set(self.modules())
         self._lazy = {module: (type(module), _describe(module)) for module in self.lazy_modules().values()}
         buffers = self._registered("buffers")
@@ -159,6 +163,8 @@ class ModelState:
         items += flatten(sorted(name for name, p in self.unique("parameters").items() if not p.requires_grad), "/model/frozen", kind="mode")
         for pointer, listed in {**{f"/model/lazy_{kind}": self._changed(kind) for kind in KINDS}, _SUMMED: self.summed}.items():
             items += flatten(sorted(listed), pointer, kind="mode") if listed else []
+        if per_rank := sorted(self._quantized_shards()):
+            items += flatten(per_rank, "/model/per_rank", kind="mode")
         if extra := {name: module.get_extra_state() for name, module in self._with_extra_state().items()}:
             items += flatten(extra, "/model/extra_state", kind="module_state")
         if self.extended and (custom := self.custom_state()):
@@ -175,9 +181,16 @@ class ModelState:
         """Return the pieces of parameters and buffers."""
         items = flatten(self._tree("parameters"), "/model/parameters", kind="parameter", shards=True)
         items += flatten(self._tree("buffers"), "/model/buffers", kind="buffer", shards=True)
-        frozen = {id(sharded.local(p)) for p in self.unique("parameters").values() if not p.requires_grad}
+        if own := self._rank_tree():
+            items += flatten(own, RANK_WEIGHTS, kind="parameter", scope="rank")
+        untrained = [sharded.local(p) for p in self.unique("parameters").values() if not p.requires_grad]
+        untrained += [sharded.local(buffer) for buffer in self._quantized_shards(("buffers",)).values()]
+        frozen = {id(leaf) for tensor in untrained for leaf in wrappers.leaves(tensor).values()}
+        packed = {id(sharded.local(slot.tensor)) for slot in self.slots("parameters").values() if _is_packed(slot)}
         for item in items:  # these kinds may hold non-finite values; see core.codec.finite
-            if id(item.data) in frozen:
+            if id(item.data) in packed:
+                item.piece = structs.replace(item.piece, kind="frozen", captured=PACKED)
+            elif id(item.data) in frozen:
                 item.piece = structs.replace(item.piece, kind="frozen")
             elif id(item.data) in self._has_nan:
                 item.piece = structs.replace(item.piece, kind="nan_buffer")
@@ -240,15 +253,28 @@ class ModelState:
                 for attribute, tensor in getattr(module, f"_{kind}").items():
                     if tensor is not None:
                         name = _join(prefix, attribute)
-                        found[_join(key, name)] = Slot(key, name, module, attribute, tensor)
+                        found[_join(key, name)] = Slot(key, name, module, attribute, zero3.shard_of(tensor))
         return found
 
     def _tree(self, kind: Kind, without: Mapping[str, Any] | None = None) -> Any:
+        """Return the tensors by model and name. A wrapper subclass is replaced by its inner tensors, which are filled in place."""
         tree: dict[str, dict[str, torch.Tensor]] = {key: {} for key in self.models}
         for name, slot in self.slots(kind).items():
-            if name not in (without or ()):
-                tree[slot.key][slot.name] = slot.tensor
+            if name not in (without or ()) and not _is_quantized_shard(slot.tensor):
+                tree[slot.key].update(wrappers.leaves(slot.tensor, slot.name))
         return folded(tree)
+
+    def _quantized_shards(self, kinds: tuple[Kind, ...] = KINDS) -> dict[str, torch.Tensor]:
+        if "torch.distributed.tensor" not in sys.modules:
+            return {}
+        return {name: tensor for kind in kinds for name, tensor in self.unique(kind).items() if _is_quantized_shard(tensor)}
+
+    def _rank_tree(self) -> dict[str, torch.Tensor]:
+        """Return the inner tensors of quantized shards. Their names include the box, so that they fit no other mesh."""
+        found = {}
+        for name, tensor in self._quantized_shards().items():
+            found |= wrappers.leaves(sharded.local(tensor), f"{name} ({unportable.box_name(tensor)})")
+        return found
 
     def _is_cache(self, name: str, slot: Slot) -> bool:
         if slot.attribute not in slot.module._non_persistent_buffers_set:
@@ -363,6 +389,10 @@ class ModelState:
     def _fill(self, pieces: Pieces) -> None:
         for kind in KINDS:
             load_into(pieces, self._tree(kind), pointer=f"/model/{kind}")
+            for tensor in self.unique(kind).values():
+                wrappers.drop_caches(sharded.local(tensor))
+        if own := self._rank_tree():
+            load_into(pieces, own, pointer=RANK_WEIGHTS)
 
     def run_load_code(self, pieces: Pieces, *, run_hooks: bool) -> bool:
         """Call `load_state_dict()` of the models that have stored custom state or, with `run_hooks`, load code. Returns True if any did."""
@@ -390,11 +420,12 @@ class ModelState:
                 module.training = (modes[key] if key else modes).get(name, module.training)
         for name, parameter in self.unique("parameters").items():
             if parameter.requires_grad == (name in frozen):
-                parameter.requires_grad_(name not in frozen)
+                zero3.parameter_of(parameter).requires_grad_(name not in frozen)
 
     def _note_nan(self) -> None:
         """NaN in a buffer as built or as restored is intended, and does not count as divergence."""
-        self._has_nan |= {id(buffer) for buffer in self.unique("buffers").values() if fault_of(buffer) == "NaN"}
+        parts = (part for buffer in self.unique("buffers").values() for part in wrappers.leaves(sharded.local(buffer)).values())
+        self._has_nan |= {id(part) for part in parts if fault_of(part) == "NaN"}
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
         return {name: module for name, module in self.modules().items() if type(module).get_extra_state is not nn.Module.get_extra_state}
@@ -406,6 +437,17 @@ class ModelState:
                 f"Modules {new[:5]} were added during training. Their state is saved, but a restart cannot construct them: "
                 "the restarted script must add them before it opens the run."
             )
+
+
+def _is_packed(slot: Slot) -> bool:
+    """Return True for a 4-bit weight of bitsandbytes with a floating `quant_storage`, whose bits may spell NaN."""
+    is_quantized = slot.attribute == "weight" and "quant_storage" in vars(slot.module)
+    return is_quantized and slot.tensor.is_floating_point() and not slot.tensor.requires_grad
+
+
+def _is_quantized_shard(tensor: torch.Tensor) -> bool:
+    """Return True for a DTensor whose local part has inner tensors, such as codes and scales, that are no boxes of a whole tensor."""
+    return sharded.is_distributed(tensor) and wrappers.is_wrapper(wrappers.values_of(sharded.local(tensor)))
 
 
 def _optional(pieces: Pieces, pointer: str) -> Any:

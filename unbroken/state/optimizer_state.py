@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
-from unbroken.state import local_shards, optimizer_memory, pointers, sharded
+from unbroken.state import local_shards, optimizer_memory, pointers, sharded, unportable, wrappers
 from unbroken.state.flatten import flatten
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for
@@ -82,11 +85,25 @@ class OptimizerState:
 
     def state(self, path: str = "") -> dict[str, Any]:
         """Return the state of each parameter that has any. A partitioned optimizer lists all parameters, so that the ranks agree."""
-        live = _state_of(self._members[path])
-        names = sorted(name for group in self.order(path) for name in group)
-        found = {name: values for name in names if (values := live.get(self._parameters[name], {})) or self.is_partitioned}
-        local_shards.require_like_parameters(self._parameters, found)
-        return found
+        return {} if self._is_per_rank else self._live_state(path)
+
+    def rank_state(self) -> dict[str, Any]:
+        """Return the state of all members if it is sharded and cannot be placed on another mesh. `state` is then empty."""
+        if not self._is_per_rank:
+            return {}
+        states = {
+            path: {name: unportable.encode(self._parameters[name], values) for name, values in self._live_state(path).items()}
+            for path, member in self._members.items()
+            if not path or _state_of(member) is not _state_of(self._optimizer)
+        }
+        return {"boxes": self._boxes(), "state": states}
+
+    def misfit(self, pieces: Pieces) -> str:
+        """Return why this rank cannot take state that was saved per rank, or ""."""
+        boxes = f"{self._rank_pointer}/boxes"
+        if self._pointer("", "per_rank") not in pieces or (boxes in pieces and rebuild(pieces, boxes) == self._boxes()):
+            return ""
+        return f"{self._rank_pointer}: the state of {type(self._optimizer).__name__} is quantized or factored, and of other shards"
 
     def other(self, *, extended: bool) -> dict[str, Any]:
         """Return the remaining state. Empty parts are left out.
@@ -98,7 +115,7 @@ class OptimizerState:
         is_custom = _overrides(optimizer, "state_dict") or (extended and _has_hooks(optimizer, "state_dict"))
         saved = optimizer.state_dict() if is_custom else {}
         own = {key: value for key, value in saved.items() if key not in _STANDARD_KEYS and not self._is_keyed_by_id(value)}
-        found = {"shared": self._shared(optimizer), "own": own}
+        found = {"shared": self._shared(optimizer), "own": own, "per_rank": self._is_per_rank}
         if extended and not _holds_optimizer_state(own):
             found["wrapped"] = {path: part for path in self._members if path and (part := self._wrapped(path))}
             found["parameters"] = self._private
@@ -157,6 +174,33 @@ class OptimizerState:
                 continue
             if sum((size - 1) * step for size, step in zip(tensor.shape, stride, strict=True)) < _MAX_SPREAD * tensor.numel():
                 tensor.data = tensor.new_empty_strided(tensor.shape, stride).copy_(tensor)
+
+    def _live_state(self, path: str) -> dict[str, Any]:
+        live = _state_of(self._members[path])
+        names = sorted(name for group in self.order(path) for name in group)
+        return {name: values for name in names if (values := live.get(self._parameters[name], {})) or self.is_partitioned}
+
+    @cached_property
+    def _is_per_rank(self) -> bool:
+        """All ranks must agree, so this holds for the whole optimizer or not at all."""
+        for member in self._members.values():
+            # torchao quantizes a shard only if its size suits, so with uneven shards some ranks may see no quantized state.
+            may_quantize = hasattr(member, "_subclass_zeros") and math.isfinite(vars(member).get("block_size", math.inf))
+            for parameter, values in _state_of(member).items():
+                if not (torch.is_tensor(parameter) and isinstance(values, dict) and values):
+                    continue
+                if may_quantize and sharded.is_distributed(parameter):
+                    return True
+                if not all(unportable.is_portable(parameter, value) for value in values.values()):
+                    return True
+        return False
+
+    @property
+    def _rank_pointer(self) -> str:
+        return f"{unportable.POINTER}/{pointers.token(self._key)}"
+
+    def _boxes(self) -> str:
+        return text_digest(*(f"{name} {unportable.box_name(parameter)}" for name, parameter in sorted(self._parameters.items())))
 
     def _tensors(self) -> dict[str, torch.Tensor]:
         items = [item for path in self._members for item in flatten(self.state(path), self._pointer(path, "state"), shards=True)]
@@ -220,6 +264,14 @@ class OptimizerState:
                     values[key] = local_shards.placed(parameter, values[key], pieces[pointer][0])
             if values:
                 found[parameter] = values
+        own = f"{self._rank_pointer}/state/{pointers.token(path)}"
+        for name in builder.keys(own) if own in pieces else ():
+            parameter = self._parameters[name]
+            builder.device = sharded.local(parameter).device
+            values = unportable.decode(parameter, builder.build(f"{own}/{pointers.token(name)}"))
+            if id(parameter) in step_on_device and "step" in values:
+                values["step"] = _beside(sharded.local(parameter), values["step"])
+            found[parameter] = values
         shared = self._pointer(path, "shared")
         if shared in pieces:
             parameters = {(_PARAMETER, name): parameter for name, parameter in self._parameters.items()}
@@ -305,7 +357,7 @@ def _beside(parameter: torch.Tensor, value: Any) -> Any:
         return type(value)(_beside(parameter, item) for item in value)
     if type(value) is dict:
         return {key: _beside(parameter, item) for key, item in value.items()}
-    if not torch.is_tensor(value):
+    if not torch.is_tensor(value) or wrappers.is_wrapper(value):
         return value
     if value.shape != parameter.shape or parameter.is_contiguous():
         return value.to(parameter.device)

@@ -27,7 +27,7 @@ import torch
 
 from unbroken.core.errors import MissingExtra
 from unbroken.core.records import StoredPiece
-from unbroken.state import generators, pointers, structured, tensors
+from unbroken.state import generators, pointers, structured, tensors, wrappers
 from unbroken.state.rebuild import Pieces
 from unbroken.state.select import assemble
 
@@ -65,7 +65,9 @@ def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None)
     naming = msgspec.json.decode(bytes(pieces["/naming"][1])) if "/naming" in pieces else {}
     notes = [] if naming else ["written before names were recorded: buffers that state_dict leaves out are among the weights"]
     model, optimizer = whole.pop("model"), whole.pop("optimizer")
+    notes += _left_out(model, optimizer)
     several = _is_several(model["parameters"])
+    _unflatten(model["parameters"] if several else {"": model["parameters"]}, optimizer, naming.get("shapes", {}))
     keys = list(optimizer["groups"]) if isinstance(optimizer["groups"], dict) else [""]
     order = {key: _order(pieces, optimizer["groups"][key] if key else optimizer["groups"], naming, key, notes) for key in keys}
     optimizers = {key: _optimizer(optimizer, key, order[key]) for key in keys}
@@ -78,6 +80,33 @@ def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None)
         "modes": {"training": model["modes"], "frozen": model["frozen"]},
     }
     return parts | whole, notes
+
+
+def _left_out(model: Mapping[str, Any], optimizer: Mapping[str, Any]) -> list[str]:
+    """Return notes on state that only the ranks of the run itself can load."""
+    notes = []
+    if names := model.get("per_rank"):
+        notes.append(f"{len(names)} quantized weights are left out, first {names[:3]}: their shards are saved per rank")
+    if any("per_rank" in other for other in optimizer.get("other", {}).values()):
+        notes.append("the optimizer's state is left out: its shards are quantized or factored, and saved per rank")
+    return notes
+
+
+def _unflatten(models: Mapping[str, Any], optimizer: Mapping[str, Any], shapes: Mapping[str, list[int]]) -> None:
+    """Give the tensors that DeepSpeed has flattened the shapes of their parameters, in place. Tied ones stay one tensor."""
+    done: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+
+    def shaped(value: Any, name: str) -> Any:
+        if not (torch.is_tensor(value) and name in shapes and value.shape == (math.prod(shapes[name]),)):
+            return value
+        return done.setdefault(id(value), (value, value.view(shapes[name])))[1]
+
+    for key, parameters in models.items() if shapes else ():
+        parameters.update({name: shaped(value, f"{key}.{name}" if key else name) for name, value in parameters.items()})
+    states = optimizer["state"].values() if isinstance(optimizer["groups"], dict) else [optimizer["state"]]
+    for state in states if shapes else ():
+        for name, values in state.items():
+            values.update({key: shaped(value, name) for key, value in values.items() if key != "step"})
 
 
 def _restore_optimizer_keys(value: Any) -> None:
@@ -313,7 +342,8 @@ class _EmptyBytes:
 
 def _plain(value: Any) -> Any:
     """Convert a value to types that `weights_only=True` accepts. Tied tensors stay tied."""
-    value = value if isinstance(value, torch.Tensor) else structured.as_data(value)
+    if wrappers.is_wrapper(value) or not isinstance(value, torch.Tensor):
+        value = structured.as_data(value)
     if isinstance(value, torch.Tensor):
         return value
     if isinstance(value, np.ndarray):

@@ -154,7 +154,7 @@ class Builder:
         """Return the structured value that `fields` describe. An ordinary dict is returned unchanged."""
         try:
             return structured.create(fields, into)
-        except (ValueError, TypeError, LookupError, AttributeError, RuntimeError, OverflowError) as error:
+        except (ValueError, TypeError, LookupError, AttributeError, RuntimeError, ArithmeticError, AssertionError) as error:
             # Not Damaged: the class may have changed since the save, and a damaged checkpoint would be discarded.
             text = f"{pointer or '/'}: the stored fields do not fit the class {fields[structured.CLASS_KEY]!r:.200}: {error!r:.200}"
             raise LayoutMismatch(text, mismatched=(text,)) from error

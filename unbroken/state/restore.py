@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_DEPTH
-from unbroken.state import generators, module_hooks, parameter_order, pointers, scalars, sharded, structured, tensors
+from unbroken.state import generators, module_hooks, parameter_order, pointers, scalars, sharded, structured, tensors, wrappers
 from unbroken.state.flatten import OBJECT, has_state
 from unbroken.state.rebuild import DICT_LIKE, LIST_LIKE, Builder, Pieces
 
@@ -90,6 +90,11 @@ def _registered(module: torch.nn.Module, key: str) -> tuple[dict[str, Any], str]
     return getattr(owner, "_buffers", {}), name
 
 
+def _storage_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the tensor that holds this rank's values."""
+    return wrappers.values_of(sharded.local(tensor))
+
+
 def _same_bytes(a: memoryview, b: memoryview) -> bool:
     return np.array_equal(np.frombuffer(a, np.uint8), np.frombuffer(b, np.uint8))
 
@@ -103,6 +108,7 @@ class _Load:
     resizable: Set[str] = frozenset()
     order: parameter_order.Order = field(default_factory=dict)
     parameters: dict[str, torch.nn.Parameter] = field(default_factory=dict)
+    device: torch.device | None = None
     groups: dict[str, list[list[torch.nn.Parameter]]] = field(default_factory=dict)
     resized: set[str] = field(default_factory=set)
     missing: list[str] = field(default_factory=list)
@@ -129,6 +135,8 @@ class _Load:
             self._compare_array(pointer, target, path)
         elif type(target) in generators.KINDS:
             self._compare_generator(pointer, target, path)
+        elif type(target) is torch.Size:
+            self._compare_plain(pointer, target, path)
         elif isinstance(target, dict):
             self._compare_dict(pointer, target, path)
         elif isinstance(target, list | tuple | deque):
@@ -143,14 +151,20 @@ class _Load:
 
     def _has_other_form(self, pointer: str, target: Any) -> bool:
         piece = self.builder.target(pointer)[1]
+        if wrappers.is_wrapper(target):
+            return False
         if isinstance(target, torch.Tensor):
             return not sharded.is_distributed(target) and (piece.dtype, piece.shape) != (tensors.name_of(target.dtype), target.shape)
         if isinstance(target, np.ndarray):
             return piece.shape != tuple(target.shape)
-        return isinstance(target, int | float) and piece.dtype in tensors.DTYPES  # as after `best = min(best, loss)`
+        if type(target) in (list, tuple, dict):  # as after `history = torch.stack(history)`
+            return piece.dtype not in (DICT_LIKE if type(target) is dict else LIST_LIKE) and not _holds_state(target)
+        is_scalar = scalars.is_scalar(piece.dtype) and not scalars.is_array(piece.dtype)
+        return isinstance(target, int | float) and not is_scalar  # as after `best = min(best, loss)`
 
     def _compare_structured(self, pointer: str, target: Any, path: Path) -> None:
-        fields = None if isinstance(target, torch.Tensor) else structured.describe(target)
+        is_plain = isinstance(target, torch.Tensor) and not wrappers.is_wrapper(target)
+        fields = None if is_plain else structured.describe(target)
         if fields is None:
             is_sparse = isinstance(target, torch.Tensor) and target.is_sparse
             if not path or (_holds_state(target) and not is_sparse):
@@ -170,7 +184,7 @@ class _Load:
 
     def _compare_tensor(self, pointer: str, target: torch.Tensor, path: Path) -> None:
         where, piece, _ = self.builder.target(pointer)
-        target = sharded.local(target)
+        target = _storage_of(target)
         live = f"{tensors.name_of(target.dtype)}{list(target.shape)}"
         reason = tensors.unwritable(target)
         if reason is not None:
@@ -287,7 +301,7 @@ class _Load:
                     continue
                 self._compare_inside(place, value, (*path, key))
                 if isinstance(value, torch.Tensor) and place not in self.skipped:
-                    self._tie_drifted(place, sharded.local(value), (*path, key))
+                    self._tie_drifted(place, _storage_of(value), (*path, key))
             self.num_loaded += bool(self.pairs[pointer]) or not state
             return None
         before = len(self.mismatched)
@@ -369,15 +383,23 @@ class _Load:
             return target
         if pointer in self.resized:
             built = self.builder.build(pointer)
+            if isinstance(target, int | float) and isinstance(built, torch.Tensor) and not built.dim():
+                return built.to(self.device)  # `total += loss` works on an accelerator wherever the loss is, but not on the CPU
             if not (isinstance(target, torch.Tensor) and isinstance(built, torch.Tensor)) or target.is_sparse or built.is_sparse:
                 return built
             target.data = built.to(target.device)
+            return target
+        if pointer in self.fields and wrappers.is_wrapper(target):
+            for name, part in self._put_dict(pointer, self.fields[pointer])["inner"].items():
+                setattr(target, name, part)
+            wrappers.drop_caches(target)
             return target
         if pointer in self.fields:
             return self.builder.create(pointer, self._put_dict(pointer, self.fields[pointer]), target)
         if isinstance(target, torch.Tensor):
             _, piece, data = self.builder.target(pointer)
-            tensors.fill(sharded.local(target), piece.dtype, piece.shape, data)
+            tensors.fill(_storage_of(target), piece.dtype, piece.shape, data)
+            wrappers.drop_caches(sharded.local(target))
             return target
         if isinstance(target, np.ndarray):
             np.copyto(target, self.builder.build(pointer), casting="same_kind")
@@ -385,7 +407,7 @@ class _Load:
         if type(target) in generators.KINDS:
             generators.KINDS[type(target)].put(target, self.builder.entries(pointer))
             return target
-        if isinstance(target, dict | list | tuple | deque | set):
+        if isinstance(target, dict | list | tuple | deque | set) and type(target) is not torch.Size:
             return self._put_container(pointer, target)
         if has_state(target):
             return self._put_object(pointer, target)
@@ -524,6 +546,7 @@ def load_into(
     cast: bool = False,
     resizable: Set[str] = frozenset(),
     adopt: bool = False,
+    device: torch.device | None = None,
 ) -> LoadReport:
     """Load stored state in place. Needs temporary memory for the largest tensor, or for one object's state.
 
@@ -535,6 +558,7 @@ def load_into(
         cast: Convert dtypes where `torch.can_cast` allows it.
         resizable: Pointers below which the target takes the stored keys, lengths and shapes.
         adopt: New tensors may take over the memory of the pieces, which the caller must not use again.
+        device: Where a scalar tensor goes that replaces a number.
 
     Returns:
         What was left out.
@@ -547,7 +571,7 @@ def load_into(
     if not fillable and not structured.is_mutable(into):
         raise TypeError(f"into= is a {type(into).__name__}, which cannot be filled in place; pass a dict, list, tensor, array or module")
     order = parameter_order.recorded(pieces)
-    load = _Load(Builder(pieces, adopt=adopt), cast, resizable, order, parameter_order.named_parameters(into) if order else {})
+    load = _Load(Builder(pieces, adopt=adopt), cast, resizable, order, parameter_order.named_parameters(into) if order else {}, device)
     load.compare(pointer, into, ())
     differs = load.missing or load.unexpected or load.mismatched
     if differs and (strict or not load.num_loaded):

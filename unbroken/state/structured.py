@@ -1,8 +1,9 @@
 """Store configuration objects and other structured values as dicts, without pickle.
 
 A value becomes a dict of its fields, with the name of its class under `CLASS_KEY`. Loading looks the class up among the modules that are
-already imported and sets the fields directly: it imports nothing and calls no user-defined `__init__` or `__setstate__`. If the class is
-not available, the value stays a dict, which is saved to the same bytes again.
+already imported and sets the fields directly: it imports nothing and calls no user-defined `__init__` or `__setstate__`. Only a tensor
+subclass is built by its own `__tensor_unflatten__`. If the class is not available, the value stays a dict, which is saved to the same
+bytes again.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import datetime
+import io
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
@@ -20,6 +22,8 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
+
+from unbroken.state import wrappers
 
 CLASS_KEY = "__unbroken_class__"
 
@@ -99,6 +103,7 @@ def _codec(kind: type) -> _Codec | None:
     package = kind.__module__.partition(".")[0]
     is_library = package in sys.stdlib_module_names
     candidates = (
+        (wrappers.is_wrapper_type(kind), _WRAPPER),
         (issubclass(kind, Enum), _ENUM),
         (issubclass(kind, PurePath) and is_library, _PATH),
         (issubclass(kind, tuple) and hasattr(kind, "_fields"), _NAMED_TUPLE),
@@ -192,12 +197,19 @@ def _create_sparse(_: Any, fields: Fields) -> torch.Tensor:
     )
 
 
+def _create_stream(_: Any, fields: Fields) -> io.BytesIO:
+    stream = io.BytesIO(fields["$value"])
+    stream.seek(fields["position"])
+    return stream
+
+
 def _arguments(*names: str) -> _Codec:
     return _Codec(lambda value: {name: getattr(value, name) for name in names}, lambda kind, fields: kind(*map(fields.__getitem__, names)))
 
 
 _ATTRIBUTES = _Codec(_attributes, lambda kind, fields: _set_attributes(object.__new__(kind), fields), _set_attributes)
 _DICT_SUBCLASS = _Codec(_dict_fields, lambda kind, fields: _fill_dict(_dict_base(kind).__new__(kind), fields), _fill_dict)
+_WRAPPER = _Codec(wrappers.fields, wrappers.create)
 _ENUM = _Codec(lambda value: {"$value": value.value}, lambda kind, fields: kind(fields["$value"]))
 _PATH = _Codec(lambda value: {"$value": str(value)}, _ENUM.create)
 _NAMED_TUPLE = _Codec(lambda value: value._asdict(), lambda kind, fields: tuple.__new__(kind, [fields[name] for name in kind._fields]))
@@ -210,6 +222,7 @@ _BY_TYPE: dict[type, _Codec] = {
     datetime.date: _DATE,
     datetime.datetime: _DATE,
     datetime.timedelta: _arguments("days", "seconds", "microseconds"),
+    io.BytesIO: _Codec(lambda value: {"$value": value.getvalue(), "position": value.tell()}, _create_stream),
     range: _arguments("start", "stop", "step"),
     torch.Tensor: _Codec(_sparse_fields, _create_sparse),
 }

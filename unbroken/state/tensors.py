@@ -51,7 +51,8 @@ def refusal(tensor: torch.Tensor) -> str | None:
     if torch.nn.parameter.is_lazy(tensor):
         return "an uninitialized tensor of a lazy module; run a forward pass first"
     if type(tensor) not in _PLAIN and not _is_plain_parameter(type(tensor)):
-        return f"a tensor of type {type(tensor).__qualname__}; only plain torch tensors can be stored here"
+        kind = type(tensor).__qualname__
+        return f"a tensor of type {kind}; only plain torch tensors can be stored here, and subclasses with __tensor_flatten__()"
     if tensor.is_meta:
         return "a tensor on the meta device, which has no values; move it to a real device first"
     if tensor.is_quantized:
@@ -64,8 +65,8 @@ def refusal(tensor: torch.Tensor) -> str | None:
 
 
 def view_key(tensor: torch.Tensor) -> View | None:
-    """Return a key that is equal for live tensors that are the same view of the same storage. Returns None for an empty tensor."""
-    if tensor.numel() == 0:
+    """Return a key that is equal for live tensors that are the same view of the same storage. Returns None for one without memory."""
+    if tensor.numel() == 0 or tensor.data_ptr() == 0:
         return None
     lazy = (tensor.is_conj(), tensor.is_neg())
     return (tensor.device, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, *lazy)
@@ -153,7 +154,7 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
     The bytes are copied once, without a temporary in host memory.
     """
     if isinstance(data.obj, Placed):
-        if view_key(target) != view_key(data.obj.tensor):
+        if view_key(target) is None or view_key(target) != view_key(data.obj.tensor):
             target.detach().copy_(data.obj.tensor)
         return
     is_direct = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()

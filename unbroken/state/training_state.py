@@ -28,8 +28,11 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.state import local_shards, names, pointers, settings, sharded, structured
+from unbroken.state import local_shards, names, pointers, settings, sharded, structured, unportable
+from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
+from unbroken.state.deepspeed.engine import Engine
+from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState, flat_shapes
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import has_state
 from unbroken.state.model_state import ModelState, Option, folded
@@ -54,6 +57,8 @@ class Parts:
     rank_extras: dict[str, Any] = field(default_factory=dict)
     scheduler_interval: str = "step"
     stages: Stages | None = None
+    engines: dict[str, Engine] = field(default_factory=dict)
+    """DeepSpeed engines, by the key of their optimizer. See `deepspeed.adopt`."""
 
     def schedulers_per(self, interval: str) -> list[Any]:
         """Return the schedulers that `Run` steps after each "step" or each "epoch"."""
@@ -108,6 +113,7 @@ class _Naming(msgspec.Struct):
     origin: _Origin = msgspec.field(default_factory=_Origin)
     strides: dict[str, tuple[int, ...]] = {}
     module_options: dict[str, Option] | msgspec.UnsetType = msgspec.UNSET
+    shapes: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET  # of the parameters whose state DeepSpeed flattens
 
 
 class TrainingState:
@@ -124,7 +130,7 @@ class TrainingState:
         self.streams = streams
         if parts.scaler is not None and not isinstance(parts.scaler, torch.amp.GradScaler):
             raise TypeError(f"scaler= got {parts.scaler!r:.100}: pass a torch.amp.GradScaler, or leave it out")
-        self._flat = FlatShards(parts.models)
+        self._flat = FlatShards(parts.models, (found for engine in parts.engines.values() for found in engine.ranges()))
         self.models = ModelState(parts.models, streams.device)
         self._check_optimizers()
         self._check_schedulers()
@@ -132,8 +138,9 @@ class TrainingState:
         for optimizer in self._optimizers().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
         self.is_staged = parts.stages is not None or any(optimizer.is_partitioned for optimizer in self._optimizers().values())
-        self.is_sharded = self.is_staged or sharded.is_sharded(parts.models)
+        self.is_sharded = self.is_staged or sharded.is_sharded(parts.models) or bool(self._flat)
         self._elsewhere = self._held_elsewhere()
+        self._aliases = AliasCheck()
         self._unreadable: Exception | None = None
         try:
             self._script = _Origin(capture=2, layouts=self._layouts(), settings=self._settings())
@@ -166,6 +173,9 @@ class TrainingState:
         if other := {k: found for k, o in optimizers.items() if (found := o.other(extended=self.models.extended))}:
             by_name = not any("own" in found or "shared" in found for found in other.values())  # only such state can be resharded
             items += flatten(other, "/optimizer/other", kind="optimizer_state", shards=by_name)
+        if own := {key: found for key, optimizer in optimizers.items() if (found := optimizer.rank_state())}:
+            items += flatten(own, unportable.POINTER, kind="optimizer_state", scope="rank")
+        items += [item for one in optimizers.values() if isinstance(one, PartitionedOptimizerState) for item in one.own_items()]
         if parts.schedulers:
             items += flatten(folded({k: s.state_dict() for k, s in parts.schedulers.items()}), "/scheduler", kind="scheduler")
         if parts.scaler is not None:
@@ -179,6 +189,7 @@ class TrainingState:
         if loader:
             items += flatten(dict(loader), "/loader", kind="data", scope="rank", layer="scheduling")
         items += flatten(self.streams.read(), "/rng", kind="rng", scope="rank")
+        self._aliases.require_equal(items)
         if self.is_staged:
             self._elsewhere = self._held_elsewhere()
             items = [item for item in items if item.piece.pointer not in self._elsewhere]
@@ -204,7 +215,7 @@ class TrainingState:
 
     def layout(self) -> dict[str, dict[str, Any]]:
         """Return the stored shape and the placement of each parameter."""
-        placement = (lambda _: "FSDP1") if self._flat else sharded.placement
+        placement = (lambda _: self._flat.placement) if self._flat else sharded.placement
         return {name: {"shape": list(self._flat.shape(p)), "placement": placement(p)} for name, p in self.parameters().items()}
 
     @contextmanager
@@ -242,8 +253,9 @@ class TrainingState:
         strides = {pointer: stride for optimizer in optimizers.values() for pointer, stride in optimizer.strides().items()}
         shared = self.models.slots("buffers")
         transient = [name for name in names.transient_buffers(self.parts.models) if name in shared]
+        options, shapes = self.models.changed_options(), flat_shapes(self.parts.models, self.parts.engines.values())
         return msgspec.json.encode(
-            _Naming(transient, order, self._origin, strides, self.models.changed_options() or msgspec.UNSET)
+            _Naming(transient, order, self._origin, strides, options or msgspec.UNSET, shapes or msgspec.UNSET)
         ).decode()
 
     def mark_imported(self) -> None:
@@ -261,13 +273,15 @@ class TrainingState:
         Raises:
             LayoutMismatch: The checkpoint does not fit. The error lists every difference, and nothing has been changed.
         """
-        pieces = self._to_local(pieces) if self.is_staged else pieces
+        pieces = self._to_local(pieces) if self.is_staged or self._flat else pieces
         parts, naming = self.parts, _read_naming(pieces)
         origin = naming.origin
         sharded.reshard(parts.models)
         self.models.extended = origin.capture > 1
         unedited = {name for name, layout in self._script.layouts.items() if origin.layouts.get(name) == layout}
-        self._check(pieces, unedited, has_origin=bool(origin.layouts))
+        has_own_extras = own_streams and "/rank_extras" in pieces
+        unedited |= _resizable_rank_extras(pieces, parts.rank_extras) if has_own_extras else set()
+        self._check(pieces, unedited, has_origin=bool(origin.layouts), has_own_extras=has_own_extras)
         # A layer that initializes itself from its first batch unless it was loaded must still do so when step 0 is restored.
         is_trained = origin.is_imported or bool(rebuild(pieces, "/counters/step"))
         self.models.restore(pieces, None if naming.transient_buffers is None else set(naming.transient_buffers), run_hooks=is_trained)
@@ -280,10 +294,10 @@ class TrainingState:
             scheduler.load_state_dict(build_for(pieces, f"/scheduler/{pointers.token(key)}".rstrip("/"), scheduler.state_dict()))
         if parts.scaler is not None:
             parts.scaler.load_state_dict(rebuild(pieces, "/scaler"))
-        if own_streams and "/rank_extras" in pieces:
-            load_into(pieces, parts.rank_extras, pointer="/rank_extras")
+        if has_own_extras:
+            load_into(pieces, parts.rank_extras, pointer="/rank_extras", resizable=unedited, device=self.streams.device)
         if "/extras" in pieces:
-            load_into(pieces, parts.extras, pointer="/extras", resizable=unedited)
+            load_into(pieces, parts.extras, pointer="/extras", resizable=unedited, device=self.streams.device)
         for optimizer in optimizers.values():  # a scheduler's load code may have set the learning rate
             optimizer.restore_options(pieces)
         if own_streams:
@@ -320,7 +334,13 @@ class TrainingState:
     def _optimizers(self) -> dict[str, OptimizerState]:
         sharded.reshard(self.parts.models)
         parameters = names.parameters_once(self.parts.models)
-        return {key: OptimizerState(key, one, parameters, is_flat=bool(self._flat)) for key, one in self.parts.optimizers.items()}
+        found: dict[str, OptimizerState] = {}
+        for key, optimizer in self.parts.optimizers.items():
+            if key in self.parts.engines and self.parts.engines[key].partitions:
+                found[key] = PartitionedOptimizerState(key, self.parts.engines[key], parameters)
+            else:
+                found[key] = OptimizerState(key, optimizer, parameters, is_flat=self._flat.placement == "FSDP1")
+        return found
 
     def _layouts(self) -> dict[str, str]:
         found: dict[str, Any] = {}
@@ -363,7 +383,7 @@ class TrainingState:
             if isinstance(scheduler, type) or not all(hasattr(scheduler, name) for name in ("step", "state_dict", "load_state_dict")):
                 raise TypeError(f"scheduler= got {scheduler!r:.100}: pass a torch.optim.lr_scheduler, made from the optimizer")
             owner = getattr(scheduler, "optimizer", None)
-            if isinstance(owner, torch.optim.Optimizer) and id(owner) not in known:
+            if isinstance(owner, torch.optim.Optimizer) and id(owner) not in known and not self.parts.engines:
                 raise ValueError(
                     f"scheduler {type(scheduler).__name__} belongs to an optimizer that Run was not given: make it from that one"
                 )
@@ -375,14 +395,27 @@ class TrainingState:
             if not isinstance(optimizer, torch.optim.Optimizer):
                 raise TypeError(f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from the model's parameters")
 
-    def _check(self, pieces: Pieces, unedited: Set[str], *, has_origin: bool) -> None:
+    def _check(self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool) -> None:
         parts, fit = self.parts, Fit(pieces, unedited)
+        for optimizer in self._optimizers().values():
+            if isinstance(optimizer, PartitionedOptimizerState):
+                optimizer.check(pieces)
         self.models.check(pieces, fit)
         fit.optimizers({key: optimizer.groups() for key, optimizer in self._optimizers().items()}, may_add_groups=not has_origin)
         fit.objects("/scheduler", parts.schedulers)
         fit.objects("/scaler", {} if parts.scaler is None else {"": parts.scaler})
         fit.values("/extras", parts.extras)
+        if has_own_extras and parts.rank_extras:
+            fit.values("/rank_extras", parts.rank_extras)
+        for optimizer in self._optimizers().values():
+            fit.differs(optimizer.misfit(pieces))
         fit.require()
+
+
+def _resizable_rank_extras(pieces: Pieces, live: Mapping[str, Any]) -> set[str]:
+    """Return the pointers below which `rank_extras` take the stored form. Only an entry that the script has added since is a mismatch."""
+    entries = {f"/rank_extras/{pointers.token(key)}" for key in live}
+    return {"/rank_extras"} if entries <= pieces.keys() else entries
 
 
 def _read_naming(pieces: Pieces) -> _Naming:

@@ -11,6 +11,7 @@
 | random.Random, numpy Generator and RandomState, torch.Generator | named container of their state |
 | None bool int float complex str bytes bytearray, numpy scalars and arrays | typed leaf ("py:int", "np:int64", "np.array:float32") |
 | torch tensor | its dtype and shape; the second appearance of the same view is an "alias" of the first |
+| wrapper tensor subclass | a dict of its inner tensors, their context and the class name; see `wrappers` |
 | Namespace, dataclass, OmegaConf, Enum, Path, sparse tensor, ... | a dict of fields and the class name; see `structured` |
 | torch.dtype, torch.device, torch.Size | their names |
 

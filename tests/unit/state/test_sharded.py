@@ -129,19 +129,6 @@ def test_a_checkpoint_of_another_shape_is_told_in_whole_shapes_and_nothing_is_to
         assert pieces_of(fresh) == before
 
 
-@pytest.mark.parametrize("odd", ["plain", "other"])
-def test_state_that_no_other_mesh_could_place_is_refused_by_name(odd: str) -> None:
-    with fake_world(1, 2):
-        stack = stack_of(trained=True)
-        parameter = stack.parameters()["body.weight"]
-        state = stack.parts.optimizers[""].state[parameter]
-        state["odd"] = torch.zeros(5, 5) if odd == "plain" else DTensor.from_local(torch.zeros(2, 1), parameter.device_mesh, [Shard(0)])
-        with pytest.raises(
-            TypeError, match=r"optimizer.state\['body.weight'\]\['odd'\] is .* must have its parameter's shape and placement"
-        ):
-            pieces_of(stack)
-
-
 def test_whole_parameters_that_modules_still_hold_are_no_state() -> None:
     with fake_world(1, 2):
         stack = stack_of(trained=True)

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.records import OPAQUE, Piece
 
 _TREE = b"unbroken.tree.1\0"
 _STATE = b"unbroken.state-root.1\0"
@@ -49,6 +49,8 @@ def text_digest(*parts: str | bytes) -> str:
 def _root(tag: bytes, pieces: Iterable[tuple[Piece, str]]) -> str:
     hasher = blake3(tag)
     for piece, value in sorted(pieces, key=lambda item: item[0].pointer):
+        if piece.kind == OPAQUE:
+            continue
         place = () if piece.offsets is UNSET or piece.global_shape is UNSET else (_text(piece.global_shape), _text(piece.offsets))
         hasher.update(bytes.fromhex(text_digest(piece.pointer, piece.dtype, _text(piece.shape), *place, bytes.fromhex(value))))
     return hasher.hexdigest()

@@ -26,6 +26,9 @@ Excludes user-defined `extras`, and `nan_buffer`: a buffer that already held NaN
 uninitialised memory.
 """
 
+PACKED = "packed"
+"""The value of `captured` for a tensor whose floating dtype only carries other bits, as 4-bit weights do under FSDP."""
+
 
 class _Bits(NamedTuple):
     """The lowest unsigned bit patterns that mean infinity and NaN. They are equal for a type without infinity."""
@@ -63,9 +66,14 @@ def fault(dtype: str, data: Buffer) -> str:
     return "NaN" if worst >= kind.nan else "inf" if worst >= kind.infinity else ""
 
 
+def must_be_number(piece: Piece) -> bool:
+    """Return True if NaN in this piece is an error."""
+    return piece.kind in NO_NAN and piece.captured != PACKED
+
+
 def poison(piece: Piece, data: Buffer) -> str:
     """Describe the non-finite values that this piece must not contain, or return ""."""
-    if piece.kind not in NO_NAN:
+    if not must_be_number(piece):
         return ""
     found = fault(piece.dtype, data)
     return f"{piece.pointer} holds {found}" if found == "NaN" or (found and piece.kind in NUMBERS_ONLY) else ""

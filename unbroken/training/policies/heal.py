@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.errors import StepLost
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.records import OPAQUE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.freeze import LARGE_BYTES
@@ -78,6 +78,7 @@ def receive_state(startup: Startup, store: Any) -> tuple[Counters, Handover]:
     sums = {piece.pointer: checksum(data) for piece, data in header.small}
     sums |= {piece.pointer: found for (piece, _), found in zip(header.large, sent, strict=True)}
     live = [item for item in startup.pieces(counters) if item.piece.role == "restored" and item.piece.scope == "logical"]
+    live = [item for item in live if item.piece.kind != OPAQUE]
     wrong = mismatched(live, {pointer: Hashes(found, found) for pointer, found in sums.items()})
     if wrong or checksum(raw) != of_header:
         raise StepLost(f"the state received from a peer differs from what was sent, first in {wrong[:3] or 'the header'}")

@@ -18,7 +18,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, NoCheckpoint, Unreadable
 from unbroken.core.messages import Bad, Begin, Note, Opened, Plan, Rules
 from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import MAIN_LINEAGE, Piece
+from unbroken.core.records import MAIN_LINEAGE, OPAQUE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.training_state import Pieces, TrainingState
@@ -306,10 +306,20 @@ class Restorer:
         changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
+            volatile = self._volatile(items)
+            wrong = [pointer for pointer in wrong if pointer not in volatile]
+        if wrong:
             raise CheckFailed(
                 f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object changed its state while being loaded "
                 "(a load_state_dict that casts or re-initialises)"
             )
+
+    def _volatile(self, items: list[Item]) -> set[str]:
+        """Return the pointers of the pieces that an object serialises itself, to other bytes each time. They were verified when read."""
+        serialised = [item for item in items if item.piece.kind in ("module_state", "extra", OPAQUE)]
+        first = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in serialised}
+        again = [item for item in self.stack.collect({}, {}, {}) if item.piece.pointer in first]
+        return {*mismatched(again, first), *(item.piece.pointer for item in serialised if _is_opaque(item.piece))}
 
     def _initial_root(self, items: list[Item]) -> str:
         """Return the root of a new run's state. Raises ValueError unless the ranks agree on it."""
@@ -334,6 +344,12 @@ def _faults(found: list[_Found]) -> list[_Found]:
 
 def _other_root(plan: Plan, root: str) -> str:
     return f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}"
+
+
+def _is_opaque(piece: Piece) -> bool:
+    """Return True for bytes that need not come out the same after loading, even if two readings in one process agree."""
+    is_bytes = piece.dtype in ("py:bytes", "py:bytearray") or (piece.dtype == "uint8" and len(piece.shape) == 1)
+    return piece.kind == OPAQUE or (piece.kind == "module_state" and is_bytes)
 
 
 def _is_checked(piece: Piece) -> bool:

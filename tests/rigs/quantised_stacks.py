@@ -1,0 +1,108 @@
+"""Small trainings with real torchao and bitsandbytes: in plain PyTorch, under `follow` and under `Run`. See `forked_ranks`."""
+
+import bitsandbytes
+import torch
+import torch.distributed as dist
+import torchao.optim
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import TensorDataset
+from torchao.float8 import Float8LinearConfig, convert_to_float8_training, precompute_float8_dynamic_scale_for_fsdp
+from torchao.quantization import Int8WeightOnlyConfig, quantize_
+from torchao.quantization.quantize_.workflows.nf4.nf4_tensor import linear_nf4, to_nf4
+
+import unbroken
+from tests.rigs.forked_ranks import serve
+from unbroken.training.own_loop import content_digest
+
+STEPS, WIDTH = 6, 192
+OPTIMIZERS = {
+    "AdamW": torch.optim.AdamW,
+    "torchao 8-bit": torchao.optim.AdamW8bit,
+    "torchao 4-bit": torchao.optim.AdamW4bit,
+    "torchao float8": torchao.optim.AdamWFp8,
+    "bitsandbytes 8-bit": bitsandbytes.optim.AdamW8bit,
+}
+
+
+class NF4Linear(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(to_nf4(torch.randn(WIDTH, WIDTH) / 14, 64, 16), requires_grad=False)
+
+    def forward(self, x):
+        return linear_nf4(x, self.weight)
+
+
+def frozen_layer(weights):
+    """Return a quantized layer. Those of torchao are right after a restart only if they come from the checkpoint."""
+    if weights == "nf4":
+        return NF4Linear()
+    if weights == "int8":
+        layer = nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False))
+        quantize_(layer, Int8WeightOnlyConfig())
+        return layer.requires_grad_(False)
+    torch.manual_seed(0)  # its scales are plain attributes, which a restart computes from the pretrained weights again
+    return bitsandbytes.nn.Linear4bit(WIDTH, WIDTH, bias=False, quant_type="nf4", quant_storage=torch.float32).to("cpu")
+
+
+def build(weights, parallel):
+    # 193 rows make uneven shards, of which torchao quantizes the moments of some only.
+    odd_rows = WIDTH if weights == "float8" else WIDTH + 1
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Dropout(0.1), nn.Linear(WIDTH, odd_rows))
+    if weights == "float8":
+        convert_to_float8_training(model, config=Float8LinearConfig(emulate=True, enable_fsdp_float8_all_gather=parallel == "fsdp"))
+    elif weights != "plain":
+        model.insert(0, frozen_layer(weights))
+    if parallel == "fsdp":
+        return fully_shard(model)
+    return DistributedDataParallel(model) if parallel == "ddp" else model
+
+
+def train(folder, driver, weights="plain", optimizer="AdamW", parallel="", seed=0):
+    """Return a digest of every rank's trained weights and last loss."""
+    dist.init_process_group("gloo")
+    torch.manual_seed(seed)
+    model = build(weights, parallel)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = OPTIMIZERS[optimizer](trained, lr=1e-2)
+    torch.manual_seed(dist.get_rank())
+
+    def precompute():
+        if weights == "float8" and parallel == "fsdp":
+            precompute_float8_dynamic_scale_for_fsdp(model)
+
+    precompute()
+    if driver == "Run":
+        data = unbroken.Batches(TensorDataset(torch.arange(96.0 * WIDTH).sin().view(96, WIDTH)), global_batch=48)
+        run = unbroken.Run(folder, model=model, optimizer=optimizer, data=data, total_steps=STEPS, units=3, lose_at_most="1 steps")
+        for batch in run:
+            for micro in batch:
+                micro.backward(loss := model(micro.x).square().mean())
+            run.step()
+            precompute()
+    else:
+        run = unbroken.follow(folder, model=model, optimizer=optimizer, lose_at_most="1 steps") if driver == "follow" else None
+        for _ in run.steps(STEPS) if run else range(STEPS):
+            optimizer.zero_grad()
+            (loss := model(torch.randn(16, WIDTH)).square().mean()).backward()
+            optimizer.step()
+            precompute()
+            if run:
+                run.step(loss)
+    local = [parameter.detach().to_local() if parallel == "fsdp" else parameter for parameter in trained]
+    digests = [None] * dist.get_world_size()
+    dist.all_gather_object(digests, content_digest([loss, *(getattr(part, "_tensor", part) for part in local)]))
+    return " ".join(digests)
+
+
+def gather_bytes(self, output_tensor, input_tensor, group, async_op=False, gather=DefaultAllGather.__call__):
+    return gather(self, output_tensor.view(torch.uint8), input_tensor.view(torch.uint8), group, async_op)
+
+
+if __name__ == "__main__":
+    DefaultAllGather.__call__ = gather_bytes  # Gloo has no float8
+    torch.compile = lambda function, **_: function  # torchao would compile its optimizers for each shape
+    serve(train)
