@@ -82,7 +82,7 @@ def command(
         from unbroken.health.predictor import Predictor
         from unbroken.health.recorder import Recorder
         from unbroken.health.records import MIB, merge
-        from unbroken.health.report import build_report
+        from unbroken.health.report import PARTS, blind_spots, build_report
 
         show = print_json if as_json else _print_report
         predictor, clock = Predictor(expect_gpus), SystemClock()
@@ -90,6 +90,8 @@ def command(
             if live_options:
                 raise ValueError("--from reads saved output. Use it without --watch, --dcgm, --check, --record and --model.")
             sample = merge(map(read_saved, saved))
+            for part in blind_spots(sample):
+                sample.unavailable.setdefault(part, f"not in the saved output; add that of {PARTS[part][1]}")
             show(report := build_report(sample, predictor.assess(0, sample)))
         else:
             interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
@@ -185,12 +187,17 @@ def _print_report(report: Report) -> None:
     groups: dict[tuple[str, str, str], list[str]] = {}
     for finding in report.reasons:
         groups.setdefault((finding.severity, finding.reason, finding.remedy), []).append(finding.device)
+    messages: dict[str, str] = {}
     for event in report.events:
+        if event.message and not event.xid:
+            messages.setdefault(event.summary, event.message)
         if event.severity == "healthy":
             groups.setdefault(("note", event.summary, event.remedy), []).append(event.device)
     for (severity, reason, remedy), devices in groups.items():
         more = f" and {len(devices) - MAX_DEVICES_NAMED} more" if len(devices) > MAX_DEVICES_NAMED else ""
         out.print(styled(f"{severity}: {reason} ({', '.join(devices[:MAX_DEVICES_NAMED])}{more})", STYLES.get(severity, "")))
+        if reason in messages:
+            out.print(styled(f"  {messages[reason]}", "dim"))
         out.print(f"  → {remedy}")
     for source, reason in report.unavailable.items():
         out.print(styled(f"not checked: {source} ({reason})", "dim"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import secrets
@@ -37,6 +38,15 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
             return msgspec.json.decode(file.read(found.st_size), type=kind) if is_valid else None
     except (OSError, ValueError, RecursionError):
         return None
+
+
+def read_new_json(path: Path, kind: type[T]) -> T | None:
+    """Like `read_json`, for a file that another node may just have created. NFS remembers a missing name until its directory is opened."""
+    for directory in (path.parent, path.parent.parent):
+        with contextlib.suppress(OSError):
+            os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+            break
+    return read_json(path, kind)
 
 
 def write_json(path: Path, record: object, mode: int = 0o666) -> None:

@@ -17,7 +17,7 @@ class Indicator(NamedTuple):
 
 
 NVIDIA = "NVML, nvidia-smi, DCGM"
-NVIDIA_AMD = f"{NVIDIA}, rocm-smi"
+NVIDIA_AMD = f"{NVIDIA}, rocm-smi, amd-smi"
 EVERY_VENDOR = f"{NVIDIA_AMD}, npu-smi"
 
 ACCELERATOR = {
@@ -40,8 +40,8 @@ ACCELERATOR = {
     "throttle_hw_thermal": Indicator("flag", NVIDIA, "thermal slowdown by the hardware"),
     "throttle_power_brake": Indicator("flag", NVIDIA, "external power brake"),
     "throttle_hw_slowdown": Indicator("flag", NVIDIA, "hardware slowdown"),
-    "ecc_corrected": Indicator("count", NVIDIA, "corrected ECC errors since the driver loaded"),
-    "ecc_uncorrected": Indicator("count", NVIDIA, "uncorrected ECC errors since the driver loaded"),
+    "ecc_corrected": Indicator("count", f"{NVIDIA}, amd-smi", "corrected ECC errors since the driver loaded"),
+    "ecc_uncorrected": Indicator("count", f"{NVIDIA}, amd-smi", "uncorrected ECC errors since the driver loaded"),
     "ecc_uncorrected_lifetime": Indicator("count", NVIDIA, "uncorrected ECC errors over the device's life"),
     "remapped_rows_correctable": Indicator("count", NVIDIA, "rows remapped after corrected errors"),
     "remapped_rows_uncorrectable": Indicator("count", NVIDIA, "rows remapped after uncorrected errors"),
@@ -50,14 +50,21 @@ ACCELERATOR = {
     "retired_pages": Indicator("count", NVIDIA, "retired memory pages"),
     "retirement_pending": Indicator("flag", NVIDIA, "page retirement is pending"),
     "temp_margin_c": Indicator("C", "NVML, nvidia-smi", "margin to the maximum operating temperature"),
-    "reset_required": Indicator("flag", "NVML, nvidia-smi", "the driver requests a reset or reboot"),
+    "reset_required": Indicator("flag", NVIDIA, "the driver requests a reset or reboot"),
     "nvlinks_up": Indicator("links", "NVML, nvidia-smi", "active NVLinks"),
-    "sram_threshold_exceeded": Indicator("flag", "nvidia-smi", "uncorrectable SRAM errors exceed the vendor's limit"),
+    "sram_threshold_exceeded": Indicator("flag", NVIDIA, "uncorrectable SRAM errors exceed the vendor's limit"),
     "nvlink_crc_errors": Indicator("count", "NVML, DCGM", "NVLink CRC errors"),
     "nvlink_replays": Indicator("count", "NVML, DCGM", "NVLink retransmissions"),
     "nvlink_recoveries": Indicator("count", "NVML, DCGM", "NVLink recoveries"),
     "junction_temp_c": Indicator("C", "rocm-smi", "hot-spot temperature"),
     "alarm_level": Indicator("level", "npu-smi", "alarm level (1 Warning, 2 Alarm, 3 Critical)"),
+    "repair_pending": Indicator("flag", "NVML, nvidia-smi", "the repair of a memory channel or TPC is pending"),
+    "memory_unrepairable": Indicator("flag", NVIDIA, "the memory has a fault that cannot be repaired"),
+    "banks_without_spare_rows": Indicator("count", "NVML, nvidia-smi", "memory banks with no spare row left"),
+    "inforom_corrupted": Indicator("flag", "nvidia-smi", "the infoROM is corrupted"),
+    "fabric_pending": Indicator("flag", NVIDIA, "the GPU has not joined the NVLink fabric, so CUDA fails with error 802"),
+    "fabric_failed": Indicator("flag", NVIDIA, "the NVLink fabric has failed for this GPU"),
+    "fabric_degraded": Indicator("flag", NVIDIA, "the NVLink fabric is degraded, recovering or misconfigured"),
 }
 PORT = {
     "link_up": Indicator("flag", "sysfs, ibstat", "the link is up"),
@@ -69,6 +76,7 @@ PORT = {
 INFINIBAND = {
     "symbol_errors": Indicator("count", "sysfs", "symbol errors"),
     "link_recoveries": Indicator("count", "sysfs", "link error recoveries"),
+    "link_required": Indicator("flag", "sysfs, ibstat", "the port is taken to be in use"),
 }
 ETHERNET = {
     "crc_errors": Indicator("count", "sysfs", "frames with a bad checksum"),
@@ -125,3 +133,9 @@ THROTTLE_BITS = {
     "throttle_power_brake": 0x80,
 }
 """Positions of the flags in NVIDIA's mask of clock event reasons."""
+FABRIC_HEALTH_BITS = (0, 2, 4, 6)
+"""Positions of degraded bandwidth, route recovery, unhealthy route and timeout recovery in NVIDIA's fabric health mask."""
+
+FAULTS = {name for name, indicator in (ACCELERATOR | DISK).items() if indicator.unit == "flag"}
+FAULTS |= {"ecc_uncorrected", "alarm_level", "critical_warning", "media_errors", "pending_sectors", "banks_without_spare_rows"}
+"""The indicators that are 0 on a good device."""

@@ -6,26 +6,28 @@ Trends and peer comparisons are heuristics and go no further than `suspect`.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from statistics import median, median_high
 
 from unbroken.health.indicators import ACCELERATOR_KINDS, INDICATORS
-from unbroken.health.records import Device, Finding, Sample, Verdict
-from unbroken.health.xids import DIAGNOSE, RESET, RESET_LATER
-
-COOLING = "Check fans, airflow and coolant."
-CABLE = "Check the cable, transceiver and switch port."
-RESEAT = "Reseat the device at the next maintenance."
-REPLACE = "Drain the node and replace the device."
-REPLACE_DRIVE = "Move checkpoints off the drive and replace it."
+from unbroken.health.records import Device, Event, Finding, Sample, Verdict
+from unbroken.health.remedies import CABLE, COOLING, DIAGNOSE, DIMM, FABRIC, REPLACE, REPLACE_DRIVE, RESEAT, RESET, RESET_LATER
 
 LIMITS: tuple[tuple[str, float, Verdict, str], ...] = (
     ("remap_failed", 1, "failing", REPLACE),
     ("sram_threshold_exceeded", 1, "failing", REPLACE),
     ("ecc_uncorrected", 1, "failing", RESET),
     ("reset_required", 1, "failing", RESET),
+    ("memory_unrepairable", 1, "failing", REPLACE),
+    ("fabric_failed", 1, "failing", FABRIC),
+    ("fabric_pending", 1, "suspect", FABRIC),
+    ("fabric_degraded", 1, "suspect", FABRIC),
+    ("repair_pending", 1, "suspect", RESET_LATER),
+    ("banks_without_spare_rows", 1, "suspect", "Plan to replace the GPU: the next error in such a bank cannot be repaired."),
+    ("inforom_corrupted", 1, "suspect", DIAGNOSE),
     ("remap_pending", 1, "suspect", RESET_LATER),
     ("retirement_pending", 1, "suspect", RESET_LATER),
     ("retired_pages", 60, "suspect", REPLACE),
@@ -36,7 +38,7 @@ LIMITS: tuple[tuple[str, float, Verdict, str], ...] = (
     ("mem_temp_c", 95, "suspect", COOLING),
     ("alarm_level", 2, "failing", "Drain the node and read the error code with npu-smi info -t health."),
     ("alarm_level", 1, "suspect", "Read the error code with npu-smi info -t health."),
-    ("edac_uncorrected", 1, "failing", "Drain the node and replace the DIMM."),
+    ("edac_uncorrected", 1, "failing", DIMM),
     ("memory_pressure_pct", 50, "suspect", "Reduce the use of host memory."),
     ("smart_failed", 1, "failing", REPLACE_DRIVE),
     ("critical_warning", 1, "failing", REPLACE_DRIVE),
@@ -65,12 +67,17 @@ GROWTH = {
 }
 """The increase of a counter within the window that is suspect. An old total says little."""
 LINKS = {"link_up": CABLE, "link_rate_gbps": CABLE, "nvlinks_up": DIAGNOSE}
+STORMS = {"edac": 100, "mce": 100, "pcie": 200, "amdgpu": 1000}
+"""The number of corrected errors in a kernel log that is suspect, by kind of event."""
 
 DEFAULT_TEMP_LIMIT_C = 95
 BUSY_PCT = 80
 MIN_PEERS = 4
 PEER_TEMP_EXCESS_C = 25
 PEER_CLOCK_RATIO = 0.6
+GPUS_PER_BOARD = 8
+BOARD_NVLINKS = {"A100-SXM": 12, "H100 80GB HBM3|H100-SXM|NVIDIA [HB]200$": 18}
+"""The NVLinks of each GPU on an HGX board, by model. A failed NVSwitch takes links from all GPUs alike."""
 
 History = Sequence[tuple[float, dict[str, float]]]
 
@@ -89,21 +96,19 @@ class Predictor:
 
     def assess(self, now: float, sample: Sample) -> list[Finding]:
         """Return what is wrong with the node. `now` is in seconds on any monotonic clock."""
-        findings = [
-            Finding(one.device, one.severity, one.kind, one.summary, one.remedy) for one in sample.events if one.severity != "healthy"
-        ]
+        findings = list(_from_events(sample.events))
         found = sum(device.kind in ACCELERATOR_KINDS for device in sample.devices)
         if found < self._expected:
             reason = f"found {found} of {self._expected} accelerators"
             findings.append(Finding("host", "failing", "lost", reason, "Drain the node and check the kernel log."))
-        groups: dict[tuple[str, str | None], list[Device]] = {}
+        groups: dict[tuple[str, str | None, str], list[Device]] = {}
         for device in sample.devices:
             history = [entry for entry in self._history.get(device.key, ()) if now - entry[0] <= WINDOW_MIN * 60]
             history.append((now, device.values))
             findings += [*_limits(device), *_growth(device, history), *_heating(device, history), *self._lost_links(device)]
-            groups.setdefault((device.kind, device.name), []).append(device)
+            groups.setdefault((device.kind, device.name, device.peer_group), []).append(device)
         for group in groups.values():
-            findings += _outliers(group)
+            findings += [*_outliers(group), *_narrow_links(group)]
         for device in sample.devices:
             self._remember(now, device)
         return findings
@@ -122,6 +127,14 @@ class Predictor:
                 yield Finding(device.id, "suspect", f"trend:{name}", f"{name} fell from {best:g} to {device.values[name]:g}", remedy)
 
 
+def _from_events(events: Sequence[Event]) -> Iterator[Finding]:
+    for event in events:
+        if event.severity != "healthy":
+            yield Finding(event.device, event.severity, event.kind, event.summary, event.remedy)
+        elif event.kind in STORMS and event.corrected >= STORMS[event.kind]:
+            yield Finding(event.device, "suspect", f"storm:{event.kind}", f"{event.summary}: {event.corrected} in the log", event.remedy)
+
+
 def _limits(device: Device) -> Iterator[Finding]:
     values = dict(device.values)
     if values.get("throttle_power_brake") or values.get("throttle_hw_thermal"):
@@ -131,6 +144,8 @@ def _limits(device: Device) -> Iterator[Finding]:
             value, (unit, _, description) = values.pop(name), INDICATORS[device.kind][name]
             amount = f"{value:g} {unit}" if unit in ("C", "%") else f"{value:g}"
             yield Finding(device.id, severity, name, description if unit == "flag" else f"{description}: {amount}", remedy)
+    if values.get("link_required") and values.get("link_up") == 0:
+        yield Finding(device.id, "suspect", "peer:link_up", "the link is down", f"{CABLE} If the port is unused, disable it.")
     if (margin := _thermal_margin(values)) is not None and margin <= 0:
         yield Finding(device.id, "suspect", "temp_c", f"the temperature has reached its limit (margin {margin:g} C)", COOLING)
     if (spare := values.get("available_spare_pct", 100)) < (minimum := values.get("spare_threshold_pct", 0)):
@@ -172,24 +187,45 @@ def _heating(device: Device, history: History) -> Iterator[Finding]:
 
 
 def _outliers(group: list[Device]) -> Iterator[Finding]:
-    """Compare devices of one model. Idle GPUs cool down and slow their clocks and PCIe links, so those comparisons need busy ones."""
-    if group[0].kind == "ethernet":  # unused ports are common
-        return
-    busy = [device for device in group if device.values.get("util_pct", 0) >= BUSY_PCT]
-    for name, devices, remedy in (
-        ("temp_c", busy, COOLING),
-        ("sm_clock_mhz", busy, "Check the device's power limit, clock settings and cooling."),
-        ("pcie_width", busy, RESEAT),
-        ("nvlinks_up", group, DIAGNOSE),
-        ("link_up", group, CABLE),
-    ):
-        readings = {device.id: device.values[name] for device in devices if name in device.values}
+    """Compare busy devices of one model with their median. Idle ones cool down and slow their clocks."""
+    for name, remedy in (("temp_c", COOLING), ("sm_clock_mhz", "Check the device's power limit, clock settings and cooling.")):
+        readings = _readings(_busy(group), name)
         if len(readings) < MIN_PEERS:
             continue
-        typical = median_high(readings.values())
-        lowest = typical * PEER_CLOCK_RATIO if name == "sm_clock_mhz" else typical
-        for device_id, value in readings.items():
-            is_outlier = value > typical + PEER_TEMP_EXCESS_C if name == "temp_c" else value < lowest
+        typical = median_high(value for _, value in readings)
+        for device_id, value in readings:
+            is_outlier = value > typical + PEER_TEMP_EXCESS_C if name == "temp_c" else value < typical * PEER_CLOCK_RATIO
             if is_outlier:
-                reason = f"{name} is {value:g}; the median of its peers is {typical:g}"
-                yield Finding(device_id, "suspect", f"peer:{name}", "the link is down" if name == "link_up" else reason, remedy)
+                yield Finding(device_id, "suspect", f"peer:{name}", f"{name} is {value:g}; the median of its peers is {typical:g}", remedy)
+
+
+def _narrow_links(group: list[Device]) -> Iterator[Finding]:
+    """Compare links with the best of their peers. With the median, a fault would vanish once it affects most of them."""
+    model = group[0].name or ""
+    ports = [device for device in group if device.values.get("link_required") and device.values.get("link_up")]
+    yield from _below_best(_readings(ports, "link_rate_gbps"), "link_rate_gbps", CABLE)
+
+    widths = _readings(_busy(group), "pcie_width")  # an idle GPU may narrow its link
+    if len(widths) >= MIN_PEERS:
+        is_workstation = re.search("GeForce|RTX|Quadro|TITAN|Radeon", model)  # their boards mix x16 and x8 slots
+        yield from _below_best(widths, "pcie_width", RESEAT, share=0.5 if is_workstation else 1)
+
+    nvlinks = _readings(group, "nvlinks_up")
+    on_board = max((count for pattern, count in BOARD_NVLINKS.items() if re.search(pattern, model)), default=0)
+    if len(nvlinks) >= MIN_PEERS:
+        yield from _below_best(nvlinks, "nvlinks_up", DIAGNOSE, at_least=on_board if len(nvlinks) >= GPUS_PER_BOARD else 0)
+
+
+def _below_best(readings: list[tuple[str, float]], name: str, remedy: str, *, share: float = 1, at_least: float = 0) -> Iterator[Finding]:
+    best = max([at_least, *(value for _, value in readings)])
+    for device_id, value in readings:
+        if value < best * share:
+            yield Finding(device_id, "suspect", f"peer:{name}", f"{name} is {value:g} instead of {best:g}", remedy)
+
+
+def _busy(group: list[Device]) -> list[Device]:
+    return [device for device in group if device.values.get("util_pct", 0) >= BUSY_PCT]
+
+
+def _readings(devices: list[Device], name: str) -> list[tuple[str, float]]:
+    return [(device.id, device.values[name]) for device in devices if name in device.values]

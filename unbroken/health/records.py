@@ -10,7 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from unbroken.health.indicators import THROTTLE_BITS, Kind
+from unbroken.health.indicators import FABRIC_HEALTH_BITS, FAULTS, THROTTLE_BITS, Kind
+from unbroken.health.remedies import LOST
 
 Verdict = Literal["healthy", "suspect", "failing"]
 VERDICTS: tuple[Verdict, ...] = ("healthy", "suspect", "failing")
@@ -18,7 +19,7 @@ MIB = 1 << 20
 MAX_MESSAGE_CHARS = 300
 
 _FLAGS = {"yes": 1, "active": 1, "true": 1, "no": 0, "not active": 0, "false": 0}
-_NUMBER_WITH_UNIT = re.compile(r"\(?([-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?)\s*(?:c|w|%|x|mhz|mib|gb/sec.*)?\)?")
+_NUMBER_WITH_UNIT = re.compile(r"\(?([-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?)\s*(?:c|w|%|x|mhz|mib|bank\(s\)|gb/sec.*)?\)?")
 _PCI_ADDRESS = re.compile(r"(?:\b([0-9a-f]{4,8}):)?\b([0-9a-f]{2}:[0-9a-f]{2})(\.\d)?")
 
 
@@ -40,7 +41,10 @@ def pci_address(text: str) -> str | None:
 
 
 class Device(msgspec.Struct):
-    """The readings of one device. `missing` holds the reason for each reading that the source declined to give."""
+    """The readings of one device. `missing` holds the reason for each reading that the source declined to give.
+
+    Devices of one model are compared with each other if their `peer_group` is equal too.
+    """
 
     id: str
     kind: Kind
@@ -51,6 +55,7 @@ class Device(msgspec.Struct):
     driver: str | None = None
     values: dict[str, float] = {}
     missing: dict[str, str] = {}
+    peer_group: str = ""
 
     @property
     def key(self) -> str:
@@ -77,9 +82,19 @@ class Device(msgspec.Struct):
         for indicator, bit in THROTTLE_BITS.items():
             self.put(indicator, bool(mask & bit))
 
+    def put_fabric_health(self, mask: int) -> None:
+        """Store whether NVIDIA's health mask of the NVLink fabric shows a problem. In each of its fields, 0 is "not supported"."""
+        if mask:
+            has_problem = any(mask >> shift & 0x3 == 1 for shift in FABRIC_HEALTH_BITS)
+            is_misconfigured = mask >> 8 & 0xF > 1
+            self.put("fabric_degraded", has_problem or is_misconfigured)
+
 
 class Event(msgspec.Struct):
-    """A reported error. `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it."""
+    """A reported error. `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it.
+
+    `corrected` is the number of corrected errors that the lines report. They are harmless unless there are many.
+    """
 
     kind: str
     device: str
@@ -91,6 +106,7 @@ class Event(msgspec.Struct):
     time: str | None = None
     message: str | None = None
     count: int = 1
+    corrected: int = 0
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -102,39 +118,76 @@ def fold(events: Iterable[Event]) -> list[Event]:
     """Combine repetitions. One fault can write thousands of log lines."""
     folded: dict[tuple[str, str, str], Event] = {}
     for event in events:
-        first = folded.get(event.key)
-        folded[event.key] = msgspec.structs.replace(first, count=first.count + event.count, time=event.time) if first else event
+        if first := folded.get(event.key):
+            count, corrected = first.count + event.count, first.corrected + event.corrected
+            folded[event.key] = msgspec.structs.replace(first, count=count, corrected=corrected, time=event.time)
+        else:
+            folded[event.key] = event
     return list(folded.values())
 
 
 def device_lost(device: str, summary: str) -> Event:
     """Describe a device that no longer answers."""
-    return Event("lost", device, "failing", summary, "Drain and reboot the node. If it recurs, reseat or replace the device.")
+    return Event("lost", device, "failing", summary, LOST)
 
 
 class Sample(msgspec.Struct):
-    """The state of a node at one time. `unavailable` maps each source that could not be read to the reason."""
+    """The state of a node at one time. `unavailable` maps each source that could not be read to the reason.
+
+    `covers` names the parts of the node that were examined although they give no readings, such as "kernel log".
+    """
 
     devices: list[Device] = []
     events: list[Event] = []
     unavailable: dict[str, str] = {}
+    covers: set[str] = set()
 
 
-def merge(samples: Iterable[Sample]) -> Sample:
-    """Join several sources' views of one node, without changing them. Where two give the same reading, the earlier one wins."""
+def merge(samples: Iterable[Sample], *, prefer_later: bool = False) -> Sample:
+    """Join several sources' views of one node, without changing them.
+
+    Where two give the same reading, the earlier one wins unless `prefer_later` is set. A fault counts whichever reports it.
+    """
     merged = Sample()
+    known: dict[str, list[Device]] = {}
     for sample in samples:
-        known = {identity: device for device in merged.devices for identity in (device.key, device.pci) if identity}
+        added = []
         for device in sample.devices:
-            if same := known.get(device.key) or known.get(device.pci or ""):
-                same.values = device.values | same.values
-            else:
-                merged.devices.append(msgspec.structs.replace(device))
+            candidates = (other for identity in _identities(device) for other in known.get(identity, ()))
+            same = next((other for other in candidates if _may_be_same(device, other)), None)
+            if same is None:
+                added.append(msgspec.structs.replace(device))
+                continue
+            same.values = _join(device.values, same.values) if prefer_later else _join(same.values, device.values)
+            same.uuid, same.pci = same.uuid or device.uuid, same.pci or device.pci
+        for device in added:
+            for identity in _identities(device):
+                known.setdefault(identity, []).append(device)
+        merged.devices += added
         merged.events += sample.events
         merged.unavailable |= sample.unavailable
+        merged.covers |= sample.covers
     ids = {device.pci: device.id for device in merged.devices}
     merged.events = fold(msgspec.structs.replace(event, device=ids.get(event.device, event.device)) for event in merged.events)
     return merged
+
+
+def _identities(device: Device) -> list[str]:
+    return [identity for identity in (device.uuid, device.pci, device.id) if identity]
+
+
+def _may_be_same(one: Device, other: Device) -> bool:
+    return one.kind == other.kind and all(a == b or None in (a, b) for a, b in ((one.uuid, other.uuid), (one.pci, other.pci)))
+
+
+def _join(preferred: dict[str, float], other: dict[str, float]) -> dict[str, float]:
+    values = other | preferred
+    for name in preferred.keys() & other.keys():
+        if name in FAULTS:
+            values[name] = max(preferred[name], other[name])
+        elif name in ("link_up", "nvlinks_up"):
+            values[name] = min(preferred[name], other[name])
+    return values
 
 
 class Finding(msgspec.Struct):

@@ -6,8 +6,17 @@ from typing import Any
 
 import msgspec
 
-from unbroken.health.indicators import INDICATORS
+from unbroken.health.indicators import ACCELERATOR_KINDS, INDICATORS
 from unbroken.health.records import Device, Event, Finding, Sample, Verdict, worst
+from unbroken.health.remedies import DEBUG
+
+PARTS = {
+    "accelerators": (ACCELERATOR_KINDS, "nvidia-smi -q, amd-smi metric or npu-smi info"),
+    "kernel log": ((), "dmesg"),
+    "network ports": (("infiniband", "ethernet"), "ibstat"),
+    "disks": (("disk",), "smartctl -j -a"),
+}
+"""The parts of a node: the kinds of device that show each, and the command that reports on it."""
 
 
 class Report(msgspec.Struct):
@@ -33,10 +42,23 @@ def build_report(sample: Sample, findings: list[Finding]) -> Report:
         reasons=reasons,
         remedy=reasons[0].remedy if reasons else None,
         devices=[_describe(device, reasons) for device in sample.devices],
-        events=sample.events,
+        events=[_in_context(event, reasons) for event in sample.events],
         indicators=_indicators(sample),
         unavailable=sample.unavailable,
     )
+
+
+def blind_spots(sample: Sample) -> list[str]:
+    """Return the parts of the node about which a sample says nothing."""
+    kinds = {device.kind for device in sample.devices if device.values}
+    return [part for part, (shown_by, _) in PARTS.items() if part not in sample.covers and kinds.isdisjoint(shown_by)]
+
+
+def _in_context(event: Event, findings: list[Finding]) -> Event:
+    """Do not blame the application for an error on a device that has a fault."""
+    if event.remedy == DEBUG and any(finding.device == event.device for finding in findings):
+        return msgspec.structs.replace(event, remedy="This may follow from the device's other fault. Fix that first.")
+    return event
 
 
 def _describe(device: Device, findings: list[Finding]) -> dict[str, Any]:

@@ -8,11 +8,7 @@ from __future__ import annotations
 import re
 
 from unbroken.health.records import Event, Verdict
-
-RESET = "Drain the node and reset the GPU (nvidia-smi -r) or reboot. If it recurs, replace the GPU."
-RESET_LATER = "Take a checkpoint, and reset the GPU when it is next idle."
-DIAGNOSE = "If it recurs, drain the node and run the vendor's diagnostics."
-DEBUG = "Restart the job if it stopped. Suspect the GPU only if different jobs fail on this one alone."
+from unbroken.health.remedies import DEBUG, DIAGNOSE, RESET, RESET_LATER
 
 FAILING = {
     46: "GPU timed out",
@@ -32,14 +28,23 @@ FAILING = {
     155: "NVLink error",
     156: "GPU resource retired",
     158: "fatal timeout",
+    167: "fatal PCIe timeout",
+    169: "security microcontroller halted",
     171: "uncorrectable ECC memory error",
     172: "uncorrectable ECC memory error",
+    173: "fatal error of the link to the CPU",
 }
 SUSPECT = {
     63: "memory row marked for remapping",
     92: "high rate of corrected ECC memory errors",
     94: "contained ECC memory error",
     109: "context switch timed out",
+    157: "GPU resource could not be retired",
+    160: "memory channel marked for repair",
+    161: "memory channel could not be repaired",
+    168: "memory capacity reduced",
+    175: "memory subsystem error",
+    176: "high rate of corrected PCIe errors",
 }
 APPLICATION = {
     13: "exception in an application kernel",
@@ -47,7 +52,7 @@ APPLICATION = {
     43: "application stopped after a fault",
     45: "cleanup after the application ended",
 }
-NO_REPAIR = {8, 11, 25, 32, 44, 60, 75, 76, 77, 80, 88, 89, 93, 121, 137, 139, 141, 152, 153}.union(
+NO_REPAIR = {8, 11, 25, 32, 44, 60, 75, 76, 77, 80, 88, 89, 93, 121, 137, 139, 141, 152, 153, 162, 174}.union(
     range(37, 42), range(66, 73), range(82, 87), range(96, 108), range(126, 136)
 )
 """Further codes that the catalogue answers with a restart of the application, or with nothing."""

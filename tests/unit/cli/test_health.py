@@ -63,3 +63,10 @@ def test_watch_without_torch_reports_and_records_a_failing_check(tmp_path):
     assert "pump stopped" not in first and "pump stopped" in second
     assert (json.loads(second)["verdict"], process.returncode) == ("failing", 1)
     assert ",host,1," in next(tmp_path.rglob("*.csv")).read_text()
+
+
+def test_a_healthy_verdict_says_what_it_could_not_see():
+    output = CliRunner().invoke(app, ["--from", "-"], input="index, temperature.gpu\n0, 40\n[ 1.000000] eth0: renamed").stdout
+    assert "healthy" in output
+    assert [line.split(" (")[0] for line in output.splitlines()[-2:]] == ["not checked: network ports", "not checked: disks"]
+    assert "kernel log" not in output

@@ -11,8 +11,10 @@ import pytest
 from tests.rigs.hardware import FakeNvml, write_node
 from unbroken.core.ports import SystemClock
 from unbroken.health.collectors import tools
-from unbroken.health.collectors.host import KernelLogReader
+from unbroken.health.collectors.host import KernelLogReader, read_ports
+from unbroken.health.collectors.nvml import NvmlReader
 from unbroken.health.collectors.sampler import Collector, collect, node_collectors
+from unbroken.health.predictor import Predictor
 from unbroken.health.records import Device, Sample
 
 CLOCK = SystemClock()
@@ -114,3 +116,66 @@ def test_the_exporter_adds_to_nvml_and_redirects_are_not_followed(node):
         server.shutdown()
     assert [device.values.get("mem_temp_c") for device in direct.devices if device.kind == "gpu"] == [None, 66]
     assert moved.unavailable["DCGM"] == "HTTP status 302"
+
+
+def test_without_the_kernel_log_xids_come_from_nvml(node, nvml, tmp_path):
+    (tmp_path / "dev/kmsg").unlink()
+    sample = node()
+    assert "kernel log" in sample().unavailable
+    nvml.xids += [(2, 79), (1, 13), (1, 13), (1, 154)]
+    for _ in range(2):
+        assert [(event.device, event.xid, event.count) for event in sample().events] == [("gpu1", 79, 1), ("gpu0", 13, 2)]
+
+
+@pytest.mark.parametrize(
+    ("supported", "count"), [("COUNT_RCV_ERRORS", 18 * 5), ("ERROR_DL_CRC", 18 * 5), ("CRC_FLIT_ERROR_COUNT_TOTAL", 5)]
+)
+def test_nvlink_errors_of_each_generation(nvml, supported, count):
+    values = dict.fromkeys(("COUNT_RCV_ERRORS", "ERROR_DL_CRC")) | {supported: 5}
+    nvml.fields |= {getattr(pynvml, f"NVML_FI_DEV_NVLINK_{name}"): value for name, value in values.items()}
+    assert NvmlReader()().devices[0].values["nvlink_crc_errors"] == count
+
+
+@pytest.mark.parametrize(
+    ("function", "members", "rules"),
+    [
+        ("GetGpuFabricInfoV", {"state": 3, "healthMask": 0b0001_1010_1010}, []),
+        ("GetGpuFabricInfoV", {"state": 3, "status": pynvml.NVML_ERROR_NOT_SUPPORTED}, []),
+        ("GetGpuFabricInfoV", {"state": 3, "healthMask": 0b0001_1010_1001}, ["fabric_degraded"]),
+        ("GetGpuFabricInfoV", {"state": 3, "status": pynvml.NVML_ERROR_TIMEOUT}, ["fabric_failed"]),
+        ("GetGpuFabricInfo", {"state": 2}, ["fabric_pending"]),
+        ("GetRepairStatus", {"bTpcRepairPending": 1}, ["repair_pending"]),
+        ("GetUnrepairableMemoryFlag", {"unrepairableMemory": 1}, ["memory_unrepairable"]),
+        ("GetSramEccErrorStatus", {"bThresholdExceeded": 1}, ["sram_threshold_exceeded"]),
+    ],
+)
+def test_the_fault_states_of_nvml(nvml, function, members, rules):
+    nvml.structs[function] = members
+    assert [one.rule for one in Predictor().assess(0, NvmlReader()()) if one.device == "gpu0"] == rules
+
+
+@pytest.mark.parametrize(("setting", "suspects"), [("", ["ib1:1"]), ("ib", ["ib1:1"]), ("=ib0:1", []), ("^ib1", []), ("^ib0", ["ib1:1"])])
+def test_a_port_must_be_up_unless_nccl_leaves_it_out(tmp_path, monkeypatch, setting, suspects):
+    write_node(tmp_path, 2)
+    (tmp_path / "sys/class/infiniband/ib1/ports/1/state").write_text("1: DOWN")
+    monkeypatch.setenv("NCCL_IB_HCA", setting)
+    assert [one.device for one in Predictor().assess(0, read_ports(tmp_path))] == suspects
+
+
+def test_corrected_errors_of_long_ago_do_not_add_up(tmp_path):
+    log, now = tmp_path / "kmsg", 0
+    log.touch()
+    read = KernelLogReader(log, 3600, SimpleNamespace(monotonic=lambda: now))
+    for now in range(0, 20_000, 2000):
+        with log.open("a") as file:
+            file.write(f"4,1,{now}000000,-;EDAC MC0: 20 CE on DIMM_A1\n")
+        (event,) = read().events
+    assert event.corrected == 40
+
+
+@pytest.mark.parametrize("outcome", [lambda *_: (2, "pump stopped"), lambda *_: 1 / 0])
+def test_the_arguments_of_a_check_are_not_reported(node, tmp_path, monkeypatch, outcome):
+    (tmp_path / "pump").touch(0o755)
+    monkeypatch.setattr(tools, "run", lambda command, _: outcome() if command[0] == "pump" else (0, ""))
+    reported = repr(node(checks=["pump --key hunter2"])())
+    assert "check pump" in reported and "hunter2" not in reported

@@ -78,7 +78,7 @@ CASES = {
     "rocm": (ROCM, {"temp_c": 48, "junction_temp_c": 48, "power_w": 140, "mem_total_mib": 2, "sm_clock_mhz": 2100}),
     "sata": (SATA, {"smart_failed": 1, "pending_sectors": 8}),
     "nvme": (NVME, {"available_spare_pct": 4, "temp_c": 40}),
-    "ibstat": (IBSTAT, {"link_up": 0, "link_rate_gbps": 10}),
+    "ibstat": (IBSTAT, {"link_up": 0, "link_rate_gbps": 10, "link_required": 1}),
 }
 
 

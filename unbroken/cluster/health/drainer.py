@@ -24,7 +24,7 @@ from unbroken.core.messages import Note
 from unbroken.core.ports import Clock
 from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
-from unbroken.health.files import node_directory, read_json, write_json
+from unbroken.health.files import node_directory, read_json, read_new_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS
 from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State, unix_time
 
@@ -78,7 +78,7 @@ class Drainer:
         """Act on the requests. Raises OSError if the shared directory cannot be written."""
         base, node, now_s = placement.shared_directory(self._options), placement.node, unix_time(self._clock)
         self._read_notice()
-        drain = stored = read_json(drains.drain_path(base, node), Drain) if base else None
+        drain = stored = read_new_json(drains.drain_path(base, node), Drain) if base else None
         if drain is not None and drain.launcher and (drain.launcher != placement.launcher or not self._notice):
             drain = None
         if drain is None and self._notice:

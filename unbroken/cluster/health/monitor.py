@@ -38,6 +38,7 @@ from unbroken.health.network.routes import Routes, routes_path
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import MIB, Device, Finding, worst
+from unbroken.health.report import blind_spots
 from unbroken.health.verdicts import unix_time, update_verdict
 from unbroken.store.tiers.choose import is_object
 
@@ -138,7 +139,7 @@ class NodeMonitor:
         findings, risk = self._hardware.assess(sample)
         findings = sorted([*self._faults, *findings], key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
         self._report = replace(self._report, findings=findings, model_risk=risk, cpu_busy_pct=psutil.cpu_percent(), time=self._clock.utc())
-        self._report = replace(self._report, readings=node_readings(sample.devices))
+        self._report = replace(self._report, readings=node_readings(sample.devices), unchecked=blind_spots(sample))
         self._publish()
         if self._options.record_mib:
             self._recorder = self._recorder or self._recorder_for(self._report.node)

@@ -192,7 +192,15 @@ SETTINGS = (
         from_text=number,
     ),
     Setting(name="health_node", default=None, accepts="a host name", help="This node's name in all reports.", check=_node),
-    Setting(name="health_check", default=None, accepts="a command line", help="Your own check, run with each sample.", check=_command),
+    Setting(
+        name="health_check",
+        default=None,
+        accepts="a command line",
+        help="Your own check, run with each sample.",
+        check=_command,
+        shown=lambda value: re.sub(r"(?s)\s.*", " <hidden>", str(value).strip()),
+        is_secret=True,
+    ),
     Setting(name="health_dcgm", default=None, accepts="an HTTP address", help="A DCGM exporter to scrape.", check=_exporter),
     Setting(name="health_model", default=None, accepts="a file", help="A model from `unbroken health train`.", check=_model),
     Setting(

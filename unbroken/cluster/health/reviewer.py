@@ -6,7 +6,7 @@ If the user has opted in, it also requests the node's drain, and cordons it in t
 from __future__ import annotations
 
 import contextlib
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -99,6 +99,7 @@ class Reviewer:
             silent_names={index: self._members[index].node for index in silent if index in self._members and index not in self._lost},
             readings={report.node: report.readings for report in reports if report.readings},
             telemetry=str(self._nodes.absolute()),
+            unchecked=dict(Counter(part for report in reports for part in report.unchecked)),
         )
         for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
             write_json(self._directory / name, record)

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import psutil
 
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, environment
+from unbroken.health.collectors.recent import RecentEvents
 from unbroken.health.formats import kernel_log
-from unbroken.health.records import Device, Event, Sample
+from unbroken.health.ports import Port, classify, is_used_by_nccl
+from unbroken.health.records import Device, Sample
 
 ETHERNET_FILES = {
     "link_flaps": "carrier_down_count",
@@ -50,7 +52,7 @@ def read_host(root: Path) -> Sample:
 
 def read_ports(root: Path) -> Sample:
     """Read the InfiniBand and Ethernet ports. Virtual interfaces come and go with containers and are left out."""
-    sample = Sample()
+    rdma_ports = []
     for port in sorted(root.glob("sys/class/infiniband/*/ports/*")):
         adapter = port.parents[1]
         if (adapter / "device/physfn").exists():
@@ -61,7 +63,11 @@ def read_ports(root: Path) -> Sample:
         device.put("link_up", "ACTIVE" in state if state[:1].isdigit() else state)
         for indicator, name in INFINIBAND_FILES.items():
             device.put(indicator, _read(port, name))
-        sample.devices.append(device)
+        if not is_used_by_nccl(device.id, environment("NCCL_IB_HCA") or ""):
+            device.put("link_required", False)
+        is_ethernet, is_disabled = _read(port, "link_layer") != "InfiniBand", "Disabled" in _read(port, "phys_state")
+        rdma_ports.append(Port(device, is_ethernet, is_disabled, _read(adapter, "sys_image_guid"), _read(port, "sm_lid")))
+    sample = Sample(classify(rdma_ports))
     for port in sorted(root.glob("sys/class/net/*")):
         if not (port / "device").exists() or (port / "device/physfn").exists() or _read(port, "type") != "1":
             continue
@@ -90,7 +96,15 @@ class KernelLogReader:
     def __init__(self, path: Path, since_s: float, clock: Clock) -> None:
         self._path, self._since_s, self._clock = path, since_s, clock
         self._fd: int | None = None
-        self._recent: dict[tuple[str, str, str], tuple[float, Event]] = {}
+        self._parser, self._recent = kernel_log.LogParser(), RecentEvents(since_s)
+
+    def is_readable(self) -> bool:
+        """Return False if this process may not read the log, as in an unprivileged container."""
+        try:
+            os.close(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK))
+        except OSError:
+            return False
+        return True
 
     def __call__(self) -> Sample:
         if self._fd is None:
@@ -105,9 +119,6 @@ class KernelLogReader:
                 if not line:
                     break
                 time = kernel_log.seconds_since_boot(line)
-                if time is not None and time >= oldest and (event := kernel_log.parse_line(line)):
-                    if event.key in self._recent:
-                        event.count += self._recent[event.key][1].count
-                    self._recent[event.key] = time, event
-        self._recent = {key: entry for key, entry in self._recent.items() if entry[0] >= oldest}
-        return Sample(events=[event for _, event in self._recent.values()])
+                if time is not None and time >= oldest and (event := self._parser.parse_line(line)):
+                    self._recent.add(time, event)
+        return Sample(events=self._recent.at(self._clock.monotonic()), covers={"kernel log"})

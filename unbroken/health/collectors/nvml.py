@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import ctypes
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pynvml as nvml
 
-from unbroken.health.records import MIB, Device, Sample, device_lost, pci_address
+from unbroken.core.ports import Clock
+from unbroken.health.collectors.recent import RecentEvents
+from unbroken.health.records import MIB, Device, Event, Sample, device_lost, pci_address
+from unbroken.health.xids import RECOVERY_ACTION, xid_event
 
 SOURCE = "NVML"
+MAX_EVENTS_PER_SAMPLE = 10_000
 _CORRECTED, _UNCORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
 
 
@@ -20,12 +25,55 @@ def _field(gpu: Any, *field_ids: int) -> int:
     for field in nvml.nvmlDeviceGetFieldValues(gpu, list(field_ids)):
         if field.nvmlReturn != nvml.NVML_SUCCESS:
             raise nvml.NVMLError(field.nvmlReturn)
-        total += field.value.uiVal if field.valueType == nvml.NVML_VALUE_TYPE_UNSIGNED_INT else field.value.ullVal
+        total += _value(field)
     return total
 
 
+def _value(field: Any) -> int:
+    return int(field.value.uiVal if field.valueType == nvml.NVML_VALUE_TYPE_UNSIGNED_INT else field.value.ullVal)
+
+
 def _links_up(gpu: Any) -> int:
-    return sum(nvml.nvmlDeviceGetNvLinkState(gpu, link) == 1 for link in range(_field(gpu, nvml.NVML_FI_DEV_NVLINK_LINK_COUNT)))
+    is_partitioned = False
+    with contextlib.suppress(nvml.NVMLError):
+        is_partitioned = nvml.nvmlDeviceGetMigMode(gpu)[0] == nvml.NVML_DEVICE_MIG_ENABLE
+    if is_partitioned:  # MIG turns the links off
+        raise nvml.NVMLError(nvml.NVML_ERROR_NOT_SUPPORTED)
+    return sum(nvml.nvmlDeviceGetNvLinkState(gpu, link) == 1 for link in _links(gpu))
+
+
+def _links(gpu: Any) -> range:
+    return range(_field(gpu, nvml.NVML_FI_DEV_NVLINK_LINK_COUNT))
+
+
+def _link_errors(gpu: Any, per_link: Sequence[int], totals: Sequence[int]) -> int:
+    """Return an NVLink error counter, summed over the links. Each generation of GPUs has other fields.
+
+    Args:
+        gpu: The device's handle.
+        per_link: The fields of Blackwell and Hopper, which take the link as their scope. The first that is supported counts.
+        totals: The fields of older GPUs.
+    """
+    links = _links(gpu)
+    for field_id in per_link if links else ():
+        fields = nvml.nvmlDeviceGetFieldValues(gpu, [(field_id, link) for link in links])
+        if counts := [_value(field) for field in fields if field.nvmlReturn == nvml.NVML_SUCCESS]:  # an inactive link has none
+            return sum(counts)
+    return _field(gpu, *totals)
+
+
+def _sram_threshold_exceeded(gpu: Any) -> bool:
+    status = nvml.c_nvmlEccSramErrorStatus_v1_t()
+    status.version = nvml.nvmlEccSramErrorStatus_v1
+    nvml.nvmlDeviceGetSramEccErrorStatus(gpu, ctypes.byref(status))
+    return bool(status.bThresholdExceeded)
+
+
+def _newer(name: str, gpu: Any) -> Any:
+    """Call a function that older releases of nvidia-ml-py lack."""
+    if not hasattr(nvml, name):
+        raise nvml.NVMLError(nvml.NVML_ERROR_FUNCTION_NOT_FOUND)
+    return getattr(nvml, name)(gpu)
 
 
 QUERIES: dict[str, Callable[[Any], float]] = {
@@ -55,18 +103,68 @@ QUERIES: dict[str, Callable[[Any], float]] = {
     "retirement_pending": nvml.nvmlDeviceGetRetiredPagesPendingStatus,
     "reset_required": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION) != 0,
     "nvlinks_up": _links_up,
-    "nvlink_crc_errors": lambda gpu: _field(
-        gpu, nvml.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL, nvml.NVML_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL
+    "nvlink_crc_errors": lambda gpu: _link_errors(
+        gpu,
+        [nvml.NVML_FI_DEV_NVLINK_COUNT_RCV_ERRORS, nvml.NVML_FI_DEV_NVLINK_ERROR_DL_CRC],
+        [nvml.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL, nvml.NVML_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL],
     ),
-    "nvlink_replays": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL),
-    "nvlink_recoveries": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL),
+    "nvlink_replays": lambda gpu: _link_errors(
+        gpu, [nvml.NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY], [nvml.NVML_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL]
+    ),
+    "nvlink_recoveries": lambda gpu: _link_errors(
+        gpu,
+        [nvml.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS, nvml.NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY],
+        [nvml.NVML_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL],
+    ),
+    "sram_threshold_exceeded": _sram_threshold_exceeded,
+    "repair_pending": lambda gpu: any(_newer("nvmlDeviceGetRepairStatus", gpu)),
+    "memory_unrepairable": lambda gpu: _newer("nvmlDeviceGetUnrepairableMemoryFlag_v1", gpu),
+    "banks_without_spare_rows": lambda gpu: nvml.nvmlDeviceGetRowRemapperHistogram(gpu).none,
 }
+
+
+class XidListener:
+    """Receives Xids from NVML, which needs no privileges. It reports those of the last `since_s` seconds."""
+
+    def __init__(self, since_s: float, clock: Clock) -> None:
+        self._clock, self._recent = clock, RecentEvents(since_s)
+        self._event_set: Any = None
+        self._names: dict[int | None, str] = {}
+
+    def watch(self, gpu: Any, device: Device, unavailable: dict[str, str]) -> None:
+        """Subscribe to a GPU's Xids, once. If that fails, put the reason into `unavailable`."""
+        if _address(gpu) in self._names:
+            return
+        try:
+            if self._event_set is None:
+                self._event_set = nvml.nvmlEventSetCreate()
+            nvml.nvmlDeviceRegisterEvents(gpu, nvml.nvmlEventTypeXidCriticalError, self._event_set)
+        except nvml.NVMLError as error:
+            unavailable["Xids"] = f"neither the kernel log nor NVML's events can be read: {error}"
+        else:
+            self._names[_address(gpu)] = device.id
+
+    def events(self) -> list[Event]:
+        """Collect what has arrived, without waiting."""
+        for _ in range(MAX_EVENTS_PER_SAMPLE if self._names else 0):
+            try:
+                data = nvml.nvmlEventSetWait_v2(self._event_set, 0)
+            except nvml.NVMLError:  # a timeout, or a lost GPU, which its readings show
+                break
+            if data.eventData != RECOVERY_ACTION:  # also sent when a recovery ends; `reset_required` has the state
+                self._recent.add(self._clock.monotonic(), xid_event(self._names.get(_address(data.device), "gpu"), data.eventData))
+        return self._recent.at(self._clock.monotonic())
+
+
+def _address(gpu: Any) -> int | None:
+    return ctypes.cast(gpu, ctypes.c_void_p).value
 
 
 class NvmlReader:
     """Reads all GPUs. NVML stays initialized between samples, because initializing it is expensive."""
 
-    def __init__(self) -> None:
+    def __init__(self, xids: XidListener | None = None) -> None:
+        self._xids = xids
         self._driver: str | None = None
 
     def __call__(self) -> Sample:
@@ -82,7 +180,8 @@ class NvmlReader:
         for index in range(count):
             device = Device(f"gpu{index}", "gpu", SOURCE, driver=self._driver)
             try:
-                _read(nvml.nvmlDeviceGetHandleByIndex(index), device)
+                gpu = nvml.nvmlDeviceGetHandleByIndex(index)
+                _read(gpu, device)
             except nvml.NVMLError as error:
                 if error.value == nvml.NVML_ERROR_NO_PERMISSION:  # the GPU belongs to another job
                     sample.unavailable[device.id] = str(error)
@@ -90,6 +189,10 @@ class NvmlReader:
                     sample.events.append(device_lost(device.id, f"NVML cannot reach the GPU: {error}"))
             else:
                 sample.devices.append(device)
+                if self._xids is not None:
+                    self._xids.watch(gpu, device, sample.unavailable)
+        if self._xids is not None:
+            sample.events += self._xids.events()
         return sample
 
 
@@ -100,6 +203,8 @@ def _read(gpu: Any, device: Device) -> None:
         device.pci = pci_address(nvml.nvmlDeviceGetPciInfo(gpu).busId)
     with contextlib.suppress(nvml.NVMLError):
         device.put_throttle_mask(nvml.nvmlDeviceGetCurrentClocksThrottleReasons(gpu))
+    with contextlib.suppress(nvml.NVMLError):
+        _read_fabric(gpu, device)
     for indicator, query in QUERIES.items():
         try:
             device.put(indicator, query(gpu))
@@ -107,3 +212,18 @@ def _read(gpu: Any, device: Device) -> None:
             if error.value in (nvml.NVML_ERROR_GPU_IS_LOST, nvml.NVML_ERROR_RESET_REQUIRED):
                 raise
             device.put(indicator, str(error))
+
+
+def _read_fabric(gpu: Any, device: Device) -> None:
+    info = nvml.c_nvmlGpuFabricInfoV_t()
+    try:
+        nvml.nvmlDeviceGetGpuFabricInfoV(gpu, ctypes.byref(info))
+    except nvml.NVMLError:  # drivers before 550 have no health mask
+        info = nvml.c_nvmlGpuFabricInfo_t()
+        nvml.nvmlDeviceGetGpuFabricInfo(gpu, ctypes.byref(info))
+    if info.state == nvml.NVML_GPU_FABRIC_STATE_NOT_SUPPORTED or info.status == nvml.NVML_ERROR_NOT_SUPPORTED:
+        return
+    is_completed = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED
+    device.put("fabric_pending", not is_completed)
+    device.put("fabric_failed", is_completed and info.status != nvml.NVML_SUCCESS)  # until then, the status means nothing
+    device.put_fabric_health(getattr(info, "healthMask", 0))

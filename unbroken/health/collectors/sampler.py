@@ -88,19 +88,22 @@ def node_collectors(
         ValueError: The address or a check is invalid.
     """
     tool = partial(tools.read_tool, timeout_s=timeout_s)
+    kernel_log = host.KernelLogReader(root / "dev/kmsg", since_s, clock)
+    # The kernel log is preferred: it has each Xid's details, and those from before this process started.
+    xids = None if kernel_log.is_readable() else nvml.XidListener(since_s, clock)
     collectors = [
-        Collector(nvml.SOURCE, nvml.NvmlReader()),
+        Collector(nvml.SOURCE, nvml.NvmlReader(xids)),
         Collector(rocm_smi.SOURCE, partial(tool, ROCM_SMI, rocm_smi.parse), period_s=TOOL_PERIOD_S),
         Collector(npu_smi.SOURCE, partial(tool, ("npu-smi", "info"), npu_smi.parse), period_s=TOOL_PERIOD_S),
         Collector("host", partial(host.read_host, root)),
         Collector("sysfs", partial(host.read_ports, root)),
-        Collector("kernel log", host.KernelLogReader(root / "dev/kmsg", since_s, clock)),
+        Collector("kernel log", kernel_log),
         Collector(smartctl.SOURCE, partial(_read_drives, root, timeout_s), period_s=SMART_PERIOD_S),
     ]
     if dcgm_url is not None:
         collectors.append(Collector(dcgm.SOURCE, partial(tools.read_exporter, tools.exporter_url(dcgm_url), timeout_s), required=True))
-    for check in checks:
-        collectors.append(Collector(f"check {check}", partial(tools.read_check, tools.check_command(check), timeout_s), required=True))
+    for command in map(tools.check_command, checks):
+        collectors.append(Collector(tools.check_name(command), partial(tools.read_check, command, timeout_s), required=True))
     return collectors
 
 

@@ -69,10 +69,15 @@ def check_command(text: str) -> list[str]:
     try:
         command = shlex.split(text)
     except ValueError as error:
-        raise ValueError(f"--check {text!r}: {error}. Quote it as in a shell.") from None
+        raise ValueError(f"--check: {error}. Quote it as in a shell.") from None
     if not command or shutil.which(command[0]) is None:
-        raise ValueError(f"--check {text!r}: no such executable. Give a program on PATH or its full path.")
+        raise ValueError(f"--check {''.join(command[:1])!r}: no such executable. Give a program on PATH or its full path.")
     return command
+
+
+def check_name(command: Sequence[str]) -> str:
+    """Name a check by its program. Its arguments may hold secrets, and the name reaches the journal, verdicts and webhooks."""
+    return f"check {os.path.basename(command[0])}"
 
 
 def read_check(command: Sequence[str], timeout_s: float) -> Sample:
@@ -80,7 +85,7 @@ def read_check(command: Sequence[str], timeout_s: float) -> Sample:
     code, output = run(command, timeout_s)
     if code == 0:
         return Sample()
-    summary = f"check {shlex.join(command)} exited with code {code}: {output.strip()[:MAX_MESSAGE_CHARS] or 'no output'}"
+    summary = f"{check_name(command)} exited with code {code}: {output.strip()[:MAX_MESSAGE_CHARS] or 'no output'}"
     return Sample(events=[Event("check", "host", "failing" if code == 2 else "suspect", summary, "Fix what the check reports.")])
 
 

@@ -32,10 +32,18 @@ FIELDS = {
     "remap_pending": ("ROW_REMAP_PENDING",),
     "remap_failed": ("ROW_REMAP_FAILURE", "ROW_REMAP_FAILED"),
     "retirement_pending": ("RETIRED_PENDING", "PAGE_RETIRED_PENDING"),
-    "nvlink_replays": ("NVLINK_REPLAY_ERROR_COUNT_TOTAL", "NVLINK_REPLAY_TOTAL"),
-    "nvlink_recoveries": ("NVLINK_RECOVERY_ERROR_COUNT_TOTAL", "NVLINK_RECOVERY_TOTAL"),
+    "nvlink_replays": ("NVLINK_REPLAY_ERROR_COUNT_TOTAL", "NVLINK_REPLAY_TOTAL", "NVLINK_ERROR_DL_REPLAY"),
+    "nvlink_recoveries": (
+        *("NVLINK_RECOVERY_ERROR_COUNT_TOTAL", "NVLINK_RECOVERY_TOTAL", "NVLINK_ERROR_DL_RECOVERY"),
+        *("NVLINK_COUNT_LINK_RECOVERY_EVENTS", "NVLINK_RECOVERY_EVENT_TOTAL"),
+    ),
+    "sram_threshold_exceeded": ("THRESHOLD_SRM", "SRAM_EXCEEDED"),
+    "memory_unrepairable": ("MEMORY_UNREPAIRABLE_FLAG", "MEMORY_UNREPAIRABLE"),
 }
-SUMMED = {"retired_pages": re.compile("(PAGE_)?RETIRED_[SD]BE(_TOTAL)?"), "nvlink_crc_errors": re.compile(r"NVLINK_CRC_\w+_TOTAL")}
+SUMMED = {
+    "retired_pages": re.compile("(PAGE_)?RETIRED_[SD]BE(_TOTAL)?"),
+    "nvlink_crc_errors": re.compile(r"NVLINK_(CRC_\w+_TOTAL|ERROR_DL_CRC|COUNT_RX_ERRORS|RX_ERROR_TOTAL)"),
+}
 SCALES = {"HERTZ": 1e-6, "BYTES": 1 / MIB, "RATIO": 100}
 
 _SERIES = re.compile(r"(\w+)\s*(?:\{(.*)\})?\s+(\S+)(?:\s+\d+)?")
@@ -76,8 +84,8 @@ def _add_gpu(sample: Sample, name: str, metrics: list[tuple[str, dict[str, str],
             xids.add(int(value))
         elif field.startswith("DCGM_EXP_XID_ERRORS") and value:
             xids.add(int(labels.get("xid", 0)))
-        elif field in ("CLOCKS_EVENT_REASONS", "CLOCK_THROTTLE_REASONS"):
-            device.put_throttle_mask(int(value))
+        else:
+            _put_state(device, field, int(value))
     for indicator, names in FIELDS.items():
         for field in filter(fields.__contains__, names):
             readings = [fields[field][""]] if "" in fields[field] else list(fields[field].values())
@@ -87,6 +95,18 @@ def _add_gpu(sample: Sample, name: str, metrics: list[tuple[str, dict[str, str],
         device.put_sum(indicator, [next(iter(fields[field].values())) for field in fields if pattern.fullmatch(field)])
     sample.devices.append(device)
     sample.events += [xid_event(name, code) for code in sorted(xids - {0})]
+
+
+def _put_state(device: Device, field: str, value: int) -> None:
+    if field in ("CLOCKS_EVENT_REASONS", "CLOCK_THROTTLE_REASONS"):
+        device.put_throttle_mask(value)
+    elif field in ("GET_GPU_RECOVERY_ACTION", "GPU_RECOVERY_ACTION"):
+        device.put("reset_required", value != 0)
+    elif field == "FABRIC_HEALTH_MASK":
+        device.put_fabric_health(value)
+    elif field == "FABRIC_MANAGER_STATUS" and 1 <= value <= 4:  # not started, in progress, success, failure
+        device.put("fabric_pending", value <= 2)
+        device.put("fabric_failed", value == 4)
 
 
 def _is_blank(value: float) -> bool:

@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import re
 
-from unbroken.health.records import Device, Sample, device_lost
+from unbroken.health.ports import Port, classify
+from unbroken.health.records import Device, Sample
 
 
 def parse(text: str) -> Sample:
     """Parse all adapters. A port is named ADAPTER:PORT."""
-    sample = Sample()
-    for adapter in re.split(r"^CA '", text, flags=re.M)[1:]:
+    ports = []
+    for adapter in re.split(r"^ *CA '", text, flags=re.M)[1:]:
         name = adapter.partition("'")[0]
-        model = re.search(r"CA type: (\S+)", adapter)
-        ports = re.findall(r"Port (\d+):\s+State: (\w+)\s+Physical state: .*\s+Rate: (\S+)\s", adapter)
-        if (not ports or adapter.count("Port GUID") < len(ports)) and "ibpanic" not in adapter:
+        head, *numbered = re.split(r"Port (\d+):", adapter)
+        if not numbered:
             raise ValueError(f"adapter {name} is incomplete")
-        for port, state, rate in ports:
-            device = Device(f"{name}:{port}", "infiniband", "ibstat", model[1] if model else None)
+        for number, body in zip(numbered[::2], numbered[1::2], strict=True):
+            state, rate = _field(body, "State"), _field(body, "Rate")
+            if not state or not rate or "Port GUID" not in body:
+                raise ValueError(f"adapter {name} is incomplete")
+            device = Device(f"{name}:{number}", "infiniband", "ibstat", _field(head, "CA type") or None)
             device.put("link_up", state == "Active")
             device.put("link_rate_gbps", rate)
-            sample.devices.append(device)
-    sample.events = [device_lost(name, "ibstat cannot reach the adapter") for name in re.findall(r"IB device '(\w+)' failed", text)]
-    return sample
+            is_ethernet, is_disabled = _field(body, "Link layer") == "Ethernet", _field(body, "Physical state") == "Disabled"
+            ports.append(Port(device, is_ethernet, is_disabled, _field(head, "System image GUID"), _field(body, "SM lid")))
+    return Sample(classify(ports))
+
+
+def _field(text: str, label: str) -> str:
+    match = re.search(rf"{label}: *(\S+)", text)
+    return match[1] if match else ""

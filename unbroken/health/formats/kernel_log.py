@@ -1,66 +1,92 @@
-"""Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output."""
+"""Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output, and in the complaints of vendor tools."""
 
 from __future__ import annotations
 
 import re
 
+from unbroken.health.formats.log_rules import SOURCES
 from unbroken.health.formats.text import table_rows
-from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, Verdict, device_lost, fold, pci_address, to_number
-from unbroken.health.xids import DIAGNOSE, sxid_event, xid_event
+from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, fold, pci_address, to_number
+from unbroken.health.xids import sxid_event, xid_event
 
-SIGNATURE = (
-    r"^(<\d+>)?\[ *\d+\.\d+\]|^\d+,\d+,\d+,[-c+][,;]|^\[\w{3} \w{3} +\d+ [\d:]{8} \d{4}\]|^kern +:|^[\d-]{10}T[\d:]{8},\d{6}"
-    r"| kernel: |NVRM: |SXid \(|\] \[tid \d+\]"
+MAX_LINE_CHARS = 2048
+
+_ADDRESS = r"\b[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.\d"
+_BRACKETED_TIME = (
+    r"[-+ ]*\d+\.\d+(?: *<[ \d.]+>)?|<[ \d.]+>"  # seconds since boot, and the differences of dmesg -d and -H
+    r"|[^\W\d]+\.? ?\d+ \d\d:\d\d|\d+月 ?\d+ \d\d:\d\d"  # dmesg -H
+    r"|[^\W\d][^]]{3,20} \d\d:\d\d:\d\d \d{4}"  # dmesg -T, in any language
 )
-_STAMP = re.compile(r"(\d{4}-\d\d-\d\d[T ][\d:.,+Z-]+)|^(\w{3} +\d+ [\d:]{8})|\[ *([^]]+)\]")
+_LOG_LINE = re.compile(
+    rf"(?:^|[\s:>])\[(?:{_BRACKETED_TIME})\]|^\d+,\d+,\d+,[-c+][,;]|^kern +:|^[\d-]{{10}}T[\d:]{{8}},\d{{6}}[-+]"
+    rf"| kernel: |NVRM: |SXid \(|\] \[tid \d+\]|^(?:<\d+>)?[\w-]+ {_ADDRESS}: |^Linux version \d|\"(?:msg|MESSAGE)\" ?: "
+)
+_STAMP = re.compile(
+    rf"(\d{{4}}-\d\d-\d\d[T ][\d:.,+Z-]+)|^(\w{{3}} +\d+ [\d:]{{8}})|\[({_BRACKETED_TIME}|\w{{3}} \d+ \d{{4}} [\d:]{{8}})\]"
+)
 _KMSG = re.compile(r"\d+,\d+,(\d+),")
-_XID = re.compile(r"\b(S?Xid) \(([^)]{1,60})\): (\d{1,6})(,.*| .*)")
+_XID = re.compile(r"\b(S?Xid) \(([^)]{1,60})\): (\d{1,6})(,.*| .*|$)")
 _FABRIC_MANAGER = re.compile(r"NVSwitch ((?:non-)?fatal) error (\d{1,6})(.*)")
-_KEYWORDS = re.compile("Xid|NVRM|NVSwitch|EDAC|Error|amdgpu|nvme|error|Kill")
+_NPU = re.compile(r"\b(?:dev|device|phy)_?(?:id)?=(\d+)")
 
-OTHER_ERRORS: tuple[tuple[str, str, Verdict, str, str], ...] = (
-    (r"EDAC \w+: \d+ UE ", "edac", "failing", "uncorrected host memory error", "Drain the node and replace the DIMM."),
-    (r"EDAC \w+: \d+ CE ", "edac", "healthy", "corrected host memory error", DIAGNOSE),
-    (r"\[Hardware Error\]: .*Machine Check Exception", "mce", "suspect", "machine check exception", DIAGNOSE),
-    (r"PCIe Bus Error: severity=Uncorrect\w+ \(Fatal", "pcie", "failing", "fatal PCIe error", "Drain the node and reseat the device."),
-    (
-        r"amdgpu.* [1-9]\d* (new )?uncorrectable hardware error",
-        "amdgpu",
-        "failing",
-        "uncorrectable GPU error",
-        "Drain and reboot the node.",
-    ),
-    (r"amdgpu.*GPU reset begin", "amdgpu", "suspect", "the driver reset the GPU", DIAGNOSE),
-    (r"nvme.*controller is down|(I/O|medium) error, dev (nvme|sd)", "disk", "suspect", "disk I/O error", "Check the drive with smartctl."),
-    (r"ut of memory: Kill(ed)? process", "oom", "healthy", "a process ran out of host memory", "Reduce the job's memory use."),
-)
+_HARDWARE_ERROR = re.compile(r"(?i)\b(hardware|hw) (error|failure|fault)")
+_SEVERE = re.compile(r"(?i)\b(uncorrect(able|ed)|unrecoverable|(double|multi).bit|parity error|ecc error)")
+_FATAL = re.compile(r"(?i)(?<!non[- ])\bfatal\b(?! reporter)")
+_HARMLESS = re.compile(r"(?i)\b(0|no) (new )?(\w+ )?(uncorrect|hardware err)|errors?[:=] *0\b|error source|bluetooth")
+_KEYWORDS = re.compile("|".join(["Xid|NVSwitch|(?i:error|fa[iu]l|fatal|unco|unre|.bit)", *(source.marker.pattern for source in SOURCES)]))
 
 
-def parse(text: str) -> Sample:
-    """Parse a log into one event for each device and error."""
-    lines = text.splitlines()
-    if re.search(r"Xid( \([^)]{0,60}(\):? ?\d*)?)?$", lines[-1]):
-        raise ValueError("the last line ends inside an Xid message")
-    return Sample(events=fold(filter(None, map(parse_line, lines))))
+def is_log_line(line: str) -> bool:
+    """Return True if a line has a time stamp or prefix of the kernel, whatever it says."""
+    return _LOG_LINE.search(line[:MAX_LINE_CHARS]) is not None
 
 
-def parse_line(line: str) -> Event | None:
-    """Return the error that a log line reports, if any."""
-    line = line[:1024].strip()
-    event = _classify(line) if _KEYWORDS.search(line) else None
-    if event is not None:
+class LogParser:
+    """Classifies the lines of one log, in their order."""
+
+    def __init__(self) -> None:
+        self._named_gpu = "host"
+
+    def parse_line(self, line: str) -> Event | None:
+        """Return the error that a line reports, if any."""
+        line = line[:MAX_LINE_CHARS].strip()
+        event = self._classify(line) if _KEYWORDS.search(line) else None
+        if event is None:
+            return None
         event.message = line[:MAX_MESSAGE_CHARS]
         if (seconds := seconds_since_boot(line)) is not None:
             event.time = f"{seconds:.6f}"
         elif stamp := _STAMP.search(line):
-            event.time = stamp[1] or stamp[2] or stamp[3]
-    return event
+            event.time = (stamp[1] or stamp[2] or stamp[3]).strip()
+        return event
+
+    def _classify(self, line: str) -> Event | None:
+        if match := _XID.search(line):
+            device, code, detail = pci_address(match[2]) or match[2], int(match[3]), match[4]
+            if match[1] == "Xid":
+                return xid_event(device, code, detail)
+            is_continuation = detail.startswith((", Severity", ", Data"))
+            return None if is_continuation else sxid_event(device, code, detail)
+        if match := _FABRIC_MANAGER.search(line):
+            return sxid_event(pci_address(match[3]) or "nvswitch", int(match[2]), match[1])
+        device = _device(line)
+        # The driver spreads one message over three lines, and names the GPU in the first.
+        if "NVRM: The NVIDIA GPU" in line:
+            self._named_gpu = device
+        if "NVRM" in line and "fallen off the bus" in line:
+            return xid_event(self._named_gpu if device == "host" else device, 79)
+        return _known_error(line, device) or _unknown_error(line, device)
 
 
 def seconds_since_boot(line: str) -> float | None:
     """Return the time of a /dev/kmsg record."""
     match = _KMSG.match(line)
     return float(match[1]) / 1e6 if match else None
+
+
+def ends_inside_xid(text: str) -> bool:
+    """Return True if the text was cut before an Xid's code is certain."""
+    return re.search(r"(NVRM: |S)Xid( \([^)]{0,60}(\):? ?\d*)?)?$", text[-100:]) is not None
 
 
 def parse_xid_table(text: str) -> Sample:
@@ -77,22 +103,32 @@ def parse_xid_table(text: str) -> Sample:
     return Sample(events=fold(event for event in events if event.xid))
 
 
-def _classify(line: str) -> Event | None:
-    if match := _XID.search(line):
-        device, code, detail = pci_address(match[2]) or match[2], int(match[3]), match[4]
-        if match[1] == "Xid":
-            return xid_event(device, code, detail)
-        is_continuation = detail.startswith((", Severity", ", Data"))
-        return None if is_continuation else sxid_event(device, code, detail)
-    if match := _FABRIC_MANAGER.search(line):
-        return sxid_event(pci_address(match[3]) or "nvswitch", int(match[2]), match[1])
-    address = re.search(r"\b[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.\d", line.lower())
-    device = address[0] if address else "host"
-    if "NVRM" in line and "fallen off the bus" in line:
-        return xid_event(device, 79)
-    if "RmInitAdapter failed" in line:
-        return device_lost(device, "the driver cannot initialize the GPU")
-    for pattern, kind, severity, summary, remedy in OTHER_ERRORS:
-        if re.search(pattern, line):
-            return Event(kind, device, severity, summary, remedy)
+def _device(line: str) -> str:
+    # A PCIe port reports errors that it "received from" a device, so the last address is the one at fault.
+    if addresses := re.findall(_ADDRESS, line):
+        return pci_address(addresses[-1]) or "host"
+    if "[ascend]" in line and (npu := _NPU.search(line)):
+        return f"npu{npu[1]}"
+    return "host"
+
+
+def _known_error(line: str, device: str) -> Event | None:
+    rules = ((source.kind, rule) for source in SOURCES if source.marker.search(line) for rule in source.rules)
+    for kind, rule in rules:
+        if match := re.search(rule.pattern, line):
+            captured = match.groupdict()
+            event = Event(kind, captured.get("device") or device, rule.severity, rule.summary, rule.remedy)
+            if "errors" in captured:
+                event.corrected = int(captured["errors"][:15] or 1)
+            return event
     return None
+
+
+def _unknown_error(line: str, device: str) -> Event | None:
+    """Report a line that no rule knows if it speaks of a hardware error. Words such as "fatal" count only from a device's driver."""
+    is_from_driver = device != "host" or "NVRM: " in line
+    is_severe = _SEVERE.search(line) or (is_from_driver and _FATAL.search(line))
+    is_reported = _HARDWARE_ERROR.search(line) or (is_severe and is_log_line(line))
+    if not is_reported or _HARMLESS.search(line):
+        return None
+    return Event("unknown", device, "suspect", "unrecognized hardware error", "Look the message up in the vendor's documentation.")

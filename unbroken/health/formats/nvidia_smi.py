@@ -13,8 +13,12 @@ from unbroken.health.formats.text import table_rows
 from unbroken.health.records import Device, Event, Sample, device_lost, pci_address
 
 SOURCE = "nvidia-smi"
+GPU_LINE = r"^ *GPU [0-9A-Fa-f]+:[0-9A-Fa-f:.]+ *$"
+SECTION_LINE = r"^\s*(Fabric|ECC Errors|Remapped Rows|Retired Pages|Clocks (Event|Throttle) Reasons) *$"
+"""The headings with which an excerpt of `nvidia-smi -q` may begin."""
 _POWER = "(gpu_)?power_readings"
 _REASON = r"clocks_(event|throttle)_reasons/(hw_slowdown/|clocks_\w+_reason_)?"
+_UNCORRECTED_PART = r"ecc/errors/uncorrected/volatile/\w+"  # for a query without the total
 
 FIELDS = {
     "temp_c": ["temperature/gpu(_temp|_current_temp)?"],
@@ -53,14 +57,34 @@ FIELDS = {
     "remap_failed": ["remapped_rows(/(remapped_row_)?failure|/remapping_failure_occurred)?"],
     "retired_pages": [r"retired_pages/(\w+/(retired_)?count|(single|double)_bit_ecc)"],
     "retirement_pending": [r"retired_pages/pending\w*"],
-    "reset_required": ["(gpu_)?reset_status/reset_required"],
+    "memory_unrepairable": ["(ecc.*/)?unrepairable_memory"],
+    "banks_without_spare_rows": [r"remapped_rows/\w*histogram/\w*none"],
 }
 """Path patterns for each indicator, in order of preference."""
 SUMMED = ("ecc_corrected", "ecc_uncorrected", "ecc_uncorrected_lifetime", "retired_pages")
 
+_NOT_APPLICABLE = re.compile(r"(?i)\[?(n/a|not supported|unknown error|err!|gpu (is|req)|insufficient perm|requested func|function not|$)")
+STATES = {
+    "reset_required": {
+        "gpu_recovery_action": "none",
+        "(gpu_)?reset_status/(reset_required|drain_and_reset_recommended)": "no",
+    },
+    "repair_pending": {"(ecc.*/)?(channel|tpc)_repair_pending": "no"},
+    "inforom_corrupted": {"inforom/checksum_validation": "valid"},
+    "fabric_pending": {"fabric/state": "completed"},
+    "fabric_failed": {"fabric/status": "(nvml_)?success", "fabric/health/summary": "healthy|limited.*"},
+    "fabric_degraded": {
+        "fabric/health/summary": "(un)?healthy",
+        "fabric/health/bandwidth": "full|false",
+        "fabric/health/(route_recovery_in_progress|route_unhealthy|access_timeout_recovery)": "false|no",
+        "fabric/health/incorrect_configuration": "none|false|no",
+    },
+}
+"""For each flag, the paths that decide it and their good values. Any other value is a fault, because drivers keep adding them."""
+
 
 def parse_xml(text: str) -> Sample:
-    """Parse `nvidia-smi -q -x`. Of several reports in one file, the last counts."""
+    """Parse `nvidia-smi -q -x`. Of several reports, the last counts."""
     # Starting at the root element leaves out the DTD, so no entity can be defined.
     body, end, _ = text[text.rfind("<nvidia_smi_log") :].partition("</nvidia_smi_log>")
     if not end:
@@ -70,16 +94,21 @@ def parse_xml(text: str) -> Sample:
     except ElementTree.ParseError as error:
         raise ValueError(str(error)) from None
     header = {child.tag: child.text or "" for child in root}
-    return _sample([header | {"pci/bus_id": gpu.get("id", "")} | dict(_leaves(gpu)) for gpu in root.findall("gpu")], text)
+    return _sample([header | {"pci/bus_id": gpu.get("id", "")} | dict(_leaves(gpu)) for gpu in root.findall("gpu")])
 
 
 def parse_text(text: str) -> Sample:
-    """Parse `nvidia-smi -q`. Of several reports in one file, the last counts."""
+    """Parse `nvidia-smi -q`, or sections of it."""
     header: dict[str, str] = {}
     gpus: list[dict[str, str]] = []
     parents: list[tuple[int, str]] = []
-    for line in filter(str.strip, text.rpartition("=NVSMI LOG=")[2].expandtabs(4).splitlines()):
-        if re.fullmatch(r"GPU [0-9A-Fa-f:.]+", line.strip()):
+    is_excerpt = not re.search(GPU_LINE, text, re.M)
+    for line in filter(str.strip, text.expandtabs(4).splitlines()):
+        if is_excerpt and re.match(SECTION_LINE, line):  # as grep leaves it: a heading that repeats belongs to the next GPU
+            parents = []
+            if not gpus or _path(line) in gpus[-1]:
+                gpus.append({})
+        elif re.match(GPU_LINE, line):
             gpus.append(header | {"pci/bus_id": line})
             parents = []
             continue
@@ -90,29 +119,42 @@ def parse_text(text: str) -> Sample:
     is_full_report = gpus and "product_brand" in gpus[0]  # as opposed to sections chosen with -d
     if is_full_report and not gpus[-1].keys() & {"processes", "compute_processes"}:
         raise ValueError("the last GPU ends before its Processes section")
-    return _sample(gpus, text)
+    return _sample(gpus)
 
 
 def parse_csv(text: str) -> Sample:
     """Parse `nvidia-smi --query-gpu=... --format=csv`. Of several rows for one GPU, the last counts."""
     rows = [{_path(column): re.sub(r"^(\d+),(\d\d?)\b", r"\1.\2", cell) for column, cell in row.items()} for row in table_rows(text)]
     for row in rows:  # guard against what a spreadsheet adds
+        if "index" in row:
+            row["index"] = row["index"].removesuffix(".0")
         if not row.get("index", "0").isdecimal():
             raise ValueError(f"{row['index']!r} is not a GPU index")
         if grouped := [cell for cell in row.values() if re.fullmatch(r"\d{1,3}[.,\s]\d{3}", cell)]:
             raise ValueError(f"{grouped[0]!r} has a thousands separator")
     latest = {row.get("index") or row.get("pci/bus_id") or row.get("uuid") or number: row for number, row in enumerate(rows)}
-    return _sample(list(latest.values()), text)
+    return _sample(list(latest.values()))
 
 
 def parse_nvlink(text: str) -> Sample:
     """Parse `nvidia-smi nvlink -s`."""
     sample = Sample()
-    for index, name, uuid, links in re.findall(r"^GPU (\d+): (.*) \(UUID: (\S+)\) *((?:\s+Link .*)*)", text, re.M):
-        if links.count("Link") != links.count("GB/s") + links.count("inactive"):
+    for index, name, uuid, body in re.findall(r"^GPU (\d+): (.*) \(UUID: (\S+)\)(.*(?:\n(?!GPU ).*)*)", text, re.M):
+        links = re.findall(r"^\s*Link \d+:(.*)", body, re.M)
+        if not all("GB/s" in link or "inactive" in link for link in links):
             raise ValueError(f"a link of GPU {index} has no speed")
-        sample.devices.append(Device(f"gpu{index}", "gpu", SOURCE, name, uuid, values={"nvlinks_up": links.count("GB/s")}))
+        device = Device(f"gpu{index}", "gpu", SOURCE, name, uuid)
+        if links or "all links are inactive" in body.lower():
+            device.put("nvlinks_up", sum("GB/s" in link for link in links))
+        else:  # `nvidia-smi -L` lists GPUs in the same way
+            device.put("nvlinks_up", "no links")
+        sample.devices.append(device)
     return sample
+
+
+def query_failed(device: str, reading: str) -> Event:
+    """Describe a reading that the driver should have and could not get."""
+    return Event("query", device, "suspect", f"the driver returned an error for {reading}", "Check the kernel log for Xids.")
 
 
 def _path(label: str) -> str:
@@ -127,7 +169,7 @@ def _leaves(element: ElementTree.Element, prefix: str = "") -> Iterator[tuple[st
             yield prefix + child.tag, (child.text or "").strip()
 
 
-def _sample(gpus: list[dict[str, str]], text: str) -> Sample:
+def _sample(gpus: list[dict[str, str]]) -> Sample:
     sample = Sample()
     for index, fields in enumerate(gpus):
         device = _device(index, fields)
@@ -135,10 +177,7 @@ def _sample(gpus: list[dict[str, str]], text: str) -> Sample:
         if any("GPU is lost" in value for value in fields.values()):
             sample.events.append(device_lost(device.id, "the driver reports the GPU as lost"))
         elif failed := [path for path, value in fields.items() if "Unknown Error" in value or "ERR!" in value]:
-            summary = f"the driver returned an error for {failed[0]}"
-            sample.events.append(Event("query", device.id, "suspect", summary, "Check the kernel log for Xids."))
-    for line in re.findall(r"^Unable to determine the device handle for (?:GPU|gpu)(.*)", text, re.M):
-        sample.events.append(device_lost(pci_address(line) or "gpu", "the driver cannot reach the GPU"))
+            sample.events.append(query_failed(device.id, failed[0]))
     attached = gpus[0].get("attached_gpus", "") if gpus else ""
     if attached.isdecimal() and int(attached) > len(gpus):  # not a fault: `nvidia-smi -i` selects GPUs
         sample.unavailable["other GPUs"] = f"the report covers {len(gpus)} of {attached} attached GPUs"
@@ -156,9 +195,10 @@ def _device(index: int, fields: dict[str, str]) -> Device:
         pci=pci_address(fields.get("pci/bus_id", "")),
         driver=(fields.get("kmd_version") or fields.get("driver_version", "")).partition(" ")[0] or None,
     )
-    action = fields.get("gpu_recovery_action", "")
-    if re.search("Reset|Reboot|Drain", action) or any("GPU requires reset" in value for value in fields.values()):
+    if any("GPU requires reset" in value for value in fields.values()):
         device.put("reset_required", True)
+    for indicator, good_values in STATES.items():
+        _put_state(device, indicator, good_values, fields)
     for indicator, patterns in FIELDS.items():
         found = [value for pattern in map(re.compile, patterns) for path, value in fields.items() if value and pattern.fullmatch(path)]
         if indicator in SUMMED:
@@ -166,9 +206,17 @@ def _device(index: int, fields: dict[str, str]) -> Device:
         else:
             for value in found:
                 device.put(indicator, value)
-    if action == "None":
-        device.put("reset_required", False)
+    device.put_sum("ecc_uncorrected", [value for path, value in fields.items() if re.fullmatch(_UNCORRECTED_PART, path)])
     mask = fields.get("clocks_event_reasons/active") or fields.get("clocks_throttle_reasons/active", "")
     if mask.startswith("0x"):
         device.put_throttle_mask(int(mask, 16))
     return device
+
+
+def _put_state(device: Device, indicator: str, good_values: dict[str, str], fields: dict[str, str]) -> None:
+    found = [(value, good) for pattern, good in good_values.items() for path, value in fields.items() if re.fullmatch(pattern, path)]
+    faults = [not re.fullmatch(good, value, re.I) for value, good in found if not _NOT_APPLICABLE.match(value)]
+    if faults:
+        device.put(indicator, any(faults))
+    elif found:
+        device.put(indicator, found[0][0])

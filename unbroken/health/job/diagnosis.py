@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from unbroken.health.job.reports import NodeReport
 from unbroken.health.network.links import Link
-from unbroken.health.predictor import CABLE
 from unbroken.health.records import Finding
+from unbroken.health.remedies import CABLE
 
 MIN_DELAY_S = 0.02
 MIN_DELAY_SHARE = 0.25

@@ -47,6 +47,7 @@ class NodeReport(Struct, frozen=True):
     links: list[Link] = []
     contact: Contact | None = None
     readings: Readings = {}
+    unchecked: list[str] = []
 
 
 class Baseline(Struct, frozen=True):
@@ -69,6 +70,7 @@ class JobHealth(Struct, frozen=True):
         silent_names: The names of the `silent` nodes that have reported before, and are not known to be lost.
         readings: The newest readings of each node that has accelerators.
         telemetry: The directory with the nodes' telemetry, as node 0 sees it.
+        unchecked: The parts that monitors cannot see, such as "kernel log", each with its number of nodes.
     """
 
     checked_s: float
@@ -82,6 +84,7 @@ class JobHealth(Struct, frozen=True):
     silent_names: dict[int, str] = {}
     readings: dict[str, Readings] = {}
     telemetry: str = ""
+    unchecked: dict[str, int] = {}
 
     def silent_name(self, index: int) -> str:
         """Return the name of a silent node, or else its position."""
