@@ -37,7 +37,7 @@ from accelerate import skip_first_batches  # noqa: E402  (not before its version
 
 __all__ = ["AcceleratedRun", "follow"]
 
-_UNSUPPORTED = {"DEEPSPEED", "MEGATRON_LM", "XLA"}
+_UNSUPPORTED = {"MEGATRON_LM", "XLA"}
 
 
 def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) -> AcceleratedRun:
@@ -54,7 +54,7 @@ def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) ->
 
     Raises:
         NoCheckpoint: A checkpoint is required, and none is usable.
-        Refused: The accelerator uses DeepSpeed, Megatron-LM or XLA, the folder is in use, or its state does not fit the objects.
+        Refused: The accelerator uses Megatron-LM or XLA, the folder is in use, or its state does not fit the objects.
     """
     return AcceleratedRun(directory, accelerator, **given)
 
@@ -101,7 +101,7 @@ class AcceleratedRun(Controls):
         **options: Unpack[Options],
     ) -> None:
         if (kind := accelerator.distributed_type.value) in _UNSUPPORTED:
-            raise Refused(f"distributed_type {kind} is not supported: use DDP or FSDP, or see docs/engines.md")
+            raise Refused(f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see docs/engines.md")
         wrapped = keyed_parts(model, "model")
         self._accelerator = accelerator
         self._loader = loader

@@ -3,7 +3,8 @@
     save_checkpoint(engine, "checkpoints", client_state={"epoch": 3})     # replaces engine.save_checkpoint(...)
     path, client_state = load_checkpoint(engine, "checkpoints")           # replaces engine.load_checkpoint(...)
 
-DeepSpeed still builds and loads its state dicts. A checkpoint engine passes them to the DCP integration.
+DeepSpeed still builds and loads its state dicts. A checkpoint engine passes them to the DCP integration. For automatic snapshots, the data
+position and a certificate, pass the engine to `unbroken.follow` instead.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
 from unbroken.integrations.dcp_location import Url
 from unbroken.integrations.deepspeed_reshard import Recut
 from unbroken.integrations.versions import require
+from unbroken.state.deepspeed import cpu_adam
 
-VERSIONS = (0, 20), (0, 21)
+VERSIONS = (0, 16, 9), (0, 21)
 """Supported versions: inclusive lower and exclusive upper bound."""
 
 require("deepspeed", *VERSIONS, extra="deepspeed")
@@ -126,12 +128,14 @@ def load_checkpoint(
     share, states = loaded
     if not options.get("load_module_only"):
         _check_parameter_order(engine, states)
+    initial_betas = cpu_adam.betas_of(engine.optimizer)
     with _seam(engine, _Files(states)) as folder:
         place = Path(folder, "checkpoint")  # the stored tag is never used as a path
         place.mkdir()
         for name in share.looked_for:  # DeepSpeed checks that the files exist before it loads any
             (place / name).touch()
         _, found = engine.load_checkpoint(folder, place.name, **options)
+    cpu_adam.replay_bias_correction(engine.optimizer, initial_betas)
     return os.path.join(os.fspath(load_dir), states[share.tag]), {**found, **_live(states[share.client])}
 
 
@@ -249,7 +253,8 @@ def _experts(engine: Any) -> Collection[str]:
     if not engine.has_moe_layers:
         return ()
     asked = _Asked({})
-    engine.load_moe_state_dict("", "", {}, False, engine.module, checkpoint_engine=asked, checkpoint_mp_rank=engine.checkpoint_mp_rank)
+    rank = {"checkpoint_mp_rank": engine.checkpoint_mp_rank} if hasattr(engine, "checkpoint_mp_rank") else {"mpu": engine.mpu}
+    engine.load_moe_state_dict("", "", {}, False, engine.module, checkpoint_engine=asked, **rank)
     if not engine.zero_optimization():
         asked.load(engine._get_optimizer_ckpt_name("", "", groups._get_expert_parallel_rank(groups._get_max_expert_size_name())))
     return asked.states

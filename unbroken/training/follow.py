@@ -44,7 +44,7 @@ def follow(
     directory: str | os.PathLike[str],
     *,
     model: Any,
-    optimizer: Any,
+    optimizer: Any = None,
     loader: Any = None,
     scheduler: Any = None,
     scaler: Any = None,
@@ -59,8 +59,8 @@ def follow(
     Args:
         directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
         model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP wrapper if there is one. For a pipeline,
-            pass this rank's `PipelineStage`, or a list of them.
-        optimizer: An optimizer, or a list or dict of them.
+            pass this rank's `PipelineStage`, or a list of them. With DeepSpeed, pass the engine.
+        optimizer: An optimizer, or a list or dict of them. A DeepSpeed engine brings its own, and its scheduler.
         loader: The training DataLoader, for `epochs` and `batches`. Omit it for `steps`.
         scheduler: A scheduler, or a list or dict of them. Your loop keeps stepping it.
         scaler: A GradScaler.
@@ -127,7 +127,7 @@ class FollowedRun(Controls):
                 self._loader.close()
             raise
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
-        if world_size > 1 and dist.get_rank() == 0 and not (loop.is_sharded or ddp_wrappers(parts.models)):
+        if world_size > 1 and dist.get_rank() == 0 and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
             logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
         self._resumes_mid_epoch = bool(self._position.done)
         if loop.is_resumed and self._loader is not None:

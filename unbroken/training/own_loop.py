@@ -34,6 +34,7 @@ from unbroken.core.errors import GaveUp, Refused, SaveWarning, StepLost
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.state import sharded
+from unbroken.state.deepspeed.adopt import adopt_engines
 from unbroken.state.finite import first_poison
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
@@ -90,6 +91,7 @@ class OwnLoop:
         use_exit_codes()
         directory = absolute(directory)
         self._config = _config_of(lose_at_most, resume, options, goes_on=goes_on)
+        adopt_engines(parts, wrapped)
         device = device_of(parts.models)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False

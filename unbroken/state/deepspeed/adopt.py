@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from unbroken.state import names
-from unbroken.state.deepspeed.engine import Engine, is_engine
+from unbroken.state.deepspeed.engine import EXTRAS_KEY, Engine, is_engine
 from unbroken.state.training_state import Parts
 
 _MAX_WRAPPERS = 4
@@ -29,7 +29,7 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
             continue
         engine = Engine(live[id(names.unwrap(module))])
         parts.models[model_key] = module
-        label = f"deepspeed {model_key}".strip()
+        label = f"{EXTRAS_KEY} {model_key}".strip()
         parts.extras[label] = engine
         if engine.optimizer is None:
             continue

@@ -11,8 +11,11 @@ from torch.optim import Optimizer
 
 from unbroken.core.boxes import Box
 from unbroken.core.errors import Refused
-from unbroken.state.deepspeed import parameters
+from unbroken.state.deepspeed import cpu_adam, parameters
 from unbroken.state.deepspeed.partitions import LAYOUTS, Partition
+
+EXTRAS_KEY = "deepspeed"
+"""The name of an engine under /extras. With several models, a space and the key of its model follow."""
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -51,7 +54,7 @@ class Engine:
             self.optimizer = self._wrapper
         segments = (segment for partition in self.partitions for segment in partition.segments)
         self.templates = {id(segment.parameter): torch.empty(segment.box.shape, device="meta") for segment in segments}
-        self._initial_betas = [group.get("betas") for group in self.optimizer.param_groups] if self.optimizer else []
+        self._initial_betas = cpu_adam.betas_of(self._wrapper)
 
     @property
     def steps(self) -> int:
@@ -102,7 +105,7 @@ class Engine:
         self.drop_gathered()
         if self.optimizer is not None:
             self._link_moments(self.optimizer)
-            self._replay_bias_correction(self.optimizer)
+            cpu_adam.replay_bias_correction(self._wrapper, self._initial_betas)
             self._set_last_lr(self.optimizer)
 
     def drop_gathered(self) -> None:
@@ -126,22 +129,6 @@ class Engine:
             self._wrapper._hp_optimizer_states_linked = False
             if any(optimizer.state.values()):
                 self._wrapper._lazy_init_hp_params_optimizer_state()
-
-    def _replay_bias_correction(self, optimizer: Any) -> None:
-        """Repeat DeepSpeedCPUAdam's calls on a dummy element, at about 10 us each.
-
-        Its kernel keeps beta**step as a running float32 product. After a jump it calls pow(), which rounds differently.
-        """
-        if not hasattr(optimizer, "ds_opt_adam"):
-            return
-        stepped = [partition for partition in self.partitions if optimizer.state.get(partition.master)]
-        last = max((int(optimizer.state[partition.master]["step"]) for partition in stepped), default=0)
-        # A scheduler that changes the betas makes the kernel call pow() at every step. With the initial ones here, it still does.
-        betas = [self._initial_betas[partition.group] for partition in stepped]
-        dummies = [torch.zeros(1, dtype=torch.float32, device="cpu") for _ in range(4)]
-        for step in range(last + 1):  # step 0 resets the product
-            for beta1, beta2 in betas:
-                optimizer.ds_opt_adam.adam_update(optimizer.opt_id, step, 0.0, beta1, beta2, 1.0, 0.0, False, *dummies)
 
     def _set_last_lr(self, optimizer: Optimizer) -> None:
         """DeepSpeed's schedulers do not save what `get_last_lr` returns."""

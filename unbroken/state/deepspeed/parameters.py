@@ -30,6 +30,11 @@ def full_shape(parameter: Any) -> torch.Size:
     return torch.Size(parameter.ds_shape if is_partitioned(parameter) else parameter.shape)
 
 
+def full_form(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor to compare shapes and dtypes with: a meta tensor for a partitioned parameter, and otherwise the tensor itself."""
+    return torch.empty(full_shape(tensor), dtype=tensor.dtype, device="meta") if is_partitioned(tensor) else tensor
+
+
 def box_of(parameter: Any) -> Box:
     """Return the elements of the flattened parameter that this rank holds."""
     share = parameter.ds_tensor.ds_numel
