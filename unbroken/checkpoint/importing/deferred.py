@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,6 +33,18 @@ class DeferredTensor(torch.Tensor):
         """Return a box, by default the full tensor, as a plain tensor."""
         box = box or whole(self.shape)
         return self._read(box) if box.volume else torch.empty(box.shape, dtype=self.dtype, device="cpu")
+
+    def view(self, shape: Sequence[int]) -> torch.Tensor:  # type: ignore[override]
+        """Give a flattened tensor its shape, without reading it. Reading a box then reads that box's rows."""
+        if self.dim() != 1 or not shape:
+            return self.read().view(tuple(shape))
+        row = math.prod(shape[1:])
+
+        def read(box: Box) -> torch.Tensor:
+            rows = Box((box.offsets[0], *whole(shape).offsets[1:]), (box.shape[0], *shape[1:]))
+            return self.read(Box((box.offsets[0] * row,), (rows.volume,))).view(rows.shape)[box.slices(rows)]
+
+        return DeferredTensor(shape, self.dtype, read)
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         if not (isinstance(index, tuple) and len(index) == self.dim() and all(isinstance(s, slice) and s.step is None for s in index)):

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.checkpoint.importing import into_deepspeed
 from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import printable, short_name
 from unbroken.checkpoint.importing.foreign import Foreign, open_source
@@ -164,7 +166,8 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
         plan.wrong.append("model: the source holds no weights that are known as such (a dict of names and tensors)")
         return
     live = Live.of(stack)
-    found = pair(live, parts.model, cast=spec.cast)
+    engines = stack.parts.engines.values()
+    found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
     if spec.strict or not found.pairs:
         plan.missing += found.missing
         plan.unexpected += found.unexpected
@@ -188,7 +191,10 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
                     tensor.materialize(parts.model[source].shape)
                 sharded.local(tensor).copy_(sharded.part_of(parts.model[source], tensor))
 
-    plan.acts += [put, stack.mark_imported]
+    def put_into_engines() -> None:
+        into_deepspeed.put_weights(engines, [(live.tensors[name], parts.model[source]) for name, source in use.items()])
+
+    plan.acts += [put_into_engines if engines else put, stack.mark_imported]
 
 
 def _optimizers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
@@ -205,15 +211,18 @@ def _optimizers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan
     for key, optimizer in live.items():
         label, notes = f"optimizer {key}".strip(), plan.report["notes"]
         saved, listed = parts.optimizers[key], parts.names.get(key, [])
+        fit, put = partial(fitted, optimizer), partial(_put_optimizer, optimizer)
+        if (engine := stack.parts.engines.get(key)) is not None and engine.partitions:
+            fit, put = partial(into_deepspeed.fitted_to_engine, engine), partial(into_deepspeed.put_optimizer, engine)
         try:
-            state = fitted(optimizer, stack.names, saved, listed, notes)
+            state = fit(stack.names, saved, listed, notes)
         except Unfit as error:
             plan.wrong += [f"{label}: {line}" for line in error.lines]
             continue
         if not _has_names(saved, listed):
             notes.append(f"{label}: matched by the order of its parameters, since the source has no names; shapes agree")
         plan.report["taken"].append(f"{label} state ({len(state['state'])} of {sum(len(g['params']) for g in state['param_groups'])})")
-        plan.acts.append(lambda optimizer=optimizer, state=state: _put_optimizer(optimizer, state))  # type: ignore[misc]
+        plan.acts.append(partial(put, state))
 
 
 def _put_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
@@ -283,8 +292,9 @@ def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
     if not isinstance(saved, dict):
         plan.lacks("extras")
         return
+    saved, live = into_deepspeed.common_extras(saved, stack.parts.extras)
     pieces = _own_pieces(stack, saved)
-    found = differences(pieces, stack.parts.extras, pointer="/extras")
+    found = differences(pieces, live, pointer="/extras")
     plan.missing += [f"extras.{name}" for name in found.missing]
     plan.wrong += [f"extras.{name}: in the source, not here" for name in found.unexpected]
     plan.wrong += [f"extras.{text}" for text in found.mismatched]
@@ -292,7 +302,7 @@ def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
     plan.report["taken"].append(f"extras ({', '.join(map(str, saved))})")
 
     def put() -> None:
-        load_into(pieces, stack.parts.extras, pointer="/extras")
+        load_into(pieces, live, pointer="/extras")
 
     plan.acts.append(put)
 

@@ -11,6 +11,7 @@ import torch
 from unbroken.checkpoint.importing.deferred import refusal
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.state import names, sharded, tensors
+from unbroken.state.deepspeed.parameters import full_form
 from unbroken.state.training_state import TrainingState
 
 WRAPPERS = ("module.", "_orig_mod.", "model.")
@@ -82,7 +83,7 @@ def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pair
                 best = found
     assert best is not None
     for name, source in best.pairs.items():
-        best.mismatched += _misfit(name, live.tensors[name], foreign[source], cast=cast)
+        best.mismatched += _misfit(name, full_form(live.tensors[name]), foreign[source], cast=cast)
     best.mismatched += _drifted(live, best, foreign)
     return best
 

@@ -1,0 +1,105 @@
+"""The arithmetic and the refusals of the DeepSpeed adapter. Real engines run in tests/e2e/engines."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from unbroken.checkpoint.importing.deferred import DeferredTensor
+from unbroken.checkpoint.importing.into_deepspeed import _elements
+from unbroken.core.boxes import Box, misfit, whole
+from unbroken.core.errors import Refused
+from unbroken.state.deepspeed import parameters, partitions
+from unbroken.state.deepspeed.adopt import adopt_engines
+from unbroken.state.training_state import Parts
+
+
+class DeepSpeedEngine(nn.Module):
+    """What the adapter reads of an engine without ZeRO."""
+
+    def __init__(self, **changed):
+        super().__init__()
+        self.module = nn.Linear(2, 2)
+        self.optimizer = torch.optim.SGD(self.module.parameters(), lr=0.1)
+        self.lr_scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2)
+        self.pipeline_parallelism, self.mp_world_size = False, 1
+        self.zero_offload_optimizer = self.zero_offload_param = lambda: None
+        self.zero_optimization_stage = lambda: 0
+        vars(self).update(changed)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_segments_of_all_ranks_tile_each_parameter_and_find_its_values(seed):
+    chance = random.Random(seed)
+    members = [nn.Parameter(torch.rand(chance.randint(1, 12))) for _ in range(chance.randint(1, 6))]
+    num_ranks, values = chance.randint(1, 7), torch.cat([one.detach() for one in members])
+    share = math.ceil(len(values) / num_ranks)
+    flat = torch.cat([values, torch.zeros(share * num_ranks - len(values))])
+    ranks = [partitions._cut(members, partitions._packed(members), rank * share, share) for rank in range(num_ranks)]
+    for number, member in enumerate(members):
+        assert not misfit(whole(member.shape), [segments[number].box for segments in ranks])
+        assert torch.equal(torch.cat([segments[number].of(part) for segments, part in zip(ranks, flat.split(share), strict=True)]), member)
+
+
+def test_a_shard_of_zero_3_is_a_view_without_padding_that_follows_an_offload(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda _: 2)
+    parameter, partition = nn.Parameter(torch.empty(0)), torch.tensor([7.0, 0.0, 0.0])
+    partition.ds_numel = 3
+    vars(parameter).update(ds_tensor=partition, ds_numel=7, ds_process_group=None)
+    shard = parameters.shard_of(parameter)
+    assert parameters.box_of(parameter) == Box((6,), (1,))
+    assert shard is parameters.shard_of(parameter) and parameters.parameter_of(shard) is parameter
+    partition.data = torch.tensor([8.0, 0.0, 0.0])
+    assert parameters.shard_of(parameter).tolist() == [8.0]
+
+
+@pytest.mark.parametrize("shape", [(), (12,), (4, 3), (2, 3, 2)])
+def test_a_range_of_a_flattened_source_reads_only_its_rows(shape):
+    values, reads = torch.arange(math.prod(shape)).float(), []
+
+    def read(box):
+        reads.append(box.volume)
+        return values[box.slices(whole(values.shape))]
+
+    shaped = DeferredTensor(values.shape, values.dtype, read).view(shape)
+    for start in range(len(values)):
+        for end in range(start, len(values) + 1):
+            reads.clear()
+            assert torch.equal(_elements(shaped, Box((start,), (end - start,))), values[start:end])
+            assert sum(reads) < end - start + 2 * math.prod(shape[1:])
+
+
+def test_an_engine_brings_its_optimizer_and_scheduler_once():
+    engine = DeepSpeedEngine()
+    alone = Parts({"": engine}, {})
+    adopt_engines(alone)
+    assert (alone.models, alone.optimizers, alone.schedulers) == ({"": engine.module}, {"": engine.optimizer}, {"": engine.lr_scheduler})
+
+    scheduler = SimpleNamespace(scheduler=engine.lr_scheduler)
+    wrapped = Parts({"": engine.module}, {"main": SimpleNamespace(optimizer=engine.optimizer)}, {"": scheduler})
+    adopt_engines(wrapped, [engine])
+    assert (wrapped.optimizers, wrapped.schedulers, list(wrapped.extras)) == ({"main": engine.optimizer}, {"": scheduler}, ["deepspeed"])
+
+
+def test_another_optimizer_than_the_engines_is_an_error():
+    engine = DeepSpeedEngine()
+    with pytest.raises(ValueError, match="leave it out"):
+        adopt_engines(Parts({"": engine}, {"": torch.optim.SGD(engine.parameters(), lr=0.1)}))
+
+
+@pytest.mark.parametrize(
+    ("changed", "named"),
+    [
+        ({"zero_offload_param": lambda: SimpleNamespace(device="nvme")}, "NVMe offload"),
+        ({"pipeline_parallelism": True}, "pipeline parallelism"),
+        ({"mp_world_size": 2}, "tensor parallelism"),
+        ({"optimizer": type("ZenFlowZeroOptimizer", (), {})()}, "ZenFlowZeroOptimizer"),
+        ({"optimizer": type("DeepSpeedZeroOptimizer", (), {})()}, "another layout"),
+    ],
+)
+def test_state_that_cannot_be_described_is_refused_by_name(changed, named):
+    with pytest.raises(Refused, match=named):
+        adopt_engines(Parts({"": DeepSpeedEngine(**changed)}, {}))
