@@ -15,6 +15,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money, duration, to_money
 
 if TYPE_CHECKING:
+    from unbroken.planner.scenario import Scenario
     from unbroken.planner.strategies import Plan
 
 
@@ -49,18 +50,32 @@ def command(
             scenario = planning.scenario_of(given, run, preset)
             plan = make_plan(scenario, planning.parsed("--price", price, to_money))
         if as_json:
-            print_json(asdict(plan) | {"inputs": scenario.inputs(), "formulas": FORMULAS})
+            print_json(asdict(plan) | {"preset": preset.lower(), "inputs": scenario.inputs(), "formulas": FORMULAS})
             return
-        _print_plan(plan)
+        _print_inputs(plan, scenario, preset)
+        _print_table(plan)
+        _print_advice(plan, scenario)
         if explain:
             planning.print_inputs(scenario)
             console().print("", *FORMULAS, sep="\n")
 
 
-def _print_plan(plan: Plan) -> None:
-    out, strategies = console(), plan.strategies
+def _print_inputs(plan: Plan, scenario: Scenario, preset: str) -> None:
+    from unbroken.planner.sanity import describe_model
+
+    out = console()
+    size_of_job = f"{_counted(plan.gpus, 'GPU')} on {_counted(plan.nodes, 'node')}"
+    out.print(f"Forecast for {describe_model(scenario)}, {size_of_job}, {_counted(plan.days, 'day')} at {plan.price} per GPU-hour")
+    source = scenario.sources.get("failure_rate", f"preset {preset.lower()}")
+    crashes = f" and {scenario.crashes_per_day:.3g} crashes a day" if scenario.crashes_per_day else ""
     failures = "no failures" if plan.mtbf_s is None else f"one failure per {duration(plan.mtbf_s)}"
-    out.print(f"Forecast for {plan.gpus:,} GPUs over {plan.days:g} days at {plan.price} per GPU-hour, with {failures}")
+    out.print(f"{scenario.failure_rate:g} faults per 1,000 node-days ({source}){crashes}: {failures}")
+    for warning in plan.warnings:
+        out.print(styled("Warning:", "bold yellow", f" {warning}"))
+
+
+def _print_table(plan: Plan) -> None:
+    strategies, currency = plan.strategies, plan.price.currency
     planning.print_rows(
         [
             ["", *(one.name for one in strategies)],
@@ -70,19 +85,49 @@ def _print_plan(plan: Plan) -> None:
             ["work at risk", *(duration(one.work_at_risk_s) for one in strategies)],
             ["RAM per node", *(size(one.memory_bytes_per_node) for one in strategies)],
             ["storage", *(size(one.storage_bytes) for one in strategies)],
-            [f"cost {plan.price.currency}", *(str(Money(one.cost)) for one in strategies)],
+            ["spare nodes", *(f"{one.spares:,}" for one in strategies)],
+            ["waiting for repairs", *(f"{one.waiting:.2%}" for one in strategies)],
+            [f"lost time {currency}", *(str(Money(one.lost_time_cost)) for one in strategies)],
+            [f"spares {currency}", *(str(Money(one.spares_cost)) for one in strategies)],
+            [f"storage {currency}", *(str(Money(one.storage_cost)) for one in strategies)],
+            [f"cost {currency}", *(str(Money(one.cost)) for one in strategies)],
         ]
     )
-    out.print("", *(f"{one.name}: {one.description}" for one in strategies), sep="\n")
-    out.print("Cost is that of lost time, spares and storage. async and shadow need unbroken.Run.\n")
-    spares = f", with {plan.spares:,} spare node{'s' * (plan.spares != 1)} kept free in the cluster" if plan.spares else ""
-    out.print(styled(f"Recommended: {plan.recommended}", "bold green", f"{spares}\n  {plan.command}"))
+    console().print("", *(f"{one.name}: {one.description}" for one in strategies), "", sep="\n")
+
+
+def _print_advice(plan: Plan, scenario: Scenario) -> None:
+    out = console()
+    (best,) = [one for one in plan.strategies if one.name == plan.recommended]
+    spares = _counted(plan.spares, "spare node")
+    where = f" Run it on {_counted(plan.nodes + plan.spares, 'node')}." if best.name == "barrier" and plan.spares else ""
+    out.print(styled(f"Recommended: {plan.recommended}", "bold green", f", with {spares}.{where}\n  {plan.command}"))
+    out.print(f"For an unchanged command that is built on a trainer:\n  {plan.attach_command}")
+    if scenario.node_faults_per_s:
+        if plan.spares:
+            weighed = f"Without a spare, the cost would be {Money(plan.cost_without_spares, plan.price.currency)}."
+        else:
+            weighed = f"The job is expected to wait for repairs {best.waiting:.1%} of the time."
+        out.print(
+            f"\n{weighed} A repair is taken to last {duration(scenario.repair_s)}. "
+            "If your scheduler or cloud replaces a node sooner, say so with --set repair_s=30min."
+        )
     if memory := plan.memory_snapshots:
         survived = "A failed worker or node" if plan.nodes > 1 else "A failed worker"
         out.print(
             f"\nTo write less, keep most snapshots in memory. {survived} resumes from those, and the loss of the whole job costs up to "
             f"{duration(memory.lose_at_most_s)}. The table does not forecast this variant.\n  {memory.command}"
         )
+    if more := plan.with_run:
+        saving = Money(more.saving, plan.price.currency)
+        out.print(
+            f"\nA loop that is written with unbroken.Run can also use {more.policy}. "
+            f"With {_counted(more.spares, 'spare node')}, that would save {saving}.\n  {more.command}"
+        )
+
+
+def _counted(number: float, noun: str) -> str:
+    return f"{number:,.10g} {noun}{'s' * (number != 1)}" if number else f"no {noun}"
 
 
 def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool) -> None:

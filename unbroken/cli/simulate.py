@@ -30,7 +30,7 @@ def command(
     params: planning.ParamsOption = None,
     days: planning.DaysOption = None,
     preset: planning.PresetOption = "meta-rsc1",
-    policy: Annotated[str | None, typer.Option(metavar="NAME", help="full, incremental (default), barrier, async or shadow.")] = None,
+    policy: Annotated[str | None, typer.Option(metavar="NAME", help="full, incremental, barrier (default), async or shadow.")] = None,
     spares: Annotated[str | None, typer.Option(metavar="N", help="Spare nodes. Default: enough for 99% of the time.")] = None,
     seed: Annotated[int, typer.Option(min=0, metavar="N", help="Equal seeds give equal results.")] = 0,
     replications: Annotated[int, typer.Option(metavar="N", help="Independent runs to average.")] = 20,
@@ -46,6 +46,7 @@ def command(
     """Simulate a job under failures and estimate its effective training time."""
     with errors_as_exit_codes(as_json):
         from unbroken.planner.faults import summarize
+        from unbroken.planner.sanity import input_warnings
         from unbroken.planner.simulator import simulate
         from unbroken.planner.traces import read_trace
 
@@ -60,6 +61,7 @@ def command(
             traced = {"gpus": size, "days": recorded.span_s / DAY_S, "failure_rate": summary.rate_per_1000_node_days}
             if trace_nodes is None:
                 say(f"assuming that the traced cluster has {recorded.nodes:,} nodes; pass --trace-nodes if it has more")
+            _say_what_is_left_out(summary, recorded.warnings)
         run_one = partial(simulate, seed=seed, replications=replications, trace=recorded)
         if sweep is not None:
             name, values = _sweep_values(sweep)
@@ -67,8 +69,10 @@ def command(
             _sweep(name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json)
             return
         scenario = planning.scenario_of(given, run, preset, traced)
+        for warning in input_warnings(scenario):
+            say(f"WARNING: {warning}")
         with showing_progress("Simulating", as_json):
-            result = run_one(scenario, (policy or "incremental").lower())
+            result = run_one(scenario, (policy or "barrier").lower())
         if as_json:
             print_json(asdict(result) | {"trace": summary} | ({"inputs": scenario.inputs()} if explain else {}))
             return
@@ -111,6 +115,13 @@ def _sweep(
         console().print("Simulated ETTR")
         planning.print_rows(sweep_rows(name, list(scenarios), results))
     say(f"wrote {html}")
+
+
+def _say_what_is_left_out(trace: TraceSummary, warnings: list[str]) -> None:
+    if trace.planned_outages:
+        say(f"left out planned maintenance: {trace.planned_outages:,} node outages, {trace.planned_node_hours:,.0f} node-hours")
+    for warning in warnings:
+        say(f"WARNING: {warning}")
 
 
 def _print_trace(trace: TraceSummary) -> None:

@@ -132,6 +132,8 @@ def _print_health(health: JobHealth, now_s: float) -> None:
         out.print(f"drain of {drain.node}, {duration(max(0, now_s - drain.time_s))} ago: {drain.reason}")
     if health.silent:
         out.print(f"no health report from {', '.join(map(health.silent_name, health.silent))}")
+    if health.unchecked:
+        out.print("not checked: " + ", ".join(f"{part} ({count} of {len(health.ranks)} nodes)" for part, count in health.unchecked.items()))
     if ranks := health.rank_times.values():
         phases = {phase: median(getattr(times, f"{phase}_s") for times in ranks) for phase in ("compute", "collective", "loader")}
         out.print("median rank: " + ", ".join(f"{phase} {duration(seconds)}" for phase, seconds in phases.items()))

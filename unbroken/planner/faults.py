@@ -11,14 +11,14 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from unbroken.planner.formulas import DAY_S, binomial_spares
+from unbroken.planner.formulas import DAY_S, HOUR_S, binomial_spares
 from unbroken.planner.scenario import Scenario
 
 MAX_FAULTS = 500_000
 """Faults in one trace or one replication."""
 
 _WARM_UP_REPAIRS = 50
-"""Synthetic faults begin this many mean repair times before the job, so that it finds the usual number of nodes in repair."""
+"""Synthetic faults begin this many mean repair times before the job, so that relapses come at their usual rate."""
 
 
 class Fault(NamedTuple):
@@ -31,12 +31,17 @@ class Fault(NamedTuple):
 
 
 class Trace(Struct, frozen=True, kw_only=True):
-    """Recorded faults of a cluster of `nodes` nodes, from time 0 to `span_s`. Rates are stated per `days` of observation."""
+    """Recorded faults of a cluster of `nodes` nodes, from time 0 to `span_s`. Rates are stated per `days` of observation.
+
+    `planned` holds the maintenance that is not among the faults, and `warnings` what the user should check.
+    """
 
     faults: list[Fault]
     nodes: int
     span_s: float
     days: float
+    planned: list[Fault] = []
+    warnings: list[str] = []
 
 
 class SparePool(Struct, frozen=True):
@@ -57,6 +62,8 @@ class TraceSummary(Struct, frozen=True, kw_only=True):
     down_p99: int
     fitted_pool: SparePool
     binomial_pool: SparePool
+    planned_outages: int = 0
+    planned_node_hours: float = 0
 
 
 def without_overlaps(faults: Sequence[Fault]) -> list[Fault]:
@@ -100,6 +107,8 @@ def summarize(trace: Trace, coverage: float = 0.99) -> TraceSummary:
         down_p99=pool_size(whole, 0.99),
         fitted_pool=SparePool(fitted, float(second[: fitted + 1].sum())),
         binomial_pool=SparePool(binomial, float(second[: binomial + 1].sum())),
+        planned_outages=len(trace.planned),
+        planned_node_hours=sum(min(one.end_s, trace.span_s) - one.start_s for one in trace.planned) / HOUR_S,
     )
 
 
@@ -121,7 +130,7 @@ def resample(trace: Trace, nodes: int, rng: np.random.Generator) -> list[Fault]:
 
 
 def synthesize(scenario: Scenario, span_s: float, rng: np.random.Generator) -> list[Fault]:
-    """Draw node faults with bursts, switch losses, lognormal repairs and relapses. Some begin before time 0."""
+    """Draw node faults with bursts, switch losses, lognormal repairs and relapses. All nodes are good at time 0."""
     warm_up_s = _WARM_UP_REPAIRS * (scenario.repair_s + scenario.relapse * DAY_S)
     require_few(scenario.node_faults_per_s * (warm_up_s + span_s))
     starts = arrivals(scenario.node_faults_per_s * (1 - scenario.relapse), warm_up_s + span_s, rng) - warm_up_s
@@ -131,7 +140,7 @@ def synthesize(scenario: Scenario, span_s: float, rng: np.random.Generator) -> l
         counts = np.select([is_switch, is_burst], [scenario.switch_nodes, scenario.burst_nodes], 1).clip(max=scenario.nodes)
         repairs = scenario.repair_s * rng.lognormal(-(scenario.repair_sigma**2) / 2, scenario.repair_sigma, size)
         ends = starts + np.where(is_switch, scenario.switch_repair_s, repairs)
-        inside = (ends >= 0) & (starts < span_s)
+        inside = (starts >= 0) & (starts < span_s)
         faults += map(Fault, starts[inside].tolist(), ends[inside].tolist(), counts[inside].tolist())
         starts = (ends + rng.uniform(0, DAY_S, size))[rng.random(size) < scenario.relapse]
     return faults
@@ -141,13 +150,23 @@ def spares_for(scenario: Scenario, trace: Trace | None = None) -> int:
     """Return the scenario's spare pool. If none is given, size it on the trace or on a long stretch of synthetic faults."""
     if scenario.spares >= 0:
         return scenario.spares
-    rng = np.random.default_rng(0)
     if trace is not None:
+        rng = np.random.default_rng(0)
         return pool_size(down_shares(resample(trace, scenario.nodes, rng), 0, trace.span_s), scenario.spare_coverage)
+    return pool_size(job_down_shares(scenario), scenario.spare_coverage)
+
+
+def job_down_shares(scenario: Scenario) -> NDArray[np.float64]:
+    """Return the `down_shares` of a job that starts on good nodes, from a long stretch of synthetic faults that is cut into such jobs."""
     if not scenario.node_faults_per_s:
-        return 0
-    span_s = 100_000 / scenario.node_faults_per_s
-    return pool_size(down_shares(synthesize(scenario, span_s, rng), 0, span_s), scenario.spare_coverage)
+        return np.ones(1)
+    enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)  # for 30 jobs, if that is not too slow
+    span_s = float(enough_faults) / scenario.node_faults_per_s
+    faults = [
+        fault._replace(end_s=min(fault.end_s, (fault.start_s // scenario.wall_s + 1) * scenario.wall_s))
+        for fault in synthesize(scenario, span_s, np.random.default_rng(0))
+    ]
+    return down_shares([fault for fault in faults if fault.end_s >= fault.start_s], 0, span_s)
 
 
 def arrivals(rate_per_s: float, span_s: float, rng: np.random.Generator) -> NDArray[np.float64]:

@@ -6,13 +6,13 @@ import math
 
 from msgspec import Struct
 
-from unbroken.planner.formulas import best_interval_s
+from unbroken.planner.formulas import HOUR_S, best_interval_s
 from unbroken.planner.scenario import Scenario
 
 POLICIES = {
     "full": "blocking full checkpoints; every failure restarts the job through the scheduler",
-    "incremental": "memory snapshots, incremental checkpoints in the background; the scheduler replaces a lost node",
-    "barrier": "as incremental, and all ranks wait while a warm spare replaces a lost node",
+    "incremental": "memory snapshots, incremental checkpoints in the background; a lost node requeues the job",
+    "barrier": "as incremental, but all ranks wait in the job until a spare or the repaired node joins",
     "async": "the other replicas continue while the failed one heals",
     "shadow": "as async, and one redundant replica takes over",
 }
@@ -20,6 +20,8 @@ POLICIES = {
 NEED_REPLICAS = frozenset({"async", "shadow"})
 _REPLICATED_INTERVAL_S = 600.0
 """Live replicas cover ordinary failures, so their snapshots only guard against the loss of the whole job."""
+_MAX_INTERVAL_S, _MIN_INTERVAL_STALLS = HOUR_S, 10
+"""Small jobs fail so rarely that the optimum is many hours. But they are also preempted, cancelled and run out of time."""
 
 
 class Policy(Struct, frozen=True, kw_only=True):
@@ -51,6 +53,7 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
     blocks = name == "full"
     stall_s = scenario.write_s if blocks else scenario.stall_s
     best_s = _REPLICATED_INTERVAL_S if name in NEED_REPLICAS else best_interval_s(scenario.failures_per_s, stall_s)
+    best_s = min(best_s, max(_MAX_INTERVAL_S, _MIN_INTERVAL_STALLS * stall_s))
     if scenario.interval_s:
         steps = math.floor(scenario.interval_s / scenario.step_s + 1e-9)
     else:

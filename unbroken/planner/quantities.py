@@ -56,6 +56,14 @@ def to_money(text: str, *, decimal_comma: bool = False) -> Money:
     return Money(to_number(text.replace(name, "", 1), decimal_comma=decimal_comma), name.upper())
 
 
+def count(number: float) -> str:
+    """Format a number as `to_number` reads it, such as "70B"."""
+    for suffix in "tbm":
+        if number >= _SUFFIXES[suffix]:
+            return f"{number / _SUFFIXES[suffix]:,.4g}{suffix.upper()}"
+    return f"{number:,g}"
+
+
 def duration(seconds: float) -> str:
     """Format a duration in the unit that suits its size."""
     for unit, unit_s in (("d", DAY_S), ("h", HOUR_S), ("min", 60.0)):

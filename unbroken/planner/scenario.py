@@ -25,6 +25,7 @@ _SHARD_BYTES = 4e9
 _PCIE_BYTES_PER_S = 55.6e9
 _NIC_BYTES_PER_S = 50e9
 _NODE_STORAGE_BYTES_PER_S = 2e9
+_LLAMA3_STORAGE_BYTES_PER_S, _LLAMA3_GPUS = 2e12, 16384
 
 
 def _input(default: float, low: float, high: float, meaning: str, source: Source = "assumed") -> Any:
@@ -60,9 +61,9 @@ class Scenario:
     switch_nodes: int = _input(32, 1, 4096, "nodes behind a switch", "published")
     switch_repair_s: float = _input(HOUR_S, 0, 1e8, "time to repair a switch")
     relapse: float = _input(0.22, 0, 0.9, "share of repaired nodes that fail again within a day (InfiniteHBD trace)", "published")
-    repair_s: float = _input(133 * HOUR_S, 0, 1e8, "mean time to repair a node (InfiniteHBD trace)", "published")
+    repair_s: float = _input(133 * HOUR_S, 0, 1e8, "mean time to repair or replace a node (InfiniteHBD trace)", "published")
     repair_sigma: float = _input(1.94, 0, 3, "lognormal spread of repairs, from that trace's median of 20 h", "published")
-    spares: int = _input(-1, -1, MAX_GPUS, "replacement nodes; -1 sizes the pool for spare_coverage")
+    spares: int = _input(-1, -1, MAX_GPUS, "replacement nodes; -1 is the cheapest pool in plan, and spare_coverage in simulate")
     spare_coverage: float = _input(0.99, 0, 1, "share of the time for which the pool must be large enough")
 
     detect_s: float = _input(10.0, 0, DAY_S, "time to detect a failure; 10 to 30 s in well-run fleets", "published")
@@ -78,7 +79,9 @@ class Scenario:
     unsaved_s: float = _input(0.0, 0, DAY_S, "training time since the last snapshot, if the simulation begins in a running job")
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")
     restore_s: float = _input(0.0, 0, 1e7, "restore from a peer's memory; a GPU's state at 50 GB/s")
-    storage_bytes_per_s: float = _input(100e9, 1e3, 1e15, "storage bandwidth that all nodes share; at most 2 GB/s per node")
+    storage_bytes_per_s: float = _input(
+        100e9, 1e3, 1e15, "shared storage; from 100 GB/s to Llama 3's 2 TB/s by size, at most 2 GB/s per node"
+    )
     write_s: float = _input(0.0, 0, 1e14, "writing a checkpoint at that bandwidth")
     read_s: float = _input(0.0, 0, 1e14, "reading a checkpoint once at that bandwidth")
     delta_ratio: float = _input(0.78, 0, 1, "size of a lossless incremental checkpoint relative to a full one")
@@ -141,7 +144,7 @@ def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | N
     gpu_bytes = state_bytes * values.setdefault("replicas", max(1, job.nodes // replica_nodes)) / job.gpus
     values.setdefault("stall_s", gpu_bytes / _PCIE_BYTES_PER_S)
     values.setdefault("restore_s", gpu_bytes / _NIC_BYTES_PER_S)
-    bandwidth = values.setdefault("storage_bytes_per_s", min(job.storage_bytes_per_s, job.nodes * _NODE_STORAGE_BYTES_PER_S))
+    bandwidth = values.setdefault("storage_bytes_per_s", _storage_bytes_per_s(job))
     values.setdefault("write_s", state_bytes / bandwidth)
     values.setdefault("read_s", state_bytes / bandwidth)
     values.setdefault("takeover_s", job.regroup_s)
@@ -150,6 +153,12 @@ def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | N
         values.setdefault(name, _at_size(job.gpus, published_s))
         sources.setdefault(name, "published" if _PUBLISHED_GPUS[0] <= job.gpus <= _PUBLISHED_GPUS[-1] else "assumed")
     return replace(job, **values, sources=sources)
+
+
+def _storage_bytes_per_s(job: Scenario) -> float:
+    """Large clusters have faster storage. Without that, the baseline would be worse than what Llama 3 achieved."""
+    in_proportion = _LLAMA3_STORAGE_BYTES_PER_S * min(1.0, job.gpus / _LLAMA3_GPUS)
+    return min(max(job.storage_bytes_per_s, in_proportion), job.nodes * _NODE_STORAGE_BYTES_PER_S)
 
 
 def _at_size(gpus: int, published_s: tuple[int, ...]) -> float:

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
+import numpy as np
 from msgspec import Struct
+from numpy.typing import NDArray
 
 from unbroken.core.limits import KEEP_NEWEST, NUM_SLOTS
-from unbroken.planner.faults import spares_for
+from unbroken.planner.faults import job_down_shares
 from unbroken.planner.formulas import ETTR_FORMULA, HOUR_S, best_interval_s, expected_ettr
 from unbroken.planner.policies import NEED_REPLICAS, POLICIES, Policy, policy_for
 from unbroken.planner.quantities import Money
+from unbroken.planner.sanity import plan_warnings
 from unbroken.planner.scenario import Scenario
+from unbroken.planner.spares import choose_spares, waiting_shares
 
 FORMULAS = (
     "rate = nodes * failure_rate * (1 - recall) + crashes",
     ETTR_FORMULA,
-    "interval = the maximum of ETTR, near sqrt(2 * stall / rate), in whole steps; at least write_s if written in the background",
+    "interval = the maximum of ETTR, near sqrt(2 * stall / rate), in whole steps, up to an hour; at least a background write",
     "async and shadow: interval = step_s and join_s added, times (1 - idle replicas / replicas) * interval / (interval + stall)",
     "predictor: ETTR is multiplied by exp(-migration_s * node faults per second * recall / precision)",
-    "spares = the spare_coverage quantile of the nodes in repair, with bursts and relapses; ETTR assumes that the pool is never empty",
+    "waiting = the share of the job that stands still while repairs outnumber the spares; it lowers ETTR in proportion",
+    "spares = the pool with the lowest cost, from simulated faults with bursts and relapses",
     "cost = price * hours * (gpus * (1 - ETTR) + GPUs of the spares) + storage_price * stored GB * months",
 )
-_NEED_SPARES = frozenset({"barrier", *NEED_REPLICAS})
+_MAX_JOIN_S = 30 * 24 * HOUR_S
 _CHAIN = 10
 """Checkpoints from one full checkpoint to the next."""
 
@@ -31,7 +37,10 @@ _SNAPSHOTS_PER_WRITE, _MAX_LOSS_S = 10, HOUR_S
 
 
 class Strategy(Struct, frozen=True, kw_only=True):
-    """The forecast for one policy. `cost` is that of lost time, spares and storage over the whole job."""
+    """The forecast for one policy. `cost` is the sum of the three costs after it, over the whole job.
+
+    `waiting` is the share of the time that is lost to repairs for which no spare is left. `ettr` allows for it.
+    """
 
     name: str
     description: str
@@ -42,6 +51,11 @@ class Strategy(Struct, frozen=True, kw_only=True):
     memory_bytes_per_node: int
     storage_bytes: int
     cost: float
+    lost_time_cost: float
+    spares_cost: float
+    storage_cost: float
+    spares: int
+    waiting: float
 
 
 class MemorySnapshots(Struct, frozen=True, kw_only=True):
@@ -52,8 +66,25 @@ class MemorySnapshots(Struct, frozen=True, kw_only=True):
     command: str
 
 
+class WithRun(Struct, frozen=True, kw_only=True):
+    """A policy that needs `unbroken.Run`, and what it would save compared with the recommended one."""
+
+    policy: str
+    spares: int
+    saving: float
+    command: str
+
+
 class Plan(Struct, frozen=True, kw_only=True):
-    """The strategies that fit the job, the cheapest that can be run today, and the command line that selects it."""
+    """The strategies that fit the job, and the cheapest one that any script can use.
+
+    Attributes:
+        spares: Those of the recommended strategy.
+        command: Starts a script that uses `follow`, a callback or `Run`.
+        attach_command: Starts an unchanged command with the same settings.
+        cost_without_spares: The recommended strategy's cost if the job waits for every repair.
+        warnings: Inputs that look like mistakes.
+    """
 
     gpus: int
     nodes: int
@@ -65,32 +96,54 @@ class Plan(Struct, frozen=True, kw_only=True):
     recommended: str
     command: str
     memory_snapshots: MemorySnapshots | None = None
+    attach_command: str
+    cost_without_spares: float
+    with_run: WithRun | None
+    warnings: list[str]
 
 
 def make_plan(scenario: Scenario, price: Money) -> Plan:
     """Compare the policies for a job whose GPUs cost `price` per hour each."""
-    spares = spares_for(scenario)
+    asked, scenario = scenario, replace(scenario, gpus_per_node=_ranks_per_node(scenario))
+    shares = job_down_shares(scenario)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
-    strategies = [_forecast(scenario, policy_for(name, scenario), spares, price.amount) for name in names]
-    runnable = [one for one in strategies if one.name not in _NEED_SPARES or (scenario.nodes > 1 and spares)]
-    best = min(runnable, key=lambda one: one.cost)
+    strategies = {name: _forecast(scenario, policy_for(name, scenario), shares, price.amount) for name in names}
+    best = min(strategies["barrier"], strategies["incremental"], key=lambda one: one.cost)  # the others are the baseline, or need Run
+    without_spares = _forecast(replace(scenario, spares=0), policy_for(best.name, scenario), shares, price.amount)
     return Plan(
         gpus=scenario.gpus,
         nodes=scenario.nodes,
         days=scenario.days,
         mtbf_s=1 / scenario.failures_per_s if scenario.failures_per_s else None,
         price=price,
-        spares=spares,
-        strategies=strategies,
+        spares=best.spares,
+        strategies=list(strategies.values()),
         recommended=best.name,
         command=_command(scenario, best, best.interval_s),
         memory_snapshots=_memory_snapshots(scenario, best),
+        attach_command=_command(scenario, best, best.interval_s, "--attach runs/NAME -- COMMAND"),
+        cost_without_spares=without_spares.cost,
+        with_run=_with_run(scenario, best, [one for one in strategies.values() if one.name in NEED_REPLICAS]),
+        warnings=plan_warnings(asked, scenario, price, best.memory_bytes_per_node),
     )
+
+
+def _ranks_per_node(scenario: Scenario) -> int:
+    """Every node starts the same number of ranks, so that number must divide the job's."""
+    return max(ranks for ranks in range(1, scenario.gpus_per_node + 1) if scenario.gpus % ranks == 0)
+
+
+def _with_run(scenario: Scenario, recommended: Strategy, candidates: list[Strategy]) -> WithRun | None:
+    best = min(candidates, key=lambda one: one.cost, default=None)
+    if best is None or best.cost >= recommended.cost:
+        return None
+    command = _command(scenario, best, best.interval_s)
+    return WithRun(policy=best.name, spares=best.spares, saving=recommended.cost - best.cost, command=command)
 
 
 def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots | None:
     """Snapshot at the best interval for the stall alone, and write rarely, because snapshots are skipped during a write."""
-    if strategy.name in ("full", *NEED_REPLICAS) or scenario.interval_s:  # async and shadow do not resume from snapshots
+    if scenario.interval_s:
         return None
     steps = max(1, round(best_interval_s(scenario.failures_per_s, scenario.stall_s) / scenario.step_s))
     lose_at_most_s = min(_MAX_LOSS_S, _SNAPSHOTS_PER_WRITE * strategy.interval_s)
@@ -100,7 +153,7 @@ def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots
     return MemorySnapshots(snapshot_every=steps, lose_at_most_s=lose_at_most_s, command=command)
 
 
-def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> Strategy:
+def _forecast(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], price: float) -> Strategy:
     rate = scenario.failures_per_s
     node_share = scenario.node_faults_per_s * (1 - scenario.recall) / rate if rate else 0.0
     replace_s = policy.replace_s + (policy.restore_s if scenario.nodes > 1 else scenario.read_s)
@@ -117,12 +170,17 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
         recovery_s, at_risk_s = scenario.detect_s + repair_s, policy.interval_s
         ettr = expected_ettr(rate, policy.interval_s, policy.stall_s, recovery_s)
     ettr *= math.exp(-scenario.migration_s * scenario.node_faults_per_s * scenario.recall / scenario.precision)
+    spares = choose_spares(scenario, policy, shares, ettr)
+    waiting = float(waiting_shares(scenario, policy, shares)[min(spares, len(shares) - 1)])
+    ettr *= 1 - waiting
 
     is_full = policy.name == "full"
     stored = KEEP_NEWEST if is_full else 1 + scenario.delta_ratio * (KEEP_NEWEST - 1 + _CHAIN / 2)  # a delta keeps its bases
     peer_copies = 2 if scenario.replicas == 1 and scenario.nodes > 1 else 1
     memory_bytes = NUM_SLOTS * peer_copies * scenario.state_bytes * scenario.replicas / scenario.nodes
-    idle_gpus = scenario.gpus * (1 - ettr) + spares * scenario.gpus_per_node
+    gpu_cost = scenario.days * 24 * price
+    lost_time_cost, spares_cost = gpu_cost * scenario.gpus * (1 - ettr), gpu_cost * spares * scenario.gpus_per_node
+    storage_cost = scenario.days / 30 * scenario.storage_price * stored * scenario.state_bytes / 1e9
     return Strategy(
         name=policy.name,
         description=POLICIES[policy.name],
@@ -132,21 +190,26 @@ def _forecast(scenario: Scenario, policy: Policy, spares: int, price: float) -> 
         work_at_risk_s=at_risk_s,
         memory_bytes_per_node=0 if is_full else int(memory_bytes),
         storage_bytes=int(stored * scenario.state_bytes),
-        cost=scenario.days * (24 * price * idle_gpus + scenario.storage_price * stored * scenario.state_bytes / 1e9 / 30),
+        cost=lost_time_cost + spares_cost + storage_cost,
+        lost_time_cost=lost_time_cost,
+        spares_cost=spares_cost,
+        storage_cost=storage_cost,
+        spares=spares,
+        waiting=waiting,
     )
 
 
-def _command(scenario: Scenario, strategy: Strategy, interval_s: float) -> str:
+def _command(scenario: Scenario, strategy: Strategy, interval_s: float, program: str = "train.py") -> str:
     def seconds(value: float) -> str:
         return f"{math.ceil(value)}s" if value >= 5 else f"{math.ceil(value * 1000)}ms"
 
-    words = [f"UNBROKEN_LOSE_AT_MOST={seconds(interval_s)}"]
-    if strategy.name != "full":
-        words.append(f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}")
-    words.append(f"unbroken run --nproc-per-node {min(scenario.gpus, scenario.gpus_per_node)}")
+    words = [f"UNBROKEN_LOSE_AT_MOST={seconds(interval_s)}", f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}"]
+    words.append(f"unbroken run --nproc-per-node {scenario.gpus_per_node}")
     if scenario.nodes > 1:
-        size = f"{scenario.nodes}:{scenario.nodes}" if strategy.name in _NEED_SPARES else scenario.nodes  # further launchers are spares
+        size = scenario.nodes if strategy.name == "incremental" else f"{scenario.nodes}:{scenario.nodes}"  # further launchers are spares
         words.append(f"--nnodes {size} --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR:29400")
     if strategy.name in NEED_REPLICAS:
         words.append(f"--policy {strategy.name}")
-    return " ".join([*words, "train.py"])
+        if scenario.nodes > 1:  # by default, the survivors give up on a lost node after 10 minutes
+            words.append(f"--rdzv-conf join_timeout={math.ceil(min(max(scenario.wall_s, HOUR_S), _MAX_JOIN_S))}")
+    return " ".join([*words, program])

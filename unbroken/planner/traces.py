@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import re
 from collections import defaultdict, deque
@@ -12,18 +11,15 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from unbroken.core.dates import date_parser
-from unbroken.core.intervals import to_seconds
 from unbroken.planner.faults import MAX_FAULTS, Fault, Trace
 from unbroken.planner.formulas import DAY_S
+from unbroken.planner.outages import read_outages
 from unbroken.planner.tables import read_rows, read_text
 
 MAX_ROWS = 200_000
 _INFINITEHBD_NODES = 400
 """The published size of that cluster. Its trace names only the nodes that failed."""
 
-_COLUMNS = {"node": ("nodename", "nodeid", "host"), "start": ("timestart", "starttime"), "end": ("timeend", "endtime"), "state": ()}
-_DOWN_STATE = re.compile(r"down|dr(ai)?n|fail|not?_respond|\*", re.IGNORECASE)
 _SPOT_ROW = re.compile(r"""^[ "]*\d+[ "]*([,;\t|])[ "]*(add|remove)\b""", re.IGNORECASE | re.MULTILINE)
 
 
@@ -63,7 +59,7 @@ def read_trace(path: str, nodes: int | None = None) -> Trace:
         elif spot := _SPOT_ROW.search(text, endpos=4096):
             trace = _bamboo(path, text, spot)
         else:
-            trace = _outages(path, text)
+            trace = read_outages(path, text, MAX_ROWS)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ValueError(f"{path}: not an InfiniteHBD or SkyPilot trace: {error}") from None
     if not trace.nodes or trace.span_s < 60:
@@ -72,38 +68,6 @@ def read_trace(path: str, nodes: int | None = None) -> Trace:
     if nodes is not None and nodes < named:
         raise ValueError(f"--trace-nodes {nodes}: {path} has faults on {named} nodes; give the size of the whole cluster")
     return msgspec.structs.replace(trace, nodes=nodes or trace.nodes)
-
-
-def _outages(path: str, text: str) -> Trace:
-    """Read one row per outage. `sacctmgr --parsable2 show event` writes this form."""
-    rows = read_rows(path, text, _COLUMNS, required=("node", "start", "end"), max_rows=MAX_ROWS)
-    if any("state" in row.cells for row in rows):  # Slurm also lists cluster events, maintenance and power saving
-        rows = [row for row in rows if "node" in row.cells and _is_down(row.cells.get("state", "down"))]
-        if not rows:
-            raise ValueError(f"{path}: no row has the state DOWN, DRAIN or FAIL; remove the state column to count every row")
-    to_time = date_parser(row.cells.get(column, "") for row in rows for column in ("start", "end"))
-    with contextlib.suppress(ValueError):
-        rows[0].get("start", to_seconds)
-        to_time = to_seconds
-    faults = []
-    for row in rows:
-        start_s, end_s = row.get("start", to_time), row.get("end", to_time) if "end" in row.cells else math.inf
-        if end_s < start_s:
-            raise row.error("end", "it is before the start; correct it, or leave it empty if the node is still down")
-        faults.append(Fault(start_s, end_s, node=row.get("node", str.lower)))
-    zero_s = 0.0 if to_time is to_seconds else min(fault.start_s for fault in faults)
-    span_s = max(fault.start_s if fault.end_s == math.inf else fault.end_s for fault in faults) - zero_s
-    joined: list[Fault] = []
-    for start_s, end_s, _, node in sorted(faults, key=lambda fault: (fault.node, fault.start_s)):
-        if joined and joined[-1].node == node and start_s - zero_s <= joined[-1].end_s:  # one outage, such as DRAIN and then DOWN
-            joined[-1] = joined[-1]._replace(end_s=max(joined[-1].end_s, end_s - zero_s))
-        else:
-            joined.append(Fault(start_s - zero_s, end_s - zero_s, node=node))
-    return Trace(faults=joined, nodes=len({fault.node for fault in joined}), span_s=span_s, days=span_s / DAY_S)
-
-
-def _is_down(state: str) -> bool:
-    return bool(_DOWN_STATE.search(re.sub(r"(?i)power\w{0,3}_down", "", state)))
 
 
 def _infinitehbd(path: str, events: Sequence[_NodeEvent]) -> Trace:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -28,22 +29,52 @@ def ask(line: str, code: int = 0) -> Any:
     return json.loads(result.stdout)
 
 
-def test_the_recommended_command_line_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = ask("plan --params 70B --gpus 1,024 --set detect_s=1m --explain")
+@pytest.mark.parametrize(("gpus", "params"), [(1, "1B"), (12, "1B"), (64, "8B"), (1024, "70B"), (131072, "1T")])
+def test_the_recommendation_suits_any_script_and_beats_having_no_spare(monkeypatch: pytest.MonkeyPatch, gpus: int, params: str) -> None:
+    plan = json.loads(CliRunner().invoke(app, f"plan --params {params} --gpus {gpus} --json".split()).stdout)
     (chosen,) = [one for one in plan["strategies"] if one["name"] == plan["recommended"]]
-    assert {("detect_s", 60, "given"), ("failure_rate", 6.5, "published")} <= {(i["name"], i["value"], i["source"]) for i in plan["inputs"]}
+    assert (chosen["name"], plan["warnings"]) == ("barrier", [])
+    assert chosen["cost"] <= plan["cost_without_spares"] and bool(plan["spares"]) == (gpus > 64)
     variables, flags = plan["command"].replace("$MASTER_ADDR", "127.0.0.1").split(" unbroken run ")
     for variable in variables.split():
         monkeypatch.setenv(*variable.split("="))
     assert configure(None, None, {}).interval.seconds == chosen["interval_s"]
     cluster.check([*flags.split()[:-1], __file__])
+    if plan["with_run"]:
+        cluster.check([*plan["with_run"]["command"].replace("$MASTER_ADDR", "127.0.0.1").split(" unbroken run ")[1].split()[:-1], __file__])
+    given = dict(zip(flags.split()[::2], flags.split()[1::2], strict=False))
+    assert "--policy" not in given
+    assert int(given["--nproc-per-node"]) * int(given.get("--nnodes", "1").partition(":")[0]) == gpus
+    assert plan["attach_command"] == plan["command"].replace("train.py", "--attach runs/NAME -- COMMAND")
+
+
+def test_a_plan_repeats_its_inputs_and_puts_run_last() -> None:
+    line = "plan --params 70B --gpus 1,024 --preset llama3 --set detect_s=1m --explain"
+    output = CliRunner().invoke(app, line.split()).output
+    assert "70B parameters, 1,024 GPUs on 128 nodes, 30 days" in output and "3.79 faults per 1,000 node-days (preset llama3)" in output
+    assert re.search(r"detect_s +60 +given", output)
+    commands = [line for line in output.splitlines() if " unbroken run " in line]
+    assert ["--policy async" in line for line in commands] == [False, False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ("--gpus 8 --params 70", "--params 70B"),
+        ("--gpus 8 --params 1T", "Each GPU would hold"),
+        ("--gpus 8 --params 1T", "25.5 TiB of RAM"),
+        ("--gpus 100", "96 or 104 GPUs"),
+        ("--gpus 64 --price 98", "for one GPU and one hour"),
+        ("--gpus 64 --days 720", "2.0 years"),
+    ],
+)
+def test_unlikely_inputs_get_a_warning(options: str, warning: str) -> None:
+    assert warning in CliRunner().invoke(app, f"plan {options} --set failure_rate=0".split()).output
 
 
 def test_the_variant_with_memory_snapshots_is_accepted_and_writes_less(monkeypatch: pytest.MonkeyPatch) -> None:
     question = "plan --gpus 16384 --set step_s=2 --set stall_s=0.1 --set write_s=100"
-    with_replicas = ask(question)
-    assert (with_replicas["recommended"], with_replicas["memory_snapshots"]) == ("async", None)
-    plan = ask(f"{question} --set replicas=1")
+    plan = ask(question)
     for variable in shlex.split(plan["memory_snapshots"]["command"].split(" unbroken run ")[0]):
         monkeypatch.setenv(*variable.split("="))
     config = configure(None, None, {})

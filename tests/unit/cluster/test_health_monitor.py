@@ -22,6 +22,7 @@ from unbroken.cluster.settings import LAUNCH
 from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import gather
 from unbroken.health import drains
+from unbroken.health.job.reports import read_health
 from unbroken.health.learning.dataset import load_dataset
 from unbroken.health.network.routes import Routes
 
@@ -32,6 +33,11 @@ def job(tmp_path):
     assert made.sample() == {}
     yield made
     made.close()
+
+
+def test_the_summary_says_what_the_monitors_cannot_see(job):
+    job.sample()
+    assert read_health(str(job.run), "main", 0).unchecked["disks"] == 3
 
 
 def test_a_verdict_survives_restarts_and_reaches_the_planner(job, capsys):

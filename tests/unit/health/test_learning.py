@@ -102,9 +102,9 @@ def test_bad_tables(tmp_path, text, message):
 def test_recording_is_bounded_across_restarts_and_can_be_loaded(tmp_path):
     for step in range(300):
         if step % 70 == 0:
-            recorder = Recorder(tmp_path, "007", 40_000)
+            recorder = Recorder(tmp_path, "007", 48_000)
         recorder.record(str(300 * step), gpu(step), failed=step >= 297)
-        assert sum(path.stat().st_size for path in tmp_path.rglob("*.csv")) <= 40_000
+        assert sum(path.stat().st_size for path in tmp_path.rglob("*.csv")) <= 48_000
     with max(tmp_path.rglob("*.csv")).open("a") as file:
         file.write("900")  # a row that is still being written
     data = load_dataset([tmp_path])

@@ -59,6 +59,10 @@ def test_every_spelling_gives_the_same_faults(saved: Saved, contents: str | byte
         ("title\nnode,start,end\n\na,2h,1h\n", "line 4: end='1h': it is before the start"),
         ("node,start,end\na,5,7\n", "line 2: start='5': give a date"),
         ('node,start,end,why\na,1h,2h,"open\nb,3h,4h,\n', "unclosed quote"),
+        ("node,start,end\nn[3-1],1h,2h\n", "line 2: node='n.3-1.': a range must rise"),
+        ("node,start,end\nn[1-,1h,2h\n", "line 2: node=.*a list such as"),
+        ("node,start,end\nr[1-9999]n[1-9999],1h,2h\n", "the limit is 131,072 nodes"),
+        ("   Cluster  NodeName  TimeStart  TimeEnd\n", "sacctmgr --parsable2"),
         ("a,b\n1,2\n", "no header with the columns node, start, end"),
         ("0,add,a\n5,drop,a\n", "line 2: action='drop'"),
         ('[{"node_id": "a"}]', "event_time"),
@@ -68,6 +72,50 @@ def test_every_spelling_gives_the_same_faults(saved: Saved, contents: str | byte
 def test_errors_name_the_line_the_field_and_the_fix(saved: Saved, contents: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         read_trace(saved(contents))
+
+
+@pytest.mark.parametrize(
+    ("cell", "nodes"),
+    [
+        ("n[08-10,3]", "n08 n09 n10 n3"),
+        ("r[1-2]n[1-2]-ib", "r1n1-ib r1n2-ib r2n1-ib r2n2-ib"),
+        ("a[1-2],login", "a1 a2 login"),
+        ("n{01..02} m7", "m7 n01 n02"),
+        ("n1, n2", "n1 n2"),
+        ("Node 7", "node 7"),
+    ],
+)
+def test_host_lists_are_expanded(saved: Saved, cell: str, nodes: str) -> None:
+    faults = read_trace(saved(f'node,start,end\n"{cell}",1h,2h\n')).faults
+    assert " ".join(fault.node for fault in faults) == nodes
+    assert len(faults) == (1 if cell == "Node 7" else len(nodes.split()))
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "is_planned"),
+    [
+        ("DRAIN", "Quarterly maintenance", True),
+        ("DRAIN", "driver upgrade", True),
+        ("DOWN", "Reboot ASAP : reboot issued", True),
+        ("MAINT*", "Not responding", True),
+        ("DRAIN$", "ticket 12", True),
+        ("DRAIN", "unscheduled maintenance", False),
+        ("DRAIN", "maintenance: replace the failed GPU", False),
+        ("DOWN", "Node unexpectedly rebooted", False),
+        ("DOWN*", "Not responding", False),
+    ],
+)
+def test_planned_maintenance_is_left_out_and_counted(saved: Saved, state: str, reason: str, is_planned: bool) -> None:
+    summary = summarize(read_trace(saved(f"node,start,end,state,reason\nn[1-3],1h,3h,{state},{reason}\n")))
+    assert summary.nodes == 3
+    assert (summary.faults, summary.planned_outages, summary.planned_node_hours) == ((0, 3, 6) if is_planned else (3, 0, 0))
+
+
+def test_silence_during_maintenance_is_no_fault_and_a_mass_drain_is_pointed_out(saved: Saved) -> None:
+    rows = "a,1h,5h,DRAIN,planned\na,2h,3h,DOWN*,Not responding\nb,2h,3h,DOWN*,Not responding\nn[1-8],6h,7h,DRAIN,ticket 9\n"
+    trace = read_trace(saved(f"node,start,end,state,reason\n{rows}"))
+    assert [fault.node for fault in trace.faults][:2] == ["b", "n1"]
+    assert [warning[:20] for warning in trace.warnings] == ["8 nodes were drained"]
 
 
 def test_overlapping_faults_count_twice_but_take_one_node(saved: Saved) -> None:

@@ -48,6 +48,29 @@ def test_the_simulator_agrees_with_the_closed_form_on_independent_failures(polic
     assert result.ci95[0] < result.ettr < result.ci95[1]
 
 
+@pytest.mark.parametrize(("policy", "spares"), [("barrier", 0), ("barrier", 2), ("async", 0)])
+def test_the_simulator_agrees_with_the_plan_on_waiting_for_repairs(policy: str, spares: int) -> None:
+    scenario = build_scenario({"gpus": 512, "params": 8e9, "spares": spares})
+    (forecast,) = [one for one in make_plan(scenario, Money(1)).strategies if one.name == policy]
+    assert forecast.waiting > 0.03
+    assert simulate(scenario, policy, replications=200).ettr == pytest.approx(forecast.ettr, abs=forecast.waiting / 4)
+
+
+def test_spares_are_bought_only_where_waiting_costs_more() -> None:
+    def plan(**inputs: float) -> tuple[int, float]:
+        made = make_plan(build_scenario({"gpus": 256} | inputs), Money(1))
+        return made.spares, next(one.cost for one in made.strategies if one.name == made.recommended)
+
+    spares, cost = plan()
+    assert spares > 0 and cost < min(plan(spares=spares - 1)[1], plan(spares=spares + 1)[1])
+    assert plan(repair_s=600)[0] == plan(days=0.1)[0] == 0
+
+
+def test_the_baseline_is_as_good_as_llama_3() -> None:
+    full = make_plan(build_scenario({"gpus": 16384, "params": 405e9, "days": 54}, preset="llama3"), Money(1)).strategies[0]
+    assert (full.name, full.ettr > 0.9) == ("full", True)
+
+
 @pytest.mark.parametrize("policy", POLICIES)
 def test_every_simulated_second_is_booked_and_a_seed_repeats(policy: str) -> None:
     scenario = build_scenario({"gpus": 512, "spares": 3, "recall": 0.3, "crashes_per_day": 2, "switch_share": 0.2})

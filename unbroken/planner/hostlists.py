@@ -1,0 +1,50 @@
+"""Expand the lists in which Slurm, pdsh and shells name several nodes."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+
+MAX_HOSTS = 1 << 17
+_GROUP = re.compile(r"\[([^][]*)\]|\{([^{}]*)\}")
+_HOW = "write one name, or a list such as gpu-[001-016,020]"
+
+
+def expand_hosts(text: str) -> list[str]:
+    """Return the names in a text such as "gpu-[01-04,07],rack[1-2]-n{1..8}". A plain name gives itself.
+
+    Raises:
+        ValueError: The list is malformed, or has more than `MAX_HOSTS` names.
+    """
+    entries = re.findall(r"(?:\[[^][]*\]|\{[^{}]*\}|[^\s,;])+", text)
+    are_names = all(re.search(r"[^\W\d]", entry) and re.search(r"\d", entry) for entry in entries)
+    if not are_names and not _GROUP.search(text):  # "Node 7" and "1,024" are one name each
+        entries = re.split(r"(?<=[^\W\d]) *[,;] *", text)
+    names: list[str] = []
+    for entry in entries:
+        names += _expand(entry, MAX_HOSTS - len(names))
+    return list(dict.fromkeys(names))
+
+
+def _expand(entry: str, at_most: int) -> list[str]:
+    if re.search(r"[][{}*]|\.\.|^all$", _GROUP.sub("0", entry), re.IGNORECASE):
+        raise ValueError(_HOW)
+    parts = re.split(r"[][{}]", entry)  # literal text and groups alternate
+    choices = [_numbers(part) if index % 2 else [part] for index, part in enumerate(parts)]
+    if math.prod(map(len, choices)) > at_most:
+        raise ValueError(f"the limit is {MAX_HOSTS:,} nodes in a list")
+    return ["".join(pieces) for pieces in itertools.product(*choices)]
+
+
+def _numbers(group: str) -> list[str]:
+    numbers: list[str] = []
+    for span in group.split(","):
+        match = re.fullmatch(r" *([0-9]{1,12})(?:(?:-|\.\.)([0-9]{1,12}))? *", span)
+        if match is None:
+            raise ValueError(_HOW)
+        first, last = int(match[1]), int(match[2] or match[1])
+        if not 0 <= last - first < MAX_HOSTS - len(numbers):
+            raise ValueError(f"a range must rise, and the limit is {MAX_HOSTS:,} nodes in a list")
+        numbers += [str(number).zfill(len(match[1])) for number in range(first, last + 1)]
+    return numbers
