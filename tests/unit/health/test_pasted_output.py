@@ -1,6 +1,7 @@
 """What operators paste: default tables, a tool's complaint, excerpts, and several tools in one file. All samples are synthetic."""
 
 import json
+import textwrap
 
 import pytest
 from hypothesis import given
@@ -157,6 +158,11 @@ def test_every_tool_in_a_file_is_read(parts, has_prompts):
     text = ("\nroot@n1:~# next\n" if has_prompts else "\n").join(parts)
     assert found(text) == [("/dev/sda", "failing"), ("gpu0", "failing"), ("ib0:1", "suspect")]
     assert len(parse(text).devices) == 3
+
+
+def test_indented_output_and_a_single_port():
+    assert found(textwrap.indent(f"{AMD_TEXT.format(1)}\n{ibstat(DOWN)}", "    ")) == [("gpu0", "failing"), ("ib0:1", "suspect")]
+    assert found("CA: 'ib0'\nPort 1:\nState: Down\nRate: 10\nPort GUID: 0x1") == [("ib0:1", "suspect")]
 
 
 def test_a_later_or_damaged_report_does_not_hide_a_fault():

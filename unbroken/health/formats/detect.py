@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -43,7 +44,7 @@ TEXT_FORMATS = (
     Format("amd-smi metric", amd_smi.parse_text, r"^GPU: \d+ *$"),
     Format("amd-smi monitor", amd_smi.parse_monitor, r"^ *GPU +(XCP +)?(POWER|GPU_T|SINGLE_ECC)"),
     Format("npu-smi info", npu_smi.parse, r"\| *NPU\s+Name", r"\| *npu-smi "),
-    Format("ibstat", ibstat.parse, "^ *CA '"),
+    Format("ibstat", ibstat.parse, "^ *CA:? '"),
     Format("nvidia-smi --format=csv", nvidia_smi.parse_csv, _cell(f"{_QUERY_FIELD}|gpu_recovery_action")),
     XID_TABLE,
 )
@@ -88,7 +89,7 @@ def read_saved(path: str) -> Sample:
 
 def parse(text: str) -> Sample:
     """Parse every report and every log line in a text."""
-    text = text.strip(" \n")
+    text = textwrap.dedent(text).strip(" \n")
     if not text:
         raise ValueError("the file is empty. Check that the tool ran, and save its output again.")
     json_parts, rest = _split_json(text)

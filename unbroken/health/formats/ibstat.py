@@ -11,7 +11,7 @@ from unbroken.health.records import Device, Sample
 def parse(text: str) -> Sample:
     """Parse all adapters. A port is named ADAPTER:PORT."""
     ports = []
-    for adapter in re.split(r"^ *CA '", text, flags=re.M)[1:]:
+    for adapter in re.split(r"^ *CA:? '", text, flags=re.M)[1:]:
         name = adapter.partition("'")[0]
         head, *numbered = re.split(r"Port (\d+):", adapter)
         if not numbered:
