@@ -12,11 +12,10 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from torch.distributed.launcher.api import LaunchConfig
 
 import unbroken
-from unbroken.cluster.health.options import node_name
 from unbroken.cluster.job_state import NodeState
 from unbroken.cluster.membership import Rules
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import TLS_VARIABLE, Timeouts
+from unbroken.core.hosts import TLS_VARIABLE, Timeouts, node_name
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister

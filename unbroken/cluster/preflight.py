@@ -12,9 +12,9 @@ import torch
 from msgspec.structs import replace
 from torch.distributed.rendezvous import rendezvous
 
-from unbroken.cluster.health.options import node_name
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.errors import describe
+from unbroken.core.hosts import node_name
 from unbroken.core.ports import environment
 from unbroken.core.settings import find_file, gather, read_file
 from unbroken.health.files import write_json

@@ -70,6 +70,12 @@ def node_timeout_s() -> float:
         return NODE_TIMEOUT_S
 
 
+def node_name(given: str | None, master: str, label: int, num_nodes: int) -> str:
+    """Return this node's name. Nodes that meet on loopback share a host, so `label` tells them apart."""
+    host = environment("SLURMD_NODENAME") or hostname()
+    return given or (f"{host}-{label}" if num_nodes > 1 and is_loopback(master) else host)
+
+
 def own_node_name() -> str:
     """Return the name of this node in messages, incidents and verdicts. Unlike a host name, it need not resolve."""
     return environment(NODE_NAME_VARIABLE) or environment("SLURMD_NODENAME") or hostname()

@@ -9,11 +9,12 @@ from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.elastic import ElasticAgent
 from unbroken.cluster.health.drainer import Standing
-from unbroken.cluster.health.options import HealthOptions, Placement, node_name
+from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.multinode import MultiNodeAgent
 from unbroken.cluster.progress import last_told
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.hosts import node_name
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
 

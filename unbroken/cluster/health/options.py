@@ -13,10 +13,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from unbroken.core.hosts import is_loopback
 from unbroken.core.intervals import to_seconds
-from unbroken.core.os import hostname
-from unbroken.core.ports import environment
 from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import Found, Setting, boolean, number, one_of, whole
 from unbroken.health.files import NODES
@@ -97,12 +94,6 @@ def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
     """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
     values = {name: settings[f"health_{name}"].value for name in HealthOptions.__struct_fields__}
     return HealthOptions(**values) if settings["health"].value else None
-
-
-def node_name(given: str | None, master: str, label: int, num_nodes: int) -> str:
-    """Return this node's name. Nodes that meet on loopback share a host, so `label` tells them apart."""
-    host = environment("SLURMD_NODENAME") or hostname()
-    return given or (f"{host}-{label}" if num_nodes > 1 and is_loopback(master) else host)
 
 
 def is_webhook(target: str) -> bool:
