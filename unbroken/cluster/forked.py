@@ -21,7 +21,7 @@ from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
 from unbroken.cluster import imports
 from unbroken.cluster.forkserver import THREADS_VARIABLE, Extend, Order, Park, StandBy, Standing, Started
-from unbroken.core.os import adopt_orphans, pidfd, wait_any
+from unbroken.core.os import adopt_orphans, descendants, pidfd, wait_any
 from unbroken.core.ports import whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
 
@@ -71,6 +71,9 @@ class ForkServer:
         self._pending: list[imports.Import] = []
         self._successor: _Successor | None = None
         self._num_successors = 0
+        self._is_careful = False
+        self._tried: set[str] = set()
+        self._reported: set[str] = set()
         self._modules = tuple(modules)
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._connection: Connection | None = None
@@ -96,9 +99,10 @@ class ForkServer:
 
     @property
     def pids(self) -> list[int]:
-        """The server, its successor and the standby processes. All of them outlive a restart."""
+        """The server, its successor with any fork of that, and the standby processes. All of them outlive a restart."""
         servers = (self._process, self._successor.process if self._successor else None)
-        return [*(server.pid for server in servers if server is not None), *self.standby]
+        probes = descendants(self._successor.process.pid) if self._successor else ()
+        return [*(server.pid for server in servers if server is not None), *probes, *self.standby]
 
     def warm_up(self) -> None:
         """Wait until the server is ready. If it has died, the next `fork` raises."""
@@ -108,11 +112,13 @@ class ForkServer:
     def learn(self, context: Any, say: Callable[[str], None]) -> None:
         """Preload the libraries that the workers of `context` have imported. Call periodically; it never waits for an import.
 
-        Learning ends at the first unsafe import, which is reported to `say`. Later libraries may rely on being imported after it.
+        Modules that are unsafe to preload are left to the workers, and reported to `say`.
         """
         if self._successor is not None and self._successor.connection.poll():
             self._hear_successor(self._successor, say)
         entries, self._log_offset = imports.read(self.import_log, self._log_offset)
+        entries = [entry for entry in entries if entry.name not in self._tried]  # each new worker logs the skipped ones again
+        self._tried.update(entry.name for entry in entries)
         self._pending += entries
         if entries or not self._pending or self._successor is not None or not isinstance(context, ForkedContext):
             return
@@ -122,7 +128,7 @@ class ForkServer:
             self.import_log = ""
         ours, theirs = Pipe()
         with theirs, contextlib.suppress(ServerLost):  # the next `fork` reports it
-            request = Extend(entries=tuple(entries), argv=context.argv(0), per_worker=tuple(context.envs[0]))
+            request = Extend(entries=tuple(entries), argv=context.argv(0), per_worker=tuple(context.envs[0]), is_careful=self._is_careful)
             self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
 
     def close(self) -> None:
@@ -131,19 +137,30 @@ class ForkServer:
         self._stop()
 
     def _hear_successor(self, successor: _Successor, say: Callable[[str], None]) -> None:
-        """Switch to a successor that is ready. If an import was unsafe, queue the ones before it for another successor."""
-        names = [entry.name for entry in successor.entries]
+        """Switch to a successor that is ready. If an import was unsafe, queue them all again for a careful one."""
         try:
             warmed = msgspec.json.decode(successor.connection.recv_bytes(), type=Warmed)
         except (EOFError, OSError):
-            warmed = Warmed(dropped={names[0]: "or a later import ended the fork server"}, spoiled_by=names[0])
-        if name := warmed.spoiled_by:
-            say(f"restarts will import {name} and later libraries again, because it {warmed.dropped[name]}")
-            self._drop_successor()
-            self.import_log, self._pending = "", successor.entries[: names.index(name)]
-        else:
+            name = successor.entries[0].name
+            warmed = Warmed(dropped={name: "or a later import ended the fork server"}, spoiled_by=name)
+        if not warmed.spoiled_by:
             self._stop()
             self._process, self._connection, self._is_ready, self._successor = successor.process, successor.connection, True, None
+            self._report(warmed.dropped, say)
+            return
+        self._drop_successor()
+        if self._is_careful:
+            say(f"restarts will import {warmed.spoiled_by} and later libraries again, because it {warmed.dropped[warmed.spoiled_by]}")
+            self.import_log, self._pending = "", []
+        else:
+            self._is_careful, self._pending = True, [*successor.entries, *self._pending]
+
+    def _report(self, skipped: dict[str, str], say: Callable[[str], None]) -> None:
+        """Name the first skipped module of each library."""
+        for name, reason in skipped.items():
+            if (library := name.partition(".")[0]) not in self._reported:
+                self._reported.add(library)
+                say(f"restarts will import {name} and the modules that need it again, because it {reason}")
 
     def _drop_successor(self) -> None:
         if self._successor is not None:

@@ -25,16 +25,17 @@ from functools import partial
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 from msgspec import Struct
 from setproctitle import setproctitle
 
-from unbroken.cluster import early_environment, imports, script
+from unbroken.cluster import early_environment, imports, preloading, script
 from unbroken.cluster.parking import Parking
+from unbroken.cluster.preloading import unsafe
 from unbroken.cluster.standby import hold, place_of, say
-from unbroken.core.os import die_with_parent, num_threads
+from unbroken.core.os import die_with_parent
 from unbroken.core.ports import SystemClock
 from unbroken.core.preload import Warmed
 
@@ -69,12 +70,14 @@ class Order(Struct, frozen=True, kw_only=True, tag=True):
 class Extend(Struct, frozen=True, kw_only=True, tag=True):
     """A request to fork a successor that repeats a worker's imports. The descriptor of its connection follows.
 
-    `argv` is that worker's command line, and `per_worker` names the variables that the launcher sets for each worker.
+    `argv` is that worker's command line, and `per_worker` names the variables that the launcher sets for each worker. A
+    careful successor tries each import in a fork first, which takes twice as long.
     """
 
     entries: tuple[imports.Import, ...]
     argv: tuple[str, ...]
     per_worker: tuple[str, ...]
+    is_careful: bool = False
 
 
 class Park(Struct, frozen=True, kw_only=True, tag=True):
@@ -180,23 +183,27 @@ def preload(modules: list[str]) -> Warmed:
 
 
 def _succeed(leave: Callable[[], None], request: Extend, connection: Connection, on_interrupt: Any) -> None:
-    """Repeat a worker's imports and report the result. If all were safe, serve the launcher on `connection`."""
+    """Repeat a worker's imports and report the result. Unless one has spoiled this process, serve the launcher on `connection`."""
     leave()
     die_with_parent()
     sys.argv = list(request.argv[request.argv[0] == "-m" :])
     for name in request.per_worker:  # a scheduler may have given the launcher a RANK too
         os.environ.pop(name, None)
-    os.environ.update(imports.SERVER_ONLY)
-    before, warmed = dict(os.environ), Warmed(dropped={})
+    os.environ.update(preloading.SERVER_ONLY)
+    before, skipped = dict(os.environ), {}
+
+    def give_up(offence: preloading.Offence) -> NoReturn:
+        connection.send_bytes(msgspec.json.encode(Warmed(dropped={offence.stack[-1]: offence.reason}, spoiled_by=offence.stack[-1])))
+        os._exit(0)
+
     with _silenced():
-        for entry in request.entries:
-            if reason := imports.repeat(entry) or unsafe():
-                warmed = Warmed(dropped={entry.name: reason}, spoiled_by=entry.name)
-                break
+        if request.is_careful:
+            skipped = preloading.repeat_safe(request.entries, give_up)
+        else:
+            preloading.repeat_all(request.entries, give_up)
     _exported.update(os.environ.items() - before.items())
-    connection.send_bytes(msgspec.json.encode(warmed))
-    if not warmed.spoiled_by:
-        _serve(connection, os.getppid(), on_interrupt)
+    connection.send_bytes(msgspec.json.encode(Warmed(dropped=skipped)))
+    _serve(connection, os.getppid(), on_interrupt)
     os._exit(0)
 
 
@@ -213,18 +220,6 @@ def _silenced() -> Iterator[None]:
         for number, fd in saved.items():
             os.dup2(fd, number)
             os.close(fd)
-
-
-def unsafe() -> str:
-    """Return why this process must not fork, or "" if it may."""
-    threads = num_threads()
-    if threads > 1:
-        return f"started {threads - 1} threads, which a fork does not copy"
-    torch: Any = sys.modules.get("torch")
-    device = None if torch is None else torch.accelerator.current_accelerator()
-    if device is not None and torch.get_device_module(device).is_initialized():
-        return "initialised an accelerator, which a forked process cannot use"
-    return ""
 
 
 def _fill(standby: list[Waiting], asked: StandBy, leave: Callable[[], None], on_interrupt: Any) -> None:

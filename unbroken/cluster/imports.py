@@ -1,22 +1,20 @@
-"""Record the libraries that a worker imports, and repeat those imports in a fork server.
+"""Record the libraries that a worker imports, so that a fork server can repeat those imports: see `preloading.py`.
 
 Local rank 0 logs each import of an installed library, including lazy ones that no reading of the script would find. The script's own
-modules are never logged. A fork server repeats the log in order and checks that each import has the result it had in the worker, so that
-a restarted worker runs the same program as the first one.
+modules are never logged. The log says enough about each module to check that it has the same result in the server.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
+import functools
 import os
 import random
-import stat
 import sys
 import sysconfig
 import threading
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -25,63 +23,140 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from unbroken.cluster.early_environment import variables_read
-from unbroken.core.preload import ONE_THREAD
-
-SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
-"""Variables that keep a server safe to fork. With the last, `torch.cuda.is_available()` does not initialise the driver."""
-
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(__file__).parents[1], ""))
 
+_TWISTER_WORDS = 624
+_MAX_BLOCKS = 16
+"""A generator that has produced more blocks of `_TWISTER_WORDS` numbers than this cannot be told from a seeded one."""
 
-class Import(Struct, frozen=True, kw_only=True):
-    """One import of a library in a worker.
+
+class Loaded(Struct, kw_only=True):
+    """One module that a worker has loaded.
 
     Attributes:
-        name: The imported module.
-        fingerprints: A checksum of each module that the import loaded.
-        variables: A checksum of each environment variable before the import. The values may be secret.
-        own_module: A module of the script that the library imported in turn, or "".
+        variables: Which of the `Import.environments` it started with.
+        fingerprint: A checksum of its definitions, or None if it raised an error.
+        unseeded: The global random number generators that nothing had seeded by its end.
+        own_module: A module of the script that it imported, or "".
     """
 
     name: str
-    fingerprints: dict[str, int]
-    variables: dict[str, int]
+    variables: int
+    fingerprint: int | None = None
+    unseeded: tuple[str, ...] = ()
     own_module: str = ""
+
+
+class Import(Struct, kw_only=True):
+    """One import of a library by the script.
+
+    Attributes:
+        modules: The imported module, then those that it loaded in turn, in the order in which they began.
+        environments: A checksum of each environment variable, again after each change. The values may be secret.
+    """
+
+    modules: list[Loaded] = []
+    environments: list[dict[str, int]] = []
+
+    @property
+    def name(self) -> str:
+        return self.modules[0].name
+
+
+def around_each_load(wrapper: Callable[[ModuleSpec, Callable[[ModuleSpec], Any]], Any]) -> Callable[[], None]:
+    """Call `wrapper(spec, load)` to load each module from now on. Returns a function that ends this."""
+    bootstrap: Any = sys.modules["importlib._bootstrap"]  # the public hooks see neither the end of an import nor all lazy imports
+    load = bootstrap._load_unlocked
+    bootstrap._load_unlocked = functools.partial(wrapper, load=load)
+    return lambda: setattr(bootstrap, "_load_unlocked", load)
 
 
 def record(path: str, argv: Sequence[str]) -> None:
     """Append this process's library imports to the file at `path` from now on. `argv` is the worker's command line."""
-    bootstrap: Any = sys.modules["importlib._bootstrap"]  # the public hooks see neither the end of an import nor all lazy imports
-    load, pid, outermost = bootstrap._load_unlocked, os.getpid(), threading.Lock()
-    own_package = argv[1].partition(".")[0] if argv[0] == "-m" else ""
+    around_each_load(_Recorder(path, argv[1].partition(".")[0] if argv[0] == "-m" else "").load)
 
-    def is_own(spec: ModuleSpec | None) -> bool:
-        return spec is not None and (spec.name.partition(".")[0] == own_package or not _is_installed(spec))
 
-    def load_and_log(spec: ModuleSpec) -> Any:
-        is_logged = os.getpid() == pid and spec.has_location and not is_own(spec) and outermost.acquire(blocking=False)
-        if is_logged:
-            before, variables = set(sys.modules), _variables()
-            bootstrap._load_unlocked = load  # nested imports need no entry
+class _Recorder:
+    """Follows one outermost import at a time. Those that other threads make meanwhile are not logged."""
+
+    def __init__(self, path: str, own_package: str) -> None:
+        self._path, self._own_package, self._pid = path, own_package, os.getpid()
+        self._lock = threading.RLock()
+        self._entry = Import()
+        self._stack: list[Loaded] = []
+        self._environment: dict[bytes, bytes] = {}
+        self._unseeded: dict[str, set[int]] = {}
+        self._unseeded_now()
+
+    def load(self, spec: ModuleSpec, load: Callable[[ModuleSpec], Any]) -> Any:
+        is_ours = os.getpid() == self._pid and spec.has_location and self._lock.acquire(blocking=False)
+        loaded = self._begin(spec) if is_ours else None
+        is_complete = False
         try:
             module = load(spec)
+            is_complete = True
         except BaseException as error:
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # hide this frame
             raise
         finally:
-            if is_logged:
-                bootstrap._load_unlocked = load_and_log
-                outermost.release()
-        if is_logged:
-            with contextlib.suppress(Exception), open(path, "ab") as file:  # the log only saves time, and must not fail an import
-                loaded = [name for name in list(sys.modules) if name not in before]
-                own = next((name for name in loaded if is_own(_namespace(name).get("__spec__"))), "")
-                entry = Import(name=spec.name, fingerprints={n: _fingerprint(n) for n in loaded}, variables=variables, own_module=own)
-                file.write(msgspec.json.encode(entry) + b"\n")
+            if loaded is not None:
+                with contextlib.suppress(Exception):  # the log only saves time, and must not fail an import
+                    self._end(is_complete=is_complete)
+                self._lock.release()
         return module
 
-    bootstrap._load_unlocked = load_and_log
+    def _begin(self, spec: ModuleSpec) -> Loaded | None:
+        """Start a library module's record. For a module of the script, give up the lock and return None."""
+        if spec.name.partition(".")[0] == self._own_package or not _is_installed(spec):
+            if self._stack:
+                self._stack[-1].own_module = spec.name
+            self._lock.release()
+            return None
+        if not self._stack:
+            self._entry = Import()
+        now: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]  # comparing this takes a microsecond
+        if not self._stack or now != self._environment:
+            self._environment = dict(now)
+            self._entry.environments.append(variables(now))
+        loaded = Loaded(name=spec.name, variables=len(self._entry.environments) - 1)
+        self._entry.modules.append(loaded)
+        self._stack.append(loaded)
+        return loaded
+
+    def _end(self, *, is_complete: bool) -> None:
+        loaded = self._stack.pop()
+        if not is_complete:
+            return
+        loaded.fingerprint, loaded.unseeded = fingerprint(loaded.name), self._unseeded_now()
+        if not self._stack:
+            with open(self._path, "ab") as file:
+                file.write(msgspec.json.encode(self._entry) + b"\n")
+
+    def _unseeded_now(self) -> tuple[str, ...]:
+        """Name the generators whose state follows, by draws alone, from the entropy that they had when first seen."""
+        keys = {name: state[:_TWISTER_WORDS] for name, state in twister_states().items()}
+        for name in keys.keys() - self._unseeded.keys():
+            self._unseeded[name] = _next_keys(keys[name])
+        return tuple(name for name, key in keys.items() if hash(key) in self._unseeded[name])
+
+
+def twister_states() -> dict[str, tuple[int, ...]]:
+    """Return the global generators of Python and NumPy. Each is a Mersenne Twister: a key, followed by a position in it."""
+    states = {"python": random.getstate()[1]}
+    if get_state := _namespace("numpy.random").get("get_state"):
+        state = get_state(legacy=False)["state"]
+        states["numpy"] = (*state["key"].tolist(), state["pos"]) if "key" in state else (hash(repr(state)),)
+    return states
+
+
+def _next_keys(key: tuple[int, ...]) -> set[int]:
+    """Return the hashes of a twister's key and of those that follow. The key changes only when a block of numbers is used up."""
+    generator, hashes = random.Random(), set()
+    generator.setstate((3, (*key, _TWISTER_WORDS), None))
+    for _ in range(_MAX_BLOCKS):
+        hashes.add(hash(generator.getstate()[1][:_TWISTER_WORDS]))
+        generator.getrandbits(32 * _TWISTER_WORDS)
+    return hashes
 
 
 def read(path: str, offset: int) -> tuple[list[Import], int]:
@@ -98,29 +173,6 @@ def read(path: str, offset: int) -> tuple[list[Import], int]:
     return entries, offset
 
 
-def repeat(entry: Import) -> str:
-    """Import a logged module. Return why workers must not inherit the result, or "" if they may."""
-    if entry.name in sys.modules:
-        return ""
-    if entry.own_module:
-        return f"imports {entry.own_module}, which is not an installed library"
-    variables, files, generators = _variables(), _open_files(), _random_states()
-    try:
-        with variables_read() as names:
-            importlib.import_module(entry.name)
-    except BaseException as error:  # noqa: BLE001  (a module may also call sys.exit)
-        return f"raised {type(error).__name__}: {error}"[:300]
-    if differing := sorted(name for name in names - SERVER_ONLY.keys() if variables.get(name) != entry.variables.get(name)):
-        return f"reads {', '.join(differing)}, which the launcher or the script sets in each worker"
-    if opened := _open_files() - files:
-        return f"keeps {min(opened)} open, which all workers would share"
-    if not generators.items() <= _random_states().items():
-        return "uses a global random number generator"
-    if changed := [name for name, fingerprint in entry.fingerprints.items() if _fingerprint(name) != fingerprint]:
-        return f"defines {changed[0]} differently in the script, which may patch a library first"
-    return ""
-
-
 def _is_installed(spec: ModuleSpec) -> bool:
     origin = spec.origin if spec.has_location else None
     return origin is None or origin.startswith(_LIBRARY_FOLDERS) or "/site-packages/" in origin or "/dist-packages/" in origin
@@ -129,12 +181,13 @@ def _is_installed(spec: ModuleSpec) -> bool:
 def _namespace(name: str) -> dict[str, Any]:
     """Return a module's globals without triggering a lazy module."""
     module = sys.modules.get(name)
-    return dict(object.__getattribute__(module, "__dict__")) if issubclass(type(module), ModuleType) else {}
+    namespace: dict[str, Any] = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+    return namespace
 
 
-def _fingerprint(name: str) -> int:
+def fingerprint(name: str) -> int:
     """Return a checksum of a module's file, and of where each of its functions and classes was defined."""
-    namespace = _namespace(name)
+    namespace = dict(_namespace(name))
     origins = [str(namespace.get("__file__"))]
     for key, value in namespace.items():
         if type(value) is FunctionType:
@@ -144,25 +197,6 @@ def _fingerprint(name: str) -> int:
     return zlib.crc32(ascii(sorted(origins)).encode())
 
 
-def _variables() -> dict[str, int]:
-    return {name.decode(errors="replace"): zlib.crc32(value) for name, value in os.environb.items()}
-
-
-def _open_files() -> set[str]:
-    """Return the open files, pipes and sockets. Devices such as /dev/null can be shared."""
-    found = set()
-    for link in list(Path("/proc/self/fd").iterdir()):
-        with contextlib.suppress(OSError):  # the descriptor of the listing itself
-            if not stat.S_ISCHR(link.stat().st_mode):
-                found.add(os.readlink(link))
-    return found
-
-
-def _random_states() -> dict[str, object]:
-    states: dict[str, object] = {"python": random.getstate()}
-    if numpy := sys.modules.get("numpy.random"):
-        _, key, *position = numpy.get_state()
-        states["numpy"] = key.tobytes(), position
-    if torch := sys.modules.get("torch"):
-        states["torch"] = torch.get_rng_state().tolist()
-    return states
+def variables(environment: dict[bytes, bytes]) -> dict[str, int]:
+    """Return a checksum of each environment variable."""
+    return {name.decode(errors="replace"): zlib.crc32(value) for name, value in environment.items()}

@@ -82,7 +82,7 @@ UNSAFE = {
     "reads CACHE": ("import os; os.environ['CACHE'] = 'here'", "import os; cache = os.getenv('CACHE')"),
     "odd.py open": ("", "file = open(__file__)"),
     "random number generator": ("", "import random; random.seed(1)"),
-    "defines odd differently": ("first.f = lambda: 1", "from first import f"),
+    "is defined differently": ("first.f = lambda: 1", "from first import f"),
     "may patch a library": ("first.Base = dict", "import first\nclass Model(first.Base): pass"),
     "imports own": ("", "import own"),
     "raised SystemExit": ("first.ready = True", "import first, sys; hasattr(first, 'ready') or sys.exit(1)"),
@@ -90,13 +90,61 @@ UNSAFE = {
 
 
 @pytest.mark.parametrize("reason", UNSAFE)
-def test_preloading_ends_before_an_unsafe_import(job: Job, reason: str) -> None:
+def test_preloading_goes_on_past_an_unsafe_import(job: Job, reason: str) -> None:
     preparation, source = UNSAFE[reason]
     job.install(odd=source)
     assert job.run(f"import first\n{preparation}\nimport odd, last") == ""
     job.learn()
-    assert job.run(WARM) == "first"
+    assert job.run(WARM) == "first last"
     assert len(job.said) == 1 and "import odd" in job.said[0] and reason in job.said[0]
+
+
+def test_the_innermost_module_is_blamed_and_its_importers_other_dependencies_are_preloaded(job: Job) -> None:
+    job.install(odd="import os; os.getenv('RANK')", outer="import first\ntry: import odd\nexcept BaseException: pass\nimport last")
+    job.install(user="import outer, sibling", sibling="")
+    job.run("import outer, user")
+    job.learn()
+    assert job.run("import sys; print(*sorted({'outer', 'user', 'sibling'} & set(sys.modules)));" + WARM) == "sibling\nfirst last"
+    assert len(job.said) == 1 and "import odd and" in job.said[0]
+    server = job.server.pid
+    job.run("import outer, user")
+    job.learn()
+    assert job.server.pid == server and len(job.said) == 1, "the next worker's log holds nothing new"
+
+
+def test_a_library_that_depends_on_what_a_skipped_one_did_is_skipped_too(job: Job) -> None:
+    job.install(odd="import first, os; os.getenv('RANK'); first.f = lambda: 'patched'", last="from first import f")
+    job.run("import odd, last")
+    job.learn()
+    assert job.run(f"{WARM}; import odd, last; print(last.f())") == "first\npatched"
+
+
+@pytest.mark.parametrize("generator", ["random", "numpy.random"])
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_a_draw_at_import_is_harmless_unless_the_generator_was_seeded(job: Job, generator: str, is_seeded: bool) -> None:
+    job.install(odd=f"import {generator}; number = {generator}.random()")
+    script = f"import {generator}\n" + f"{generator}.seed(1)\n" * is_seeded + f"import odd; print({generator}.random())"
+    first = job.run(script)
+    job.learn()
+    assert job.run(WARM) == ("" if is_seeded else "odd")
+    assert (job.run(script) == first) == is_seeded
+
+
+def test_a_library_that_initialises_the_accelerator_is_skipped(job: Job) -> None:
+    """With a stand-in for torch that has a device."""
+    torch = """
+from types import SimpleNamespace as Of
+used = []
+accelerator = Of(current_accelerator=lambda: "cuda")
+default_generator = Of(get_state=lambda: Of(numpy=lambda: memoryview(b"")))
+def get_device_module(device): return Of(is_initialized=lambda: bool(used))
+def set_num_threads(number): pass
+"""
+    job.install(torch=torch, odd="import torch; torch.used.append(1)", outer="import torch, odd, first")
+    job.run("import outer, last")
+    job.learn()
+    assert job.run(f"{WARM}; print(sys.modules['torch'].used)") == "first last\n[]"
+    assert len(job.said) == 1 and "import odd" in job.said[0] and "initialised an accelerator" in job.said[0]
 
 
 @pytest.mark.parametrize("fault", ["time.sleep(600)", "os._exit(1)"])
