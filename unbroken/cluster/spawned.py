@@ -20,6 +20,7 @@ from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, cast
 
+from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.ports import environment, stop_signals, temporary_environment
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
@@ -27,9 +28,10 @@ _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
 def support_spawned_ranks() -> None:
     """Wrap the start of this process's children. Call before the script can change MASTER_PORT."""
-    if environment(_USE_AGENT_STORE) != "True":
+    has_store = environment(_USE_AGENT_STORE) == "True"
+    if not has_store and not environment(ATTACHMENT):  # an attached command gets signals from the launcher, but no store
         return
-    launchers_port, start = environment("MASTER_PORT"), BaseProcess.start
+    launchers_port, start = environment("MASTER_PORT") if has_store else "", BaseProcess.start
     ranks: list[BaseProcess] = []
 
     def start_child(process: Any) -> None:

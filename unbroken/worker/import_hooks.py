@@ -18,6 +18,7 @@ PATCHES = {
     "transformers.trainer": "trainers:patch_transformers",
     "lightning.pytorch.trainer.trainer": "trainers:patch_lightning",
     "pytorch_lightning.trainer.trainer": "trainers:patch_lightning",
+    "torchtitan.trainer": "trainers:patch_torchtitan",
     "torch.optim.optimizer": "trainers:patch_optimizer",
     "llamafactory.train.callbacks": "outputs:patch_llamafactory",
     "swift.utils.utils": "outputs:patch_swift",

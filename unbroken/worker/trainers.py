@@ -1,4 +1,4 @@
-"""Add our callback to the Hugging Face Trainer and to Lightning's, and tell a loop without a trainer what it lacks."""
+"""Attach to the trainers of Hugging Face, Lightning and torchtitan, and tell a loop without a trainer what it lacks."""
 
 from __future__ import annotations
 
@@ -95,6 +95,28 @@ def patch_lightning(module: ModuleType) -> None:
                 trainer.callbacks = [other for other in trainer.callbacks if other is not callback]
 
     module.Trainer._fit_impl = _fit_impl
+
+
+def patch_torchtitan(module: ModuleType) -> None:
+    """Wrap `Trainer.train`. A job that uses our checkpoint manager keeps that."""
+    train = module.Trainer.train
+
+    @functools.wraps(train)
+    def attached_train(trainer: Any) -> None:
+        if attachment_in_force() is None:
+            train(trainer)
+            return
+        manager = trainer.checkpointer
+        is_ours = manager.enable and any(kind.__module__.startswith("unbroken.") for kind in type(manager).__mro__)
+        with training(_name(trainer), int(environment("RANK", "0")), own_directory=manager.folder if is_ours else "") as directory:
+            if is_ours:
+                train(trainer)
+                return
+            from unbroken.integrations.torchtitan_loop import TitanLoop
+
+            TitanLoop(trainer, directory).run(functools.partial(train, trainer))
+
+    module.Trainer.train = attached_train
 
 
 def patch_optimizer(module: ModuleType) -> None:

@@ -13,6 +13,7 @@ from unbroken.core.attachment import ATTACHMENT, Attachment, Roster, attachment_
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
+from unbroken.core.trial import trial_in_force
 from unbroken.worker.supervisor import join
 
 _last_number: int | None = None
@@ -25,7 +26,8 @@ def has_trained() -> bool:
 
 def next_directory(attachment: Attachment) -> str:
     """Return the run folder of the training that this process starts next."""
-    return attachment.directory_of(_next_number(attachment))
+    trial = trial_in_force()  # `unbroken check` must not pass for a restart of the real run
+    return attachment.directory_of(_next_number(attachment)) if trial is None else trial.directory
 
 
 def is_continued(directory: str) -> bool:
@@ -56,7 +58,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     Args:
         trainer: The trainer's name, for the start-up line.
         rank: This process's rank.
-        own_directory: The folder of the script's own callback, if it has one.
+        own_directory: The folder of the script's own callback or checkpoint manager, if it has one.
 
     Raises:
         Refused: The flags ask for more processes than the command has started.
@@ -67,10 +69,10 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     if not attachment.is_rank:
         _require_one_process(attachment)
         join(attachment, "trainer")
+    directory = own_directory or next_directory(attachment)
     _last_number = number = _next_number(attachment)
-    directory = own_directory or attachment.directory_of(number)
     if rank == 0 and own_directory:
-        logger.info(f"{trainer} has its own UnbrokenCallback, so its run is in {directory}.")
+        logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
     elif rank == 0:
         logger.info(f"Attached to {trainer}. The run is in {directory}.")
     del os.environ[ATTACHMENT]

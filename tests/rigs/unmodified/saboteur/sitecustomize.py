@@ -2,6 +2,8 @@
 
 SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps and ranks. Each fires once. The action "hold" in a fourth
 field waits for a signal instead. Records go to the folder SABOTAGE_DIR.
+
+For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume from its newest checkpoint.
 """
 
 import builtins
@@ -34,6 +36,8 @@ def reach(moment, step):
             else:
                 record("kill", step)
                 os.kill(os.getpid(), signal.SIGKILL)
+    if moment == "step" and "SABOTAGE_STEP_S" in os.environ:
+        time.sleep(float(os.environ["SABOTAGE_STEP_S"]))
 
 
 def hold(step):
@@ -61,6 +65,21 @@ def in_callbacks(module):
 
 def in_trainer(module):
     before(module.Trainer, "_save_rng_state", "save", lambda trainer, *_: trainer.state.global_step)  # the folder is half written
+    if "SABOTAGE_OWN_RESUME" in os.environ:
+        resume_by_itself(module)
+
+
+def resume_by_itself(module):
+    import torch
+
+    train = module.Trainer.train
+    # Some versions load onto the device "cpu:0", which torch does not know.
+    torch.serialization.register_package(0, lambda storage: None, lambda storage, place: storage if place.startswith("cpu:") else None)
+
+    def resuming(trainer, *args, **kwargs):
+        return train(trainer, module.get_last_checkpoint(trainer.args.output_dir))
+
+    module.Trainer.train = resuming
 
 
 def in_lightning(module):
@@ -83,7 +102,26 @@ def in_torchtitan_save(module):
     before(module.CheckpointManager, "dcp_save", "save", lambda manager, *_: manager.states["train_state"].step)
 
 
+def give_torchtitan_a_device(module):
+    """It only knows accelerators."""
+    from types import SimpleNamespace
+
+    idle = dict.fromkeys(("set_device", "reset_peak_memory_stats", "empty_cache", "synchronize"), lambda *_: None)
+    module.device_type, module.device_module = (
+        "cpu",
+        SimpleNamespace(
+            device_count=lambda: 1,
+            current_device=lambda: 0,
+            get_device_name=lambda _: "cpu",
+            get_device_properties=lambda *_: SimpleNamespace(total_memory=1 << 30),
+            memory_stats=lambda _: {},
+            **idle,
+        ),
+    )
+
+
 PATCHES = {
+    "torchtitan.tools.utils": give_torchtitan_a_device,
     "transformers.trainer_callback": in_callbacks,
     "transformers.trainer": in_trainer,
     "lightning.pytorch.loops.optimization.automatic": in_lightning,
