@@ -31,7 +31,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-recovery bench-overhead bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-recovery bench-overhead bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -90,6 +90,18 @@ test: $(STAMP) $(ENGINES) servers ## Run the quick tests. COVERAGE=1 also report
 test-all: test schedulers monitoring ## Run the quick tests, then the long matrices and heavy rigs.
 	$(PYTEST) -m "long and not slow"
 	$(REPORT)
+
+STACKS ?= trl llamafactory swift torchtitan
+stacks: $(STAMP)
+	$(INSTALL) -c constraints.txt uv
+	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(STACKS)
+
+test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift and torchtitan, installed from PyPI. Downloads a 270 MB model.
+	$(BIN)/python -m pytest tests/stacks/kills.py $(STACKS_ARGS)
+
+bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
+	$(BIN)/python -W ignore -m bench.stacks > bench/results/stacks.json.new
+	mv bench/results/stacks.json.new bench/results/stacks.json
 
 test-versions: $(BASE) ## Run a smoke suite on conda's Python, the lowest declared versions and the newest ones. Needs micromamba and 15 GB.
 	$(INSTALL) -c constraints.txt uv

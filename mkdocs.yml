@@ -6,6 +6,7 @@ use_directory_urls: false
 nav:
   - Overview: README.md
   - getting-started.md
+  - attach.md
   - support.md
   - Training: [porting.md, run.md, data.md, metrics.md]
   - Frameworks: [huggingface.md, lightning.md, sharding.md, fsdp.md, dcp.md, engines.md, jax.md]

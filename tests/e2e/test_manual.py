@@ -21,9 +21,9 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 def commands(page: str) -> list[list[str]]:
-    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite."""
+    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite, and `--attach`: see test_attach.py."""
     lines = [shlex.split(line, comments=True) for block in blocks(page, "sh") for line in block.splitlines()]
-    return [line for line in lines if line[0] not in ("pip", "make")]
+    return [line for line in lines if line[0] not in ("pip", "make") and "--attach" not in line]
 
 
 def execute(command: list[str], folder: Path) -> str:

@@ -1,0 +1,24 @@
+#!/bin/sh
+# Install training stacks from PyPI, each beside unbroken in an environment of its own: tests/stacks/install.sh STACK...
+# Each environment links to the torch of the `python` on PATH, so no other build is downloaded. Needs uv.
+set -eu
+here=$(dirname "$0")
+base=$(python -c 'import importlib.util, pathlib; print(pathlib.Path(importlib.util.find_spec("torch").origin).parents[1])')
+
+for stack in "$@"; do
+    env=${STACKS_DIR:-$PWD/build/stacks}/$stack
+    wanted=$here/requirements/$stack.txt
+    if cat "$wanted" pyproject.toml | cmp -s - "$env/installed"; then
+        continue
+    fi
+    uv venv --quiet --allow-existing --python python "$env"
+    uv pip install --quiet --python "$env/bin/python" --excludes "$here/requirements/excluded.txt" \
+        -e . -r "$wanted" -r "$here/requirements/torch.txt"
+    packages=$("$env/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+    ln -sf "$base/torch" "$base/torchgen" "$base/functorch" "$base"/torch-*.dist-info "$packages"
+    printf '#!%s\nfrom torch.distributed.run import main\nmain()\n' "$env/bin/python" >"$env/bin/torchrun"
+    chmod +x "$env/bin/torchrun"
+    # LLaMA-Factory imports torchaudio, which has no build for this torch. Text models never call it.
+    test "$stack" != llamafactory || touch "$packages/torchaudio.py"
+    cat "$wanted" pyproject.toml >"$env/installed"
+done
