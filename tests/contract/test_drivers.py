@@ -58,10 +58,7 @@ def test_a_save_that_waits_is_durable_before_the_next_step(train, directory, ask
         assert run.completed != step + 1 or step in [commit.step for commit in commits(directory)]
 
     train(directory, code, lose_at_most=interval)
-    # The end of a stream comes unannounced, so its last step may have been saved before the request.
-    is_too_late = train is drivers.under_follow_with_a_stream and asked_in == "epoch" and (interval == "1 step" or step == LAST)
-    expected = step + is_too_late
-    assert [commit.step for commit in commits(directory) if commit.milestone] == ([expected] if expected <= LAST else [])
+    assert [commit.step for commit in commits(directory) if commit.milestone] == [step]
     assert unbroken.open(directory).certify().certified
 
 

@@ -222,12 +222,12 @@ def test_what_a_subclass_keeps_is_state_where_it_is_given(tmp_path: Path) -> Non
 
 
 def test_what_cannot_be_exact_limits_the_claim(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    train(tmp_path / "workers", max_steps=1, dataloader_num_workers=1)
-    assert "num_workers=0 keeps them" in capfd.readouterr().err
+    train(tmp_path / "workers", max_steps=1, dataloader_num_workers=1, dataloader_in_order=False)
+    assert "(in_order=False)" in capfd.readouterr().err
     assert any("augmentation is not keyed" in text for text in unbroken.open(tmp_path / "workers").certify().differences)
 
 
-@pytest.mark.parametrize(("argument", "why"), [("ignore_data_skip", "repeats and loses samples"), ("auto_find_batch_size", "in mid-run")])
+@pytest.mark.parametrize(("argument", "why"), [("auto_find_batch_size", "in mid-run")])
 def test_arguments_that_cannot_be_kept_are_refused(tmp_path: Path, argument: str, why: str) -> None:
     with pytest.raises(unbroken.Refused, match=f"{argument}=True .*{why}"):
         train(tmp_path / "run", **{argument: True})

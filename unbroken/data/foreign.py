@@ -222,6 +222,9 @@ class StatefulLoader(_Share):
         self._epoch = 0
         self._batches_in_epoch = 0
         self._samples = 0
+        self._restored: Mapping[str, Any] | None = None
+        """The state that was loaded, until the first batch is read. The script may use the loader before that."""
+        self._was_probed = False
 
     def facts(self) -> dict[str, Any]:
         return {"kind": "foreign", "loader": type(self._loader).__name__, "world_size": self.world_size, "ids": "unknown"}
@@ -244,6 +247,7 @@ class StatefulLoader(_Share):
             for number, unit in enumerate(self.block):
                 if number >= len(self._held):
                     if number == 0:
+                        self._load_again()
                         self._boundary = copy.deepcopy(self._now())
                     self._held.append(self._pull(unit))
                 self._handed_out = number + 1
@@ -266,6 +270,14 @@ class StatefulLoader(_Share):
             self._samples, self._batches_in_epoch = self._samples + weight, self._batches_in_epoch + 1
             return Unit(self._step, unit, ids, weight, data)
         raise ValueError(f"{type(self._loader).__name__} gave no batch in a whole pass: it is empty, or can be iterated only once")
+
+    def _load_again(self) -> None:
+        """Return to the restored position, which a look at one batch would have used up."""
+        restored, self._restored = self._restored, None
+        is_unused = getattr(self._loader, "next_iter_state", None) or getattr(self._loader, "_initial_iter_for_state_dict", False)
+        if restored is not None and not is_unused:
+            self._set_epoch()
+            self._loader.load_state_dict(restored["loader"])
 
     def _next_pass(self) -> Iterator[Any]:
         """Start an epoch. Workers are seeded by (epoch, position, rank), so augmentation differs between epochs and ranks."""
@@ -302,18 +314,31 @@ class StatefulLoader(_Share):
         return self._boundary if self._held and not self._handed_out else self._now()
 
     def _now(self) -> dict[str, Any]:
+        if self._restored is not None:
+            return copy.deepcopy(dict(self._restored))
+        if hasattr(self._loader, "next_iter_state"):
+            self._select_own_iterator()
         with self._aside():  # may begin a pass
             state = self._loader.state_dict()
-        return {
-            "loader": state,
-            "epoch": self._epoch,
-            "batches_in_epoch": self._batches_in_epoch,
-            "samples": self._samples,
-        }
+        counters = {"epoch": self._epoch, "batches_in_epoch": self._batches_in_epoch, "samples": self._samples}
+        return {"loader": state, **counters} | ({"was_probed": True} if self._was_probed and not self._samples else {})
+
+    def _select_own_iterator(self) -> None:
+        """torchdata reports the position of its newest iterator, which may be one that the script has made."""
+        loader = self._loader
+        if self._iterator is not None:
+            if hasattr(self._iterator, "state_dict"):  # not a subclass's generator
+                loader._iterator = self._iterator
+        elif loader._iterator is not None and not loader._initial_iter_for_state_dict and not loader.persistent_workers:
+            loader.load_state_dict({})
+            self._was_probed = True
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None:
         self.close()
         self._epoch, self._batches_in_epoch, self._samples = state["epoch"], state["batches_in_epoch"], state["samples"]
+        # Otherwise the state of step 0 may be that of a look at the loader, which the restarted script repeats.
+        is_trainings = bool(self._samples or state.get("was_probed"))
+        self._restored = copy.deepcopy(state) if is_trainings else None
         self._set_epoch()  # a loader may build its pass while its state is loaded or asked for
         self._loader.load_state_dict(state["loader"])
         self._step, self._held, self._handed_out = step + 1, [], 0

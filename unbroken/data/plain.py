@@ -6,7 +6,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader
@@ -17,6 +17,14 @@ from unbroken.data.workers import ResumableWorkers
 from unbroken.state.rng import Streams
 
 _END = object()
+
+
+class _Ahead(NamedTuple):
+    """A batch that was fetched before the step boundary, with the loader's state before the fetch and the generators after it."""
+
+    fetched: tuple[Any, str]
+    state: dict[str, Any]
+    streams: dict[str, Any]
 
 
 class PlainLoader:
@@ -35,7 +43,8 @@ class PlainLoader:
         self._position = PositionedLoader(loader, seed=None, rank=0)
         has_workers = self._position.can_skip and loader.num_workers > 0
         is_persistent = isinstance(loader, DataLoader) and loader.persistent_workers and not hasattr(loader, "state_dict")
-        self._workers = ResumableWorkers(loader) if has_workers or is_persistent else None
+        self._workers = ResumableWorkers(getattr(loader, "base_dataloader", loader)) if has_workers or is_persistent else None
+        self._is_inside_epoch = self._has_begun = False
         self._at_epoch_start: dict[int, bytes] = {}
         """The workers' state from which an iterable dataset is read again."""
         self._saved: Mapping[str, Any] = {}
@@ -44,6 +53,7 @@ class PlainLoader:
         self._is_stream, self._host = bool(self.inexact), Streams(0, torch.device("cpu"))
         self._latest: Mapping[str, Any] = {}
         self._mismatch = ""
+        self._ahead: _Ahead | None = None
 
     @property
     def length(self) -> int | None:
@@ -59,9 +69,16 @@ class PlainLoader:
         return {"batch": getattr(self._loader, "batch_size", 0) or 0, "num_samples": len(dataset) if hasattr(dataset, "__len__") else -1}
 
     def state(self) -> dict[str, Any]:
+        if self._ahead is not None:
+            return self._ahead.state
         latest = {"latest": self._latest} if self._latest else {}
-        workers = self._at_epoch_start if self._is_stream or self._workers is None else self._workers.state
-        return {"position": self._position.state(), "workers": dict(workers)} | latest
+        return {"position": self._position.state(), "workers": dict(self._worker_states())} | latest
+
+    def _worker_states(self) -> Mapping[int, bytes]:
+        if self._is_stream or self._workers is None:
+            return self._at_epoch_start
+        states = self._workers.states
+        return states.rounds[max(states.rounds)] if self._is_inside_epoch else states.latest
 
     def resplit(self, saved: Mapping[str, Any], epoch: int, done: int) -> int | None:
         """See `PositionedLoader.resplit`."""
@@ -74,23 +91,21 @@ class PlainLoader:
         self._saved, self._latest, self._is_resplit = saved["position"], saved.get("latest", {}), is_resplit
         self._position.restore(self._saved, is_resplit=is_resplit)
         if self._workers is not None and not is_resplit:
-            self._workers.state.update(saved["workers"])
+            self._workers.states.latest.update(saved["workers"])
             self._at_epoch_start = dict(saved["workers"])
 
     def iterate(self, epoch: int, done: int, streams: Streams) -> Iterator[tuple[Any, str]]:
         """Return (batch, digest) for `epoch` after the first `done`. If `done` is not 0, `streams` must be as at the checkpoint."""
-        position, workers = self._position, self._workers
-        if workers is not None and epoch and not self._is_stream:
-            workers.start_persistent()
+        position = self._position
         if not done:
+            self._begin_workers(epoch, 0, is_resumed=False)
             position.begin(epoch, streams)
-            if workers is not None:
-                workers.begin_epoch()
-            return self._fetch(self._open(epoch))
+            return self._fetch(iter(self._loader))
         now = streams.read()
-        reloaded = done if not position.can_skip else done % self._loader.num_workers if workers else 0
+        reloaded = done if not position.can_skip else done % self._loader.num_workers if self._workers else 0
+        self._begin_workers(epoch, done - reloaded, is_resumed=True)
         position.enter(epoch, streams, self._saved, done - reloaded)
-        batches = self._open(epoch)
+        batches = iter(self._loader)
         if self._is_resplit and position.can_skip and not self._is_converted:  # the sampler needs the generators of the epoch's start
             return self._fetch(islice(batches, reloaded, None))
         if self._latest and not self._is_resplit:
@@ -100,19 +115,41 @@ class PlainLoader:
         position.catch_up(streams, now, self._saved)
         return self._fetch(batches)
 
+    def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> bool:
+        """Return whether another batch follows. If so, `state` and the generators do not show the fetch until `take` is called."""
+        state, before = self.state(), streams.read()
+        if (fetched := next(batches, None)) is None:
+            return False
+        self._ahead = _Ahead(fetched, state, streams.read())
+        streams.write(before)
+        return True
+
+    def take(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> tuple[Any, str] | None:
+        """Return the next batch and its digest, or None at the end of the epoch."""
+        ahead, self._ahead = self._ahead, None
+        if ahead is None:
+            return next(batches, None)
+        streams.write(ahead.streams)
+        return ahead.fetched
+
     def mismatch(self) -> str:
         """See `PositionedLoader.mismatch`."""
         return self._mismatch or self._position.mismatch()
 
-    def _open(self, epoch: int) -> Iterator[Any]:
-        if self._workers is None:
-            return iter(self._loader)
-        return self._workers.continue_stream() if self._is_stream and epoch else self._workers.iterate()
+    def _begin_workers(self, epoch: int, position: int, *, is_resumed: bool) -> None:
+        workers, is_first = self._workers, not self._has_begun
+        self._is_inside_epoch = self._has_begun = True
+        if workers is None:
+            return
+        if is_first and epoch:
+            workers.load(workers.states.latest, are_running=True)
+        workers.begin(position, workers.states.latest if is_resumed else None)
 
     def _fetch(self, batches: Iterator[Any]) -> Iterator[tuple[Any, str]]:
         while True:
             before = self._host.read() if self._is_stream else {}
             if (batch := next(batches, _END)) is _END:
+                self._is_inside_epoch = False
                 return
             digest = self._digest_of(batch)
             self._latest = {"streams": before, "digest": digest} if self._is_stream else {}
@@ -134,10 +171,13 @@ class PlainLoader:
 
     def end_epoch(self) -> None:
         """Account for batches that were prefetched before a `break`."""
+        self._is_inside_epoch = False
         if self._workers is not None:
             self._workers.drain()
-            self._at_epoch_start = dict(self._workers.state)
+            self._at_epoch_start = dict(self._workers.states.latest)
 
     def close(self) -> None:
         """Give the loader its own sampler back."""
         self._position.remove()
+        if self._workers is not None:
+            self._workers.remove()

@@ -1,8 +1,10 @@
 """Resume a user's DataLoader in the middle of an epoch.
 
-The samplers are reset to their state at the start of the epoch and iterated up to the saved position, without loading samples. A loader
-without workers may fetch one batch ahead of training, so each fetch uses global random number generators seeded from (seed, epoch, batch,
-rank). Only the training loop's iterator is tracked. Other iterations over the loader behave as they do in plain PyTorch.
+The samplers are reset to their state at the start of the epoch and iterated up to the saved position, without loading samples. Only the
+training loop's iterator is tracked. Other iterations over the loader behave as they do in plain PyTorch.
+
+Frameworks fetch one batch ahead of training, so a restart loads that batch again, with the global generators that it had the first time.
+Runs that were created with seeded fetches keep them: each fetch is seeded from (seed, epoch, batch, rank).
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ class PositionedBatches(BatchSampler):
     def __init__(self, inner: Any, order: OrderState, seed: int | None, rank: int) -> None:
         self._inner = inner
         self._order = order
-        self._seed = seed
+        self.seed = seed
+        self.records_fetches = False
+        """Whether to save the global generators before the latest fetch, for a loop that fetches ahead of training."""
         self._stream = f"fetch/{rank}"
         self._globals = Streams(0, torch.device("cpu"))
         self._is_custom = any(not type(one).__module__.startswith(("torch.", "accelerate.")) for one in order.samplers.values())
@@ -111,11 +115,20 @@ class PositionedBatches(BatchSampler):
         for number, batch in enumerate(drawn):
             if number < skip:
                 continue
-            if self._seed is not None:
+            if self.seed is not None:
                 self._own = random.getstate(), np.random.get_state(), torch.default_generator.get_state()
-                seed_streams(stream_seed(self._seed, epoch, number, self._stream))
+                seed_streams(stream_seed(self.seed, epoch, number, self._stream))
+            elif self.records_fetches:
+                self._before_fetch(number)
             yield batch
             self.put_back()
+
+    def _before_fetch(self, number: int) -> None:
+        latest = self.trace.get("fetch")
+        if latest is not None and latest["number"] == number:
+            self._globals.write(latest["streams"])
+        else:
+            self.trace["fetch"] = {"number": number, "streams": self._globals.read()}
 
     def _record(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         trace = self.trace
@@ -163,6 +176,7 @@ class PositionedBatches(BatchSampler):
                 stacklevel=2,
             )
         self._write(saved["order"] | {"streams": saved["streams"]})
+        self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
         self._is_disturbed = True  # it may have been just before the checkpoint
         yield from self._record(batches, trace["count"])
 
@@ -280,8 +294,7 @@ class PositionedLoader:
         """Finish `enter`: set the global generators to `now`, their state at the checkpoint."""
         is_replayed = saved is not None and bool(saved.get("trace")) and not self._is_resplit
         if is_replayed and self._batches is not None and self._batches.has_new_draws:
-            host = streams.read()  # the replay has restored the host's generators, and the sampler has advanced them since
-            now = host | {"torch": now["torch"] | {"cpu": host["torch"]["cpu"]}}
+            now = with_live_host(now, streams)  # the replay has restored the host's generators, and they have advanced since
         streams.write(now)
         if saved is not None and not self._is_resplit:
             replayed = {id(value) for one in self._order.samplers.values() for value in vars(one).values()} if is_replayed else set()
@@ -307,15 +320,21 @@ class PositionedLoader:
             self._order.write(saved, is_resplit=self._is_resplit)
 
     def _read(self) -> list[torch.Tensor]:
-        return [generator.get_state() for generator in _generators(self._whole)]
+        return [generator.get_state() for generator in generators_of(self._whole)]
 
     def _write(self, states: list[torch.Tensor], leave: Container[int] = ()) -> None:
-        for generator, state in zip(_generators(self._whole), states, strict=False):  # frameworks add one for several processes
+        for generator, state in zip(generators_of(self._whole), states, strict=False):  # frameworks add one for several processes
             if id(generator) not in leave:
                 generator.set_state(state)
 
 
-def _generators(loader: Any) -> list[torch.Generator]:
+def with_live_host(state: Mapping[str, Any], streams: Streams) -> dict[str, Any]:
+    """Return the device's generator from `state`, and the host's generators as they are now."""
+    host = streams.read()
+    return host | {"torch": state["torch"] | {"cpu": host["torch"]["cpu"]}}
+
+
+def generators_of(loader: Any) -> list[torch.Generator]:
     """Find the torch generators of a loader and its samplers, except those that are seeded again for each epoch."""
     found: dict[int, torch.Generator] = {}
     todo, seen = [loader], 0

@@ -6,10 +6,9 @@ the last full round of batches, and loads at most `num_workers - 1` batches a se
 
 from __future__ import annotations
 
-import copy
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from types import SimpleNamespace
@@ -23,6 +22,8 @@ from unbroken.data.order_state import OrderState
 from unbroken.data.packing import decode, encode
 from unbroken.data.source import WorkerStart, end_workers
 from unbroken.state.rng import Streams
+
+_EPOCH_NAMES = ("epoch", "_epoch")
 
 
 @dataclass
@@ -49,20 +50,54 @@ class _InWorker:
             objects.write(state)
             if "seed" in state:
                 object.__setattr__(get_worker_info(), "seed", state["seed"])  # WorkerInfo forbids assignment
+            for name, epoch in state.get("epochs", {}).items():
+                setattr(getattr(get_worker_info(), "dataset", None), name, epoch)
 
     def collate(self, samples: Any) -> Any:
         batch, (worker, streams, objects) = self.user_collate(samples), self._sources
         info: Any = get_worker_info()
         state = objects.read() if isinstance(info.dataset, IterableDataset) else objects.read_generators()
-        return batch, worker, encode(state | {"streams": streams.read()} | ({"seed": info.seed} if self.is_persistent else {}))
+        state["streams"] = streams.read()
+        if self.is_persistent:
+            state["seed"] = info.seed
+        if self.is_persistent and not isinstance(info.dataset, IterableDataset):
+            # `set_epoch` does not reach a running worker's copy of the dataset, but it would reach a restarted one's.
+            attributes = getattr(info.dataset, "__dict__", {})
+            state["epochs"] = {name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int}
+        return batch, worker, encode(state)
+
+
+class WorkerStates:
+    """The generators that a loader's workers have reported, by worker.
+
+    Attributes:
+        latest: After the newest batch.
+        rounds: After the last two full rounds, by the number of the epoch's batches up to there. A framework may have fetched one
+            batch more than it has trained on.
+    """
+
+    def __init__(self, latest: Mapping[int, bytes]) -> None:
+        self.latest = dict(latest)
+        self.rounds: dict[int, dict[int, bytes]] = {}
+        self._position = 0
+
+    def begin(self, position: int) -> None:
+        """Start an epoch whose first batch has this number."""
+        self._position, self.rounds = position, {position: dict(self.latest)}
+
+    def add(self, worker: int, state: bytes, *, ends_round: bool) -> None:
+        """Record a batch."""
+        self.latest[worker] = state
+        self._position += 1
+        if ends_round:
+            self.rounds = dict([*self.rounds.items(), (self._position, dict(self.latest))][-2:])
 
 
 class _Batches:
-    """Stands in for a DataLoader's iterator. Yields plain batches, and writes the workers' generators to `state` after each round."""
+    """Stands in for a DataLoader's iterator. Yields plain batches, and writes the workers' generators to `states`."""
 
-    def __init__(self, inner: Any, num_workers: int, state: dict[int, bytes]) -> None:
-        self._last_worker = num_workers - 1
-        self._inner, self._state, self._latest = inner, state, dict(state)
+    def __init__(self, inner: Any, states: WorkerStates) -> None:
+        self._inner, self.states = inner, states
         # This keeps `inner` out of garbage cycles, where its queues would close first and torch would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
 
@@ -72,22 +107,30 @@ class _Batches:
     def __iter__(self) -> _Batches:
         return self
 
+    def __len__(self) -> int:
+        return len(self._inner)
+
     def __next__(self) -> Any:
-        try:
-            batch, worker, state = next(self._inner)
-        except StopIteration:
-            self._state.update(self._latest)
-            raise
-        self._latest[worker] = state
-        if worker == self._last_worker:
-            self._state.update(self._latest)
+        batch, worker, state = next(self._inner)
+        self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
         return batch
 
     def drain(self) -> None:
-        """Receive the prefetched batches without requesting more."""
+        """Receive and drop the prefetched batches, without requesting more."""
         self._inner._sampler_iter = iter(())
-        for _ in self:
-            pass
+        for _, worker, state in self._inner:
+            self.states.latest[worker] = state
+
+    def prefetched(self) -> dict[int, bytes]:
+        """Wait for the prefetched batches and return the generators after them. The script can still read these batches."""
+        inner = self._inner
+        if inner._shutdown or isinstance(inner._dataset, IterableDataset) or not getattr(inner, "_in_order", True):
+            return {}
+        while inner._tasks_outstanding:  # as torch files a batch that arrives out of order
+            number, data = inner._get_data()
+            inner._tasks_outstanding -= 1
+            inner._task_info[number] += (data,)
+        return {worker: data[2] for _, (worker, data) in sorted(inner._task_info.items()) if isinstance(data, list | tuple)}
 
     def _reset(self, loader: DataLoader[Any]) -> None:
         """Start another epoch. `DataLoader.__iter__` calls this for persistent workers."""
@@ -102,56 +145,94 @@ def _end_own_workers(iterator: Any, owner: int) -> None:
 
 
 class ResumableWorkers:
-    """Iterates over a loader with workers. Persistent workers are shared with the script's other uses of the loader.
+    """Starts the workers of a DataLoader between `attach` and `remove`, whoever iterates over it.
 
-    Attributes:
-        state: Each worker's generators after the last full round, to be saved and restored in place.
+    Persistent workers are always tracked. Others are tracked only in the iteration that follows `begin`.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self.state: dict[int, bytes] = {}
-        self._loader: Any = loader
-        self._persistent: _Batches | None = None
+        self.loader: Any = loader
+        self.states: WorkerStates = loader._iterator.states if isinstance(loader._iterator, _Batches) else WorkerStates({})
+        self.before_start: Callable[[], None] = lambda: None
+        self._is_expected = self._were_running = False
 
-    def iterate(self) -> Iterator[Any]:
-        """Start an epoch. The sampler must skip a multiple of `num_workers` batches, so that each batch goes to the same worker."""
-        if self._loader._iterator is None:
-            return self._start()
-        if self._persistent is None:
+    @property
+    def are_running(self) -> bool:
+        """Whether an uninterrupted run has persistent workers now. If so, its next iteration draws no seed for them."""
+        return bool(self.loader.persistent_workers and (self._were_running or self.loader._iterator is not None))
+
+    def attach(self) -> None:
+        """Take over the creation of the loader's iterators. Idempotent."""
+        vars(self.loader)["_get_iterator"] = self._get_iterator
+
+    def remove(self) -> None:
+        """Undo `attach`. Idempotent."""
+        if vars(self.loader).get("_get_iterator") == self._get_iterator:
+            del vars(self.loader)["_get_iterator"]
+
+    def load(self, states: Mapping[int, bytes], *, are_running: bool) -> None:
+        """Give the next workers these generators. Persistent ones are replaced, and end when nobody holds their iterator."""
+        self.states = WorkerStates(states)
+        if self.loader.persistent_workers:
+            self.loader._iterator, self._were_running = None, are_running
+
+    def read(self) -> dict[int, bytes]:
+        """Return the generators with which persistent workers would begin their next iteration."""
+        iterator = self.loader._iterator
+        return self.states.latest | (iterator.prefetched() if isinstance(iterator, _Batches) else {})
+
+    def begin(self, position: int, states: Mapping[int, bytes] | None = None) -> None:
+        """Treat the next iteration as a training epoch that starts at batch `position`. Workers that it starts get `states`."""
+        self.attach()
+        self._is_expected = True
+        if states is not None:
+            self.states.latest = dict(states)
+        elif not self.loader.persistent_workers:
+            self.states = WorkerStates({})
+        if self.loader.persistent_workers and not isinstance(self.loader._iterator, _Batches | None):
             logger.warning(
-                "the loader's persistent workers were started before run.batches() and are replaced, so their random augmentation "
-                "differs from that of the script without unbroken"
+                "The training loader's persistent workers were started before the run and are replaced, so their random augmentation "
+                "differs from that of the script without unbroken."
             )
-            self.start_persistent()
-        return iter(self._loader)
-
-    def start_persistent(self) -> None:
-        """Start idle persistent workers where plain PyTorch would have them already. Uses neither the sampler nor the global generators."""
-        if self._loader.persistent_workers and self._persistent is None:
-            sampler = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
-            self._start(generator=torch.Generator().manual_seed(torch.initial_seed()), **{sampler: []})
-
-    def continue_stream(self) -> Iterator[Any]:
-        """Start a later epoch of an iterable dataset. Unlike `start_persistent` and `iterate`, this calls its `__iter__` only once."""
-        if self._loader._iterator is None:
-            return self._start(generator=torch.Generator().manual_seed(torch.initial_seed()))
-        return self.iterate()
-
-    def begin_epoch(self) -> None:
-        """Forget the state, unless the workers persist."""
-        if not self._loader.persistent_workers:
-            self.state.clear()
+            self.loader._iterator, self._were_running = self._start_idle(), False
+        self.drain()
+        self.states.begin(position)
 
     def drain(self) -> None:
-        """Bring `state` up to date with the batches that persistent workers have prefetched."""
-        if self._persistent is not None:
-            self._persistent.drain()
+        """Bring `states.latest` up to date with the batches that persistent workers have prefetched, and drop these."""
+        if self.loader.persistent_workers and isinstance(self.loader._iterator, _Batches):
+            self.loader._iterator.drain()
+
+    def _get_iterator(self) -> Any:
+        loader = self.loader
+        if not (loader.persistent_workers or self._is_expected):
+            return type(loader)._get_iterator(loader)
+        self.before_start()
+        were_running, self._were_running, self._is_expected = self._were_running, False, False
+        if not were_running:
+            return self._start()
+        if isinstance(loader.dataset, IterableDataset):  # idle workers would call its `__iter__` once too often
+            return self._start(generator=_spare_generator())
+        batches = self._start_idle()
+        batches._reset(loader)
+        return batches
+
+    def _start_idle(self) -> _Batches:
+        """Start workers without using the sampler or the script's generators."""
+        sampler = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
+        return self._start(generator=_spare_generator(), **{sampler: []})
 
     def _start(self, **overrides: Any) -> _Batches:
-        loader = copy.copy(self._loader)
-        hooks = _InWorker(WorkerStart(loader.worker_init_fn), loader.collate_fn, dict(self.state), loader.persistent_workers)
-        vars(loader).update(worker_init_fn=hooks.init, collate_fn=hooks.collate, _iterator=None, **overrides)
-        batches = _Batches(iter(loader), loader.num_workers, self.state)
-        if loader.persistent_workers:
-            self._loader._iterator = self._persistent = batches
-        return batches
+        loader = self.loader
+        hooks = _InWorker(WorkerStart(loader.worker_init_fn), loader.collate_fn, dict(self.states.latest), loader.persistent_workers)
+        overrides |= {"worker_init_fn": hooks.init, "collate_fn": hooks.collate}
+        own = {name: getattr(loader, name) for name in overrides}
+        vars(loader).update(overrides)  # DataLoader forbids assignment after construction
+        try:
+            return _Batches(type(loader)._get_iterator(loader), self.states)
+        finally:
+            vars(loader).update(own)
+
+
+def _spare_generator() -> torch.Generator:
+    return torch.Generator().manual_seed(torch.initial_seed())

@@ -19,8 +19,9 @@ from typing import Any, Unpack
 import torch
 
 from unbroken.core.errors import Refused
+from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
-from unbroken.data.positioned import PositionedLoader
+from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts, keyed_parts
@@ -32,8 +33,6 @@ VERSIONS = (1, 10), (2,)
 """The supported accelerate versions: inclusive minimum and exclusive maximum."""
 
 require("accelerate", *VERSIONS, extra="hf")
-
-from accelerate import skip_first_batches  # noqa: E402  (not before its version is known to fit)
 
 __all__ = ["AcceleratedRun", "follow"]
 
@@ -84,8 +83,7 @@ class AcceleratedRun(Controls):
         scheduler: The prepared scheduler, or a list or dict.
         loader: The prepared training loader.
         extras: Other state by name.
-        **options: As for `unbroken.Run`, including `lose_at_most` and `resume`, but not `total_steps`, `units` or `reduce`. `seed` (default
-            0) seeds the random numbers drawn while loading data.
+        **options: As for `unbroken.Run`, including `lose_at_most` and `resume`, but not `total_steps`, `units` or `reduce`.
     """
 
     def __init__(
@@ -106,7 +104,8 @@ class AcceleratedRun(Controls):
         self._accelerator = accelerator
         self._loader = loader
         self._progress = _Progress()
-        self._placed = PositionedLoader(loader, options.get("seed") or 0, accelerator.process_index)
+        self._placed = FrameworkLoader(loader, options.get("seed") or 0, accelerator.process_index)
+        self._evaluation = EvaluationLoaders()
         parts = Parts(
             models={key: one if kind == "FSDP" else accelerator.unwrap_model(one) for key, one in wrapped.items()},
             optimizers=keyed_parts(optimizer, "optimizer"),
@@ -118,7 +117,7 @@ class AcceleratedRun(Controls):
         data = OwnLoopData(
             _facts(accelerator, loader),
             accumulation * accelerator.num_processes,
-            lambda: {"place": self._placed.state()},
+            lambda: {"place": self._placed.state()} | self._evaluation.state(),
             self._placed.inexact,
             lambda saved, _: self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches),
             self._placed.mismatch,
@@ -128,6 +127,7 @@ class AcceleratedRun(Controls):
         except BaseException:  # raised again: the loader must be as it was
             self._placed.remove()
             raise
+        self._track_other_loaders()
         self._streams_then = self._loop.streams.read()
         self._resumes_mid_epoch = bool(self._progress.batches)
         change = self._loop.split_change
@@ -148,6 +148,7 @@ class AcceleratedRun(Controls):
         The code at the end of an epoch, such as an evaluation, belongs to its last step. It runs again if it was interrupted.
         """
         self._is_in_epochs = True
+        self._track_other_loaders()
         for epoch in range(self._progress.epoch, num):
             self._epoch = epoch
             if self._loop.is_resumed and not self._is_entered:
@@ -169,13 +170,11 @@ class AcceleratedRun(Controls):
         if not self._is_entered:
             saved = self._loop.rank_state["place"] if self._loop.is_resumed else None
             is_mid = self._resumes_mid_epoch
-        self._begin_pass(saved, is_mid=is_mid)
         self._seen = self._progress.batches if is_mid else 0
-        if is_mid:
-            loader = skip_first_batches(loader, self._seen)
+        self._begin_pass(saved, is_mid=is_mid)
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(self._epoch)
-        iterator = iter(loader)
+        iterator = self._placed.iterate()
         while True:
             if not self._is_at_end:
                 self._next_step()
@@ -220,11 +219,18 @@ class AcceleratedRun(Controls):
     def close(self) -> None:
         """Commit the last update, wait until it is durable, and release the run. The end of `epochs` calls it. Idempotent."""
         self._placed.remove()
+        self._evaluation.remove()
         if self._is_at_end:  # the script has left its loop, for example to stop early
             self._is_at_end = False
             self._progress.epoch, self._progress.batches = self._epoch + 1, 0
         self._loop.boundary(last=True)
         self._loop.close()
+
+    def _track_other_loaders(self) -> None:
+        for number, prepared in enumerate(self._accelerator._dataloaders):
+            if prepared is not self._loader:
+                self._evaluation.track(f"prepared {number}", prepared)
+        self._evaluation.find(self._loader)
 
     def _resume_epoch(self) -> None:
         """Prepare for the code at the start of the epoch, which has already run if the snapshot is of step 0 or from inside the epoch."""
@@ -232,14 +238,16 @@ class AcceleratedRun(Controls):
             self._rewind = self._loop.hold()
         else:
             self._loop.streams.write(self._streams_then)
+            self._evaluation.restore(self._loop.rank_state)
             self._is_between_epochs = True
 
     def _begin_pass(self, saved: Mapping[str, Any] | None, *, is_mid: bool) -> None:
         streams = self._loop.streams
         if saved is not None and not self._is_between_epochs:
             streams.write(self._streams_then)  # what the script has drawn since it opened the run counts for nothing
+            self._evaluation.restore(self._loop.rank_state)
         if is_mid and saved is not None:
-            self._placed.enter(self._epoch, streams, saved)
+            self._placed.enter(self._epoch, streams, saved, self._seen)
         else:
             self._placed.begin(self._epoch, streams, saved)
         if not self._is_entered:

@@ -3,24 +3,31 @@
     trainer = Trainer(..., callbacks=[UnbrokenCallback("runs/gpt", lose_at_most="30s")])
     trainer.train()
 
-Callback events cannot position the data, so the callback also wraps a few methods of its own Trainer during `train()`.
+Callback events cannot position the data, so the callback also wraps a few methods of its own Trainer during `train()`. No event
+comes before the Trainer reads `resume_from_checkpoint`, so `Trainer.train` is wrapped too. That does nothing for other Trainers.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
 
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
+from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
-from unbroken.data.positioned import PositionedLoader
+from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
-from unbroken.integrations.huggingface_state import NEEDED, Progress, RankPart
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, must_resume
+from unbroken.integrations.huggingface_state import NEEDED, WRAPPED, Progress, RankPart
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts
@@ -56,16 +63,35 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `train()`, for DeepSpeed, `ignore_data_skip`, `auto_find_batch_size` and hyperparameter searches.
+        Refused: From `train()`, for DeepSpeed, `auto_find_batch_size` and hyperparameter searches.
     """
 
     _loop: TrainerLoop | None = None
+    _must_resume = False
+
+    def __new__(cls, *args: Any, **options: Any) -> UnbrokenCallback:
+        _wrap_train(Trainer)  # `add_callback` sends no event
+        return object.__new__(cls)
+
+    def checkpoint_to_load(self, trainer: Any, resume_from_checkpoint: Any) -> Any:
+        """Return the `resume_from_checkpoint` for `train()`: None if the run exists. Call on all ranks.
+
+        `train()` calls this itself, unless the callback is created after that call has begun.
+        """
+        if not resume_from_checkpoint:
+            return resume_from_checkpoint
+        name = "the Trainer's checkpoint" if resume_from_checkpoint is True else resume_from_checkpoint
+        self._must_resume = self._takes_precedence(name, trainer.args.device)
+        return None if self._must_resume else resume_from_checkpoint
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        _wrap_train(type(_trainer_of(self)))  # a subclass may read the checkpoint before it calls `Trainer.train`
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:  # the last one was left by an error
             self._loop.abandon()
         self._loop = TrainerLoop(_trainer_of(self), given["train_dataloader"])
-        self._loop.open(self._directory, self._extras, self._options)
+        self._loop.open(self._directory, self._extras, must_resume(self._options) if self._must_resume else self._options)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
@@ -95,7 +121,12 @@ class TrainerLoop:
         self._progress = Progress(trainer)
         self._theirs: dict[str, Callable[..., Any]] = {}
         self._adopted: dict[str, Any] | None = None
+        self._evaluation = EvaluationLoaders()
         self._is_entered = False
+        self._batches: Iterator[Any] | None = None
+        """The rest of an epoch that is entered in its middle."""
+        self._done = 0
+        self._ignores_data_skip = trainer.args.ignore_data_skip
         self._streams_then: dict[str, Any] = {}
         self._rewind: Rewind | None = None
         self._is_mid_epoch = False
@@ -107,7 +138,7 @@ class TrainerLoop:
         """Restore the run, or create it from the Trainer's state or from `start_from`."""
         trainer, args = self._trainer, self._trainer.args
         options = {"seed": args.seed} | _best(args) | options
-        self._placed = PositionedLoader(self._loader, options["seed"], args.process_index)
+        self._placed = FrameworkLoader(self._loader, options["seed"], args.process_index)
         own = self._own = RankPart(trainer, self._placed)
         parts = Parts(
             models={"": trainer.model},
@@ -117,7 +148,8 @@ class TrainerLoop:
             extras={"trainer": self._progress} | extras,
         )
         per_step = args.gradient_accumulation_steps * args.world_size
-        data = OwnLoopData(_facts(trainer, self._loader), per_step, own.state, self._placed.inexact, self._resplit, self._placed.mismatch)
+        facts = _facts(trainer, self._loader)
+        data = OwnLoopData(facts, per_step, self._rank_state, self._placed.inexact, self._resplit, self._placed.mismatch)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}
@@ -130,6 +162,7 @@ class TrainerLoop:
             raise
         if self.own_loop.is_resumed:
             own.restore(self.own_loop.rank_state)
+            self._evaluation.restore(self.own_loop.rank_state)
         elif (spec := self.own_loop.start_from) is not None:
             self._adopted = trainer_state(spec.source, spec.step)
         self._streams_then = self.own_loop.streams.read()
@@ -138,7 +171,8 @@ class TrainerLoop:
         self._control_then = dict(vars(trainer.control))
         self._on_epoch_begin = trainer.callback_handler.on_epoch_begin
         trainer.callback_handler.on_epoch_begin = lambda args, state, control, **_: control  # `_run_epoch` calls it instead
-        for name in ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate"):
+        self._evaluation.find(self._loader)
+        for name in WRAPPED:
             self._theirs[name] = getattr(trainer, name)
             setattr(trainer, name, getattr(self, f"_{name.strip('_')}"))
 
@@ -158,6 +192,9 @@ class TrainerLoop:
         if hasattr(self, "own_loop"):
             self.own_loop.abandon()
 
+    def _rank_state(self) -> dict[str, Any]:
+        return self._own.state() | self._evaluation.state()
+
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         return self._placed.resplit(saved["place"], self._progress.epoch, self._progress.updates * change.before["accumulation"])
 
@@ -166,6 +203,7 @@ class TrainerLoop:
             self._trainer.__dict__.pop(name, None)
         vars(self._trainer.callback_handler).pop("on_epoch_begin", None)
         self._theirs.clear()
+        self._evaluation.remove()
         if hasattr(self, "_placed"):
             self._placed.remove()
 
@@ -205,6 +243,7 @@ class TrainerLoop:
         if self._rewind is not None:
             self._rewind.apply()
         self.own_loop.streams.write(self._streams_then)
+        self._evaluation.restore(self.own_loop.rank_state)
 
     def _resume(self, first_epoch: int, updates_per_epoch: int) -> None:
         """Continue from this run's checkpoint, up to and including the hooks of the current epoch."""
@@ -251,9 +290,9 @@ class TrainerLoop:
         self._is_entered = True
         streams, saved = self.own_loop.streams, self._saved_place()
         if saved is not None and self._is_mid_epoch:
-            self._placed.enter(epoch, streams, saved)
+            self._placed.enter(epoch, streams, saved, self._done)
         else:
-            self._placed.begin(epoch, streams)
+            self._placed.begin(epoch, streams, skip=self._done)
         self.own_loop.enter()
 
     def _saved_place(self) -> Mapping[str, Any] | None:
@@ -261,21 +300,26 @@ class TrainerLoop:
 
     def _pass(self, epoch: int, given: dict[str, Any]) -> None:
         progress, trainer = self._progress, self._trainer
+        done = self._done = progress.updates * trainer.args.gradient_accumulation_steps + self._omitted
         try:
             if self._is_entered:
                 self._placed.begin(epoch, self.own_loop.streams)
             else:
                 self._enter(epoch)
-            done = progress.updates * trainer.args.gradient_accumulation_steps + self._omitted
-            if done and hasattr(self._loader, "set_epoch"):
-                self._loader.set_epoch(epoch)  # the Trainer sets it only on the copy that skips batches
             place = {"resume_from_checkpoint": _OURS if done else None, "epochs_trained": epoch, "steps_trained_in_current_epoch": done}
+            if done:
+                # The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead.
+                place["train_dataloader"] = DataLoader[int](range(given["steps_in_epoch"]), generator=torch.Generator())  # type: ignore[arg-type]
+                trainer.args.ignore_data_skip = False
+                _set_epoch(self._loader, epoch)
             self._theirs["_run_epoch"](**given | place, epoch=epoch)
         except Exception as error:  # raised again: the others must not wait for this rank
             self.own_loop.leave(error)
             raise
         finally:
             self._placed.put_back()
+            self._batches, trainer.args.ignore_data_skip = None, self._ignores_data_skip
+        self._placed.end_epoch()
         ends = trainer.control.should_training_stop
         progress.stopped = bool(ends) and trainer.state.global_step < trainer.state.max_steps
         if not ends or progress.updates >= given["num_update_steps_per_epoch"]:
@@ -286,7 +330,9 @@ class TrainerLoop:
         """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
         self.own_loop.boundary()
         self.own_loop.begin()
-        batches = self._theirs["get_batch_samples"](epoch_iterator, num_batches - self._omitted, *args, **given)
+        if self._done and self._batches is None:
+            self._batches, self._trainer.args.ignore_data_skip = self._placed.iterate(), self._ignores_data_skip
+        batches = self._theirs["get_batch_samples"](self._batches or epoch_iterator, num_batches - self._omitted, *args, **given)
         self._placed.put_back()
         if self._is_mid_epoch:
             self._is_mid_epoch = False
@@ -313,6 +359,42 @@ class TrainerLoop:
             return {}
         return self._theirs["_evaluate"](*args, **given)
 
+    def _get_eval_dataloader(self, *args: Any, **given: Any) -> Any:
+        loader = self._theirs["get_eval_dataloader"](*args, **given)
+        for name, kept in getattr(self._trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
+            self._evaluation.track(f"eval {name}", kept)
+        return loader
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Tell the loader and its sampler the epoch, as the Trainer does."""
+    sampler: Any = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
+    for owner in (loader, sampler):
+        if hasattr(owner, "set_epoch"):
+            owner.set_epoch(epoch)
+
+
+def _wrap_train(kind: Any) -> None:
+    """Make a Trainer class ask its UnbrokenCallback before it reads one of its own checkpoints. Idempotent."""
+    theirs = kind.train
+    if getattr(theirs, "asks_unbroken", False):
+        return
+    is_first_argument = list(inspect.signature(theirs).parameters)[1:2] == ["resume_from_checkpoint"] or kind is Trainer
+
+    @functools.wraps(theirs)
+    def train(self: Any, *args: Any, **given: Any) -> Any:
+        for callback in getattr(getattr(self, "callback_handler", None), "callbacks", ()):
+            if not isinstance(callback, UnbrokenCallback):
+                continue
+            if "resume_from_checkpoint" in given:
+                given["resume_from_checkpoint"] = callback.checkpoint_to_load(self, given["resume_from_checkpoint"])
+            elif args and is_first_argument:
+                args = callback.checkpoint_to_load(self, args[0]), *args[1:]
+        return theirs(self, *args, **given)
+
+    vars(train)["asks_unbroken"] = True
+    kind.train = train
+
 
 def _trainer_of(callback: TrainerCallback) -> Any:
     """Find the calling Trainer on the stack. Callback events do not receive it."""
@@ -334,8 +416,6 @@ def _refuse(trainer: Any) -> None:
     for name, what in (("is_deepspeed_enabled", "DeepSpeed"), ("is_fsdp_xla_enabled", "XLA")):
         if getattr(trainer, name, False):
             raise Refused(f"UnbrokenCallback does not support {what}: use DDP or FSDP, or see docs/engines.md")
-    if trainer.args.ignore_data_skip:
-        raise Refused("ignore_data_skip=True repeats and loses samples after a resume: remove it (skipped batches are not loaded)")
     if trainer.args.auto_find_batch_size:
         raise Refused("auto_find_batch_size=True changes the batch size in mid-run: set per_device_train_batch_size")
     if trainer.state.is_hyper_param_search:

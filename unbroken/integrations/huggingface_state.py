@@ -29,7 +29,10 @@ _OF_TRL = (
 _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
 """Training moves them with `use_adaptive_entropy`; without it the first is an argument of the script."""
 
-NEEDED = ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate", "_tr_loss", *_OF_RANK[:3])
+WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate", "get_eval_dataloader")
+"""The methods of a Trainer that the callback wraps during `train()`."""
+
+NEEDED = (*WRAPPED, "_tr_loss", *_OF_RANK[:3])
 
 
 class Progress:

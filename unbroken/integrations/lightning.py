@@ -18,10 +18,11 @@ from typing import Any
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
+from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
-from unbroken.data.positioned import PositionedLoader
+from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, must_resume
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
@@ -37,7 +38,7 @@ from lightning.fabric.utilities.data import _set_sampler_epoch  # noqa: E402  (n
 from lightning.pytorch import Callback  # noqa: E402
 
 from unbroken.integrations import lightning_callbacks as builtin  # noqa: E402
-from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart  # noqa: E402
+from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart, create_validation_loaders  # noqa: E402
 
 __all__ = ["UnbrokenCallback"]
 
@@ -73,7 +74,9 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         # This runs before ModelCheckpoint chooses a folder, and before configure_optimizers(), which may create the loader.
         if stage == "fit" and not trainer.fast_dev_run and not any(_classes(one) & _TRIES for one in trainer.callbacks):
             without_dirpath = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
-            self._loop = FittedLoop(trainer, self._directory, self._extras, self._options, without_dirpath)
+            self._loop = FittedLoop(
+                trainer, self._directory, self._extras, self._options, without_dirpath, takes_precedence=self._takes_precedence
+            )
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if self._loop is None and not trainer.fast_dev_run:  # a Tuner's search ends before this hook, and is not refused
@@ -111,13 +114,23 @@ class FittedLoop:
 
     own_loop: OwnLoop
     """There as soon as the loader is, like `_placed`."""
-    _placed: PositionedLoader
+    _placed: FrameworkLoader
 
     def __init__(
-        self, trainer: Any, directory: str | os.PathLike[str], extras: dict[str, Any], options: dict[str, Any], without_dirpath: list[Any]
+        self,
+        trainer: Any,
+        directory: str | os.PathLike[str],
+        extras: dict[str, Any],
+        options: dict[str, Any],
+        without_dirpath: list[Any],
+        *,
+        takes_precedence: Callable[[Any, Any], bool],
     ) -> None:
         self._trainer, self._fit = trainer, trainer.fit_loop
+        self._validation = self._fit.epoch_loop.val_loop
         self._wrapped = {
+            "resume_start": (trainer._checkpoint_connector, self._read_own_checkpoint),
+            "setup_data": (self._validation, self._create_validation_loaders),
             "run": (self._fit, self._run),
             "_load_combined_loader_states": (self._fit, self._loader_created),
             "on_run_start": (self._fit.epoch_loop, self._pass_begins),
@@ -132,6 +145,7 @@ class FittedLoop:
         self._directory, self._extras, self._without_dirpath = directory, extras, without_dirpath
         self._options: dict[str, Any] = {"seed": int(environment("PL_GLOBAL_SEED", "0"))} | _best(trainer) | options
         self._progress, self._own = Progress(trainer), RankPart(trainer)
+        self._takes_precedence, self._evaluation = takes_precedence, EvaluationLoaders()
         self._saved: Mapping[str, Any] | None = None
         """This rank's part of a run that is resumed, until its first data have come."""
         self._rewind: Rewind | None = None
@@ -181,6 +195,7 @@ class FittedLoop:
         for name in self._theirs:
             vars(self._wrapped[name][0]).pop(name, None)
         self._theirs.clear()
+        self._evaluation.remove()
         if hasattr(self, "_placed"):
             self._placed.remove()
 
@@ -202,6 +217,7 @@ class FittedLoop:
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.ckpt_path else {}
         trainer._signal_connector.teardown()  # Lightning's own handler of SIGTERM ends training before the step is committed
         self.own_loop = OwnLoop(self._directory, parts=parts, data=data, wrapped=(trainer.model,), origin=by_itself, **self._options)
+        self._evaluation.find(loader)
         if self.own_loop.is_resumed:
             self._saved = self.own_loop.rank_state
             self._own.restore(self._saved["own"], self._without_dirpath)
@@ -223,7 +239,17 @@ class FittedLoop:
         self._calls, self._scale = trainer.global_step, _scale(trainer)
 
     def _rank_state(self) -> dict[str, Any]:
-        return {"own": self._own.state(), "place": self._placed.state()}
+        reloads = self._trainer.reload_dataloaders_every_n_epochs
+        validation = {"validation_of": float(self._validation._last_val_dl_reload_epoch)} if reloads else {}
+        return {"own": self._own.state(), "place": self._placed.state()} | validation | self._evaluation.state()
+
+    def _restore_validation(self, saved: Mapping[str, Any]) -> None:
+        """Give the validation loaders the age and the workers that they had, so that they are reloaded and seeded at the same steps."""
+        trainer, epoch = self._trainer, saved.get("validation_of", -math.inf)
+        if epoch >= 0 and trainer.enable_validation:
+            with self.own_loop.streams.aside():
+                create_validation_loaders(trainer, int(epoch))
+        self._evaluation.restore(saved)
 
     def _mismatch(self) -> str:
         return self._placed.mismatch()
@@ -255,9 +281,25 @@ class FittedLoop:
     def _is_order_drawn(self) -> bool:
         """Whether the order is drawn before the epoch's hooks. Lightning creates the first iterator early, and workers read ahead."""
         is_first = not self._progress.epoch or self._fit.epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
-        return bool(self._placed.inexact and is_first)
+        return bool(self._placed.starts_early and is_first)
+
+    @property
+    def _resumes_adoption(self) -> bool:
+        """Whether this start continues the first snapshot of a run that began, after epoch 0, from Lightning's own checkpoint."""
+        return self._saved is not None and not self.own_loop.completed and self._progress.epoch > 0
 
     # -- in place of Lightning's own --------------------------------------------------------------------------------------------
+
+    def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
+        if checkpoint_path and self._takes_precedence(checkpoint_path, self._trainer.strategy.root_device):
+            checkpoint_path, self._options = None, must_resume(self._options)
+        self._theirs["resume_start"](checkpoint_path, *args, **given)
+
+    def _create_validation_loaders(self) -> None:
+        self._theirs["setup_data"]()
+        combined = self._validation._combined_loader
+        for number, loader in enumerate([] if combined is None else combined.flattened):
+            self._evaluation.track(f"validation {number}", loader)
 
     def _run(self) -> None:
         with builtin.keeping_momenta(self._trainer):
@@ -291,10 +333,10 @@ class FittedLoop:
         previous = getattr(self, "_placed", None)
         if previous is not None:
             previous.remove()
-        self._placed = PositionedLoader(loaders[0], self._options["seed"], self._trainer.global_rank, previous)
+        self._placed = FrameworkLoader(loaders[0], self._options["seed"], self._trainer.global_rank, previous)
         streams = Streams(0, self._trainer.strategy.root_device)
         if not self._is_running:
-            if self._placed.inexact:
+            if self._placed.starts_early:
                 self._placed.begin(0, streams)
             return
         if not hasattr(self, "own_loop"):
@@ -313,18 +355,19 @@ class FittedLoop:
         if self._saved is not None and not self._progress.is_mid:  # a finished run is extended: undo what setting up the loader has drawn
             self.own_loop.streams.write(self._streams_then)
             self._placed.restore(self._saved["place"], is_resplit=self.own_loop.split_change is not None)
+            self._restore_validation(self._saved)
         with builtin.repeating_epoch_start(self._trainer) if self._rewind is not None else nullcontext():
             self._theirs["on_advance_start"]()
 
     def _pass_begins(self, fetcher: Any) -> None:
         """Start an epoch after its hooks. If they ran for the second time, undo their effects."""
         saved, progress = self._saved, self._progress
-        done = progress.adopted if saved is None else progress.batches
         if saved is not None and progress.is_mid:
             if self._rewind is not None:
                 self._rewind.apply()
                 self._rewind = None
                 self._own.restore(saved["own"], self._without_dirpath)
+            self._restore_validation(saved)
             progress.enter()
             self._own.enter(saved["own"], self.own_loop.split_change)
         self._own.begin_pass()
@@ -337,13 +380,16 @@ class FittedLoop:
             self._models.begin(is_mid=progress.is_mid)
             self.own_loop.enter()
         self._theirs["on_run_start"](fetcher)
-        if done and not self._placed.can_skip:
-            _read_up_to(fetcher, done)
+        if self._resumes_adoption and not self._placed.starts_early:
+            self._begin_order()  # that epoch had its iterator before the snapshot, so undo what `iter()` has just drawn
+        if self._placed.unskipped:
+            _read_up_to(fetcher, self._placed.unskipped)
 
     def _pass_ends(self) -> None:
         """End an epoch. If `max_steps` has cut it short, keep its metric sums."""
         if self._progress.is_cut:
             self._own.cut_pass()
+        self._placed.end_epoch()
         self._theirs["on_advance_end"]()
 
     def _training_ends(self) -> None:
@@ -363,7 +409,8 @@ class FittedLoop:
         self._theirs["_on_after_fetch"]()
         self._placed.put_back()
         if self._saved is not None:
-            if self._progress.batches or self._is_order_drawn:
+            had_drawn = (self._progress.batches or self._is_order_drawn) if self.own_loop.completed else self._placed.starts_early
+            if had_drawn:  # the epoch's order, before the snapshot
                 self._placed.catch_up(self.own_loop.streams, self._streams_then, self._saved["place"])
             self._saved = None
 
@@ -374,10 +421,10 @@ class FittedLoop:
 
 
 def _read_up_to(fetcher: Any, num: int) -> None:
-    """Skip batches of an iterable dataset by reading them."""
+    """Skip batches by reading them."""
     profilers = fetcher._start_profiler, fetcher._stop_profiler
     fetcher._start_profiler = fetcher._stop_profiler = lambda: None
-    fetcher.fetched = 0
+    fetcher.fetched -= num
     for _ in range(num):
         next(fetcher)
     fetcher._start_profiler, fetcher._stop_profiler = profilers

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from copy import deepcopy
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch import nn
 from unbroken.core.errors import LayoutMismatch, SaveWarning
 from unbroken.data.split import SplitChange
 from unbroken.integrations import lightning_callbacks as builtin
+from unbroken.integrations.hooks import replaced
 from unbroken.integrations.huggingface_state import plain
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
@@ -143,7 +145,7 @@ class RankPart:
         return {
             "callbacks": {one.state_key: state for one in trainer.callbacks if (state := builtin.state_of(one))},
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
-            "hooks": self._saved_by_hooks() if self._is_training else {},
+            **(self._saved_by_hooks() if self._is_training else {"hooks": {}}),
             "cut": self._cut,
             **self._of_pass(),
             **builtin.hidden_state(trainer),
@@ -160,8 +162,14 @@ class RankPart:
 
     def restore(self, saved: Mapping[str, Any], without_dirpath: list[Any]) -> None:
         """Restore callbacks and the state saved by hooks. ModelCheckpoints in `without_dirpath` keep their previous directory."""
-        if saved["hooks"]:
-            checkpoint = self._checkpoint() | deepcopy(saved["hooks"])
+        if saved["hooks"] or "hook_edits" in saved:
+            checkpoint = self._checkpoint()
+            checkpoint["callbacks"] |= deepcopy(saved["callbacks"])
+            if saved["datamodule"]:
+                checkpoint[type(self._trainer.datamodule).__qualname__] = deepcopy(saved["datamodule"])
+            for key, edits in deepcopy(saved.get("hook_edits", {})).items():
+                checkpoint.setdefault(key, {}).update(edits)
+            checkpoint |= deepcopy(saved["hooks"])
             self._module.on_load_checkpoint(checkpoint)
             for callback in self._with_hooks():
                 callback.on_load_checkpoint(self._trainer, self._module, checkpoint)
@@ -198,28 +206,36 @@ class RankPart:
             setattr(self._trainer._logger_connector, name, value)
 
     def _checkpoint(self) -> dict[str, Any]:
-        """Return the checkpoint that hooks receive. It holds only this rank's part of a sharded state, so that nothing is gathered."""
-        trainer = self._trainer
-        return {
-            "epoch": trainer.current_epoch,
-            "global_step": trainer.global_step,
-            "state_dict": dict(self._module.named_parameters()) if fsdp1_handles({"": trainer.model}) else self._module.state_dict(),
-            "optimizer_states": [(one.optim if is_zero(one) else one).state_dict() for one in trainer.optimizers],
-            "lr_schedulers": [one.scheduler.state_dict() for one in trainer.lr_scheduler_configs],
-            "loops": {"fit_loop": trainer.fit_loop.state_dict()},
-        }
+        """Return Lightning's checkpoint before any hook. It holds only this rank's part of a sharded state, so nothing is gathered."""
+        trainer, connector = self._trainer, self._trainer._checkpoint_connector
+        with ExitStack() as stack:
+            stack.enter_context(replaced(connector, "_get_lightning_module_state_dict", self._local_weights))
+            stack.enter_context(replaced(trainer.strategy, "optimizer_state", _local_optimizer_state))
+            for owner in (self._module, *trainer.callbacks):
+                stack.enter_context(replaced(owner, "on_save_checkpoint", lambda *_: None))
+            return dict(connector.dump_checkpoint(False))
+
+    def _local_weights(self) -> dict[str, Any]:
+        is_flat = fsdp1_handles({"": self._trainer.model})
+        return dict(self._module.named_parameters()) if is_flat else self._module.state_dict()
 
     def _saved_by_hooks(self) -> dict[str, Any]:
-        """What `on_save_checkpoint` of callbacks and module adds to a checkpoint, or puts in place of something."""
+        """Return the keys that `on_save_checkpoint` of callbacks and module sets: in the checkpoint, and in the dicts directly below it."""
         callbacks = self._with_hooks()
         if not callbacks and type(self._module).on_save_checkpoint.__qualname__.startswith("CheckpointHooks."):
-            return {}  # Lightning's own, which does nothing
+            return {"hooks": {}}  # Lightning's own, which does nothing
         checkpoint = self._checkpoint()
         given = dict(checkpoint)
+        inner = {key: dict(value) for key, value in checkpoint.items() if isinstance(value, dict)}
         for callback in callbacks:
             callback.on_save_checkpoint(self._trainer, self._module, checkpoint)
         self._module.on_save_checkpoint(checkpoint)
-        return {key: value for key, value in checkpoint.items() if key not in given or value is not given[key]}
+        hooks = _set_since(given, checkpoint)
+        edits = {key: _set_since(before, given[key]) for key, before in inner.items() if key in checkpoint and key not in hooks}
+        # The weights are saved as they are trained. A converted copy of them would double the snapshot.
+        edits["state_dict"] = {name: value for name, value in edits.get("state_dict", {}).items() if name not in inner["state_dict"]}
+        edits = {key: found for key, found in edits.items() if found}
+        return {"hooks": hooks} | ({"hook_edits": edits} if edits else {})
 
     def _with_hooks(self) -> list[Any]:
         """Return the callbacks that implement `on_load_checkpoint`."""
@@ -293,6 +309,24 @@ class OwnModels:
                 found |= {f"{key} {alike[key]} {name}" if alike[key] else f"{key} {name}": model for name, model in models.items()}
                 alike[key] += 1
         return found
+
+
+def create_validation_loaders(trainer: Any, epoch: int) -> None:
+    """Create the validation loaders again as in `epoch`. `val_dataloader()` may depend on the epoch."""
+    current, validation = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop.val_loop
+    before = current.processed, current.completed, trainer.state.stage
+    current.processed = current.completed = epoch
+    validation._combined_loader, trainer.validating = None, True
+    validation.setup_data()
+    current.processed, current.completed, trainer.state.stage = before
+
+
+def _local_optimizer_state(optimizer: Any) -> Any:
+    return (optimizer.optim if is_zero(optimizer) else optimizer).state_dict()
+
+
+def _set_since(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in now.items() if key not in before or value is not before[key]}
 
 
 def _how(result: Any) -> dict[str, Any]:

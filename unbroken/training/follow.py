@@ -21,6 +21,7 @@ import torch.distributed as dist
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.frames import is_break
 from unbroken.core.log import logger
+from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
 from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange
@@ -114,6 +115,7 @@ class FollowedRun(Controls):
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
         self._position = parts.extras["loop"] = _Position()
         self._loader = None if loader is None else PlainLoader(loader, content_digest)
+        self._training_loader, self._evaluation = loader, EvaluationLoaders()
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._epoch_streams: dict[str, Any] = {}
         self._updates = Updates()
@@ -126,6 +128,7 @@ class FollowedRun(Controls):
             if self._loader is not None:
                 self._loader.close()
             raise
+        self._evaluation.find(loader)
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
         if world_size > 1 and dist.get_rank() == 0 and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
             logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
@@ -198,11 +201,13 @@ class FollowedRun(Controls):
         batches, stepped_at = self._loader.iterate(position.epoch, position.done, self._loop.streams), position.done
         while True:
             if position.done != length and not self._is_accumulating:
+                if length is None and not self._has_next(self._loader, batches):
+                    break
                 if length and position.epoch == self._num_epochs - 1 and length - position.done < position.done - stepped_at:
                     self._loop.save()  # too few batches are left for another update, so this is the run's last step
                 stepped_at = position.done
                 self._begin_iteration()
-            if (fetched := next(batches, None)) is None:
+            if (fetched := self._loader.take(batches, self._loop.streams)) is None:
                 break
             batch, digest = fetched
             self._begin_iteration()
@@ -265,6 +270,7 @@ class FollowedRun(Controls):
         """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent."""
         self._updates.close()
         self._loop.close()
+        self._evaluation.remove()
         if self._loader is not None:
             self._loader.close()
 
@@ -273,9 +279,16 @@ class FollowedRun(Controls):
         if self._restored_streams is not None:  # whatever the script has drawn since `follow` was drawn before the checkpoint, too
             self._loop.streams.write(self._restored_streams)
             self._restored_streams = None
+        self._evaluation.find(self._training_loader)
+        if self._loop.is_resumed:
+            self._evaluation.restore(self._loop.rank_state)
         self._loop.enter()
         self._position.has_left = self._position.has_left and attempt() > 0
         return not self._position.has_left
+
+    def _has_next(self, loader: PlainLoader, batches: Iterator[Any]) -> bool:
+        """Look for the end of a stream, so that an epoch's last step is saved after the code at its end. Older runs save it before."""
+        return self._loop.version == 1 or self._loop.has_data(lambda: loader.look_ahead(batches, self._loop.streams))
 
     def _begin_iteration(self) -> None:
         if not self._is_accumulating:
@@ -302,6 +315,7 @@ class FollowedRun(Controls):
     def _undo_repeated_code(self) -> None:
         if self._rewind is not None:
             self._rewind.apply()
+            self._evaluation.restore(self._loop.rank_state)
             self._rewind = None
 
     def _finish(self) -> None:
@@ -325,7 +339,8 @@ class FollowedRun(Controls):
         self._loop.save_now()
 
     def _rank_state(self) -> dict[str, Any]:
-        return {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}} | self._updates.state()
+        state = {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
+        return state | self._updates.state() | self._evaluation.state()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
         return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done) if self._loader else None

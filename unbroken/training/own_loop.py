@@ -95,6 +95,7 @@ class OwnLoop:
         device = device_of(parts.models)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False
+        self._has_data = False
         self._units: list[tuple[str, int, Any]] = []
         self._flags, self._data = Flags(), data
         self._early_metrics: dict[str, Any] = {}
@@ -200,13 +201,26 @@ class OwnLoop:
             self.boundary()
         self._session.stop_if_requested()
 
+    def has_data(self, look_ahead: Callable[[], bool]) -> bool:
+        """Call a function that fetches the next step's data before the boundary. Its time counts for that step."""
+        heartbeat = self._session.heartbeat
+        heartbeat.begin(self.completed + 1)
+        heartbeat.mark(Phase.DATA)
+        try:
+            self._has_data = look_ahead()
+        finally:
+            heartbeat.mark(Phase.OUTSIDE)
+        return self._has_data
+
     def begin(self) -> None:
         """Begin a step. Call before fetching its data."""
         self._require_open()
         self._is_inside = True
         position[0] = self.completed + 1
         self._units.clear()
-        self._session.heartbeat.begin(self.completed + 1)
+        if not self._has_data:
+            self._session.heartbeat.begin(self.completed + 1)
+        self._has_data = False
         self._session.heartbeat.mark(Phase.DATA)
 
     def no_data(self) -> bool:

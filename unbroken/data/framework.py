@@ -1,0 +1,235 @@
+"""Resume a training loader that Accelerate, the Hugging Face Trainer or Lightning iterates, with the random numbers of the plain script.
+
+These frameworks fetch ahead of training, so a snapshot may lie between a batch's fetch and its step. A restart loads that batch again
+with the generators that it had: those of the process, or those of its worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from unbroken.data.packing import decode, encode
+from unbroken.data.positioned import STREAM, PositionedLoader, with_live_host
+from unbroken.data.workers import ResumableWorkers
+from unbroken.state.rng import Streams
+
+UNORDERED = "the loader's workers deliver batches as they become ready (in_order=False), so a restart may repeat or omit some"
+
+
+class FrameworkLoader(PositionedLoader):
+    """Tracks a framework's training loader until `remove` is called. The arguments are those of `PositionedLoader`.
+
+    After `begin` or `enter`, iterate over the loader and drop its first `unskipped` batches, as `iterate` does.
+
+    Attributes:
+        starts_early: Whether `iter()` already draws the order, because of workers or an iterable dataset.
+    """
+
+    def __init__(self, loader: Any, seed: int, rank: int, previous: FrameworkLoader | None = None) -> None:
+        super().__init__(loader, None, rank, previous)
+        base, self._seed = self._loader, seed
+        self.starts_early = bool(self.inexact)
+        self.unskipped = 0
+        self._restored: Mapping[str, Any] | None = None
+        self._at_start: dict[str, Any] = {}
+        self._workers: ResumableWorkers | None = None
+        self._fetches: _Fetches | None = None
+        self._seeds_fetches = False
+        # Accelerate's dispatcher takes several batches for one, and its stateful loader has an iterator before the sampler is tracked.
+        self._is_stateful = base is not loader and hasattr(base, "state_dict")
+        self._reads_again = self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
+        if not isinstance(base, DataLoader):
+            return
+        if not base.num_workers and self._reads_again:
+            self._fetches = _Fetches(base, _batches_per_fetch(loader))
+        elif not base.num_workers and self._batches is not None:
+            self._batches.records_fetches = True
+        elif not (self._reads_again and hasattr(base, "state_dict")):
+            self._workers = ResumableWorkers(base)
+            self._workers.attach()
+        if self._workers is not None and self.inexact != STREAM:
+            self.inexact = "" if getattr(base, "in_order", True) else UNORDERED
+        if previous is not None and previous._seeds_fetches:
+            self._seed_fetches()
+
+    def state(self) -> dict[str, Any]:
+        state = super().state() | ({} if self._seeds_fetches else {"draws": "script"})
+        if self._fetches is not None:
+            state["fetches"] = dict(self._fetches.record)
+        if self._workers is not None:
+            states = self._workers.states
+            rounds = {} if self._reads_again else states.rounds
+            latest = {"states": states.latest, "are_running": self._workers.are_running}
+            state["workers"] = encode({"start": self._at_start, "rounds": rounds, "latest": latest})
+        return state
+
+    def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
+        super().restore(saved, is_resplit=is_resplit)
+        if "draws" not in saved:
+            self._seed_fetches()
+        self._restored = saved
+
+    def begin(self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0) -> None:
+        self.unskipped = skip if self._reads_again else 0
+        super().begin(number, streams, saved, skip - self.unskipped)
+        restored, self._restored = self._restored, None
+        if restored is not None:
+            self._drop_first_iterator(number)
+        if self._fetches is not None:
+            self._fetches.begin()
+        if self._workers is not None:
+            if restored is not None:
+                self._workers.load(**self._saved_workers(restored, number)["latest"])
+            are_running = self._workers.are_running
+            self._workers.begin(skip - self.unskipped)
+            self._at_start = {"states": dict(self._workers.states.latest), "are_running": are_running}
+
+    def enter(self, number: int, streams: Streams, saved: Mapping[str, Any], skip: int = 0) -> None:
+        if "draws" not in saved:
+            self._seed_fetches()
+        self._restored = None
+        self._drop_first_iterator(number)
+        position = 0 if self._reads_again else skip
+        if self._workers is not None:
+            position = self._enter_workers(self._workers, self._saved_workers(saved, number), position)
+        if self._fetches is not None:
+            record = None if self._is_resplit else saved.get("fetches")
+            self._fetches.begin(record, self._catching_up(streams.read(), saved))
+        self.unskipped = skip - position
+        super().enter(number, streams, saved, position)
+
+    def iterate(self) -> Iterator[Any]:
+        """Return the batches that follow the position."""
+        return islice(self._whole, self.unskipped, None)
+
+    def catch_up(self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None) -> None:
+        if self._fetches is not None and self._fetches.has_caught_up:
+            now = with_live_host(now, streams)
+        super().catch_up(streams, now, saved)
+
+    def end_epoch(self) -> None:
+        """Account for the batches that persistent workers have prefetched in an epoch that ends early."""
+        if self._workers is not None:
+            self._workers.drain()
+
+    def remove(self) -> None:
+        super().remove()
+        for hook in (self._workers, self._fetches):
+            if hook is not None:
+                hook.remove()
+
+    def _seed_fetches(self) -> None:
+        """Continue a run that was created with seeded fetches, whose bits must not change."""
+        self._seeds_fetches = True
+        if self._batches is not None and not self._loader.num_workers:
+            self._batches.seed = self._seed
+            if self._fetches is not None:
+                self._fetches.remove()
+                self._fetches = None
+
+    def _drop_first_iterator(self, epoch: int) -> None:
+        """Drop the iterator that Accelerate makes for a stateful loader's first epoch, if that epoch is over."""
+        if self._is_stateful and epoch:
+            self._loader._initial_iter_for_state_dict = False
+
+    def _saved_workers(self, saved: Mapping[str, Any], epoch: int) -> dict[str, Any]:
+        if "workers" in saved and not self._is_resplit:
+            return dict(decode(saved["workers"]))
+        unknown = {"states": {}, "are_running": epoch > 0}
+        return {"start": unknown, "rounds": {}, "latest": unknown}
+
+    def _enter_workers(self, workers: ResumableWorkers, saved: Mapping[str, Any], done: int) -> int:
+        """Go back to the last full round of the workers up to batch `done`, so that each batch has the same worker. Returns its end."""
+        self._at_start = start = saved["start"] or saved["latest"]
+        position = max((end for end in saved["rounds"] if end <= done), default=done)
+        states = saved["rounds"].get(position, start["states"])
+        workers.load(states, are_running=start["are_running"])
+        workers.begin(position, states)
+        return int(position)
+
+    def _catching_up(self, streams_then: dict[str, Any], saved: Mapping[str, Any]) -> Callable[[], None]:
+        def catch_up() -> None:
+            Streams(0, torch.device("cpu")).write(streams_then)
+            if self._batches is None:
+                self.restore_objects(saved)
+
+        return catch_up
+
+
+class _Fetches:
+    """Counts the fetches of a loader without workers that a restart reads again from the start of the epoch.
+
+    Attributes:
+        record: The "count" of the epoch's fetches, and the "number" and global generators ("streams") of the one ahead of training.
+        has_caught_up: Whether a restart has gone beyond the saved count.
+    """
+
+    def __init__(self, loader: Any, batches_per_fetch: int) -> None:
+        self._loader, self._stride = loader, batches_per_fetch
+        self._host = Streams(0, torch.device("cpu"))
+        self._saved: Mapping[str, Any] = {}
+        self._catch_up: Callable[[], None] | None = None
+        self._is_expected = self.has_caught_up = False
+        self.record: dict[str, Any] = {"count": 0}
+        vars(loader)["_get_iterator"] = self._get_iterator
+
+    def begin(self, saved: Mapping[str, Any] | None = None, catch_up: Callable[[], None] | None = None) -> None:
+        """Track the next iteration. With a `saved` record, repeat its fetches and call `catch_up` before the first new one."""
+        self._saved = saved or {}
+        self._catch_up = catch_up if self._saved.get("count") else None
+        self.record, self._is_expected, self.has_caught_up = {"count": 0}, True, False
+        if getattr(self._loader, "_initial_iter_for_state_dict", False):  # torchdata hands this one out next
+            self._loader._iterator = self._track(self._loader._iterator)
+
+    def remove(self) -> None:
+        """Leave the loader as it was. Idempotent."""
+        if vars(self._loader).get("_get_iterator") == self._get_iterator:
+            del vars(self._loader)["_get_iterator"]
+
+    def _get_iterator(self) -> Any:
+        iterator = type(self._loader)._get_iterator(self._loader)
+        return self._track(iterator) if self._is_expected else iterator
+
+    def _track(self, iterator: Any) -> Any:
+        self._is_expected = False
+        return _Observed(iterator, self._before_fetch)
+
+    def _before_fetch(self) -> None:
+        number = self.record["count"]
+        if self._catch_up is not None and number == self._saved["count"]:
+            self._catch_up()
+            self._catch_up, self.has_caught_up = None, True
+        elif self._catch_up is not None and number == self._saved["number"]:
+            self._host.write(self._saved["streams"])
+        if number % self._stride == 0:
+            self.record.update(number=number, streams=self._host.read())
+        self.record["count"] = number + 1
+
+
+class _Observed:
+    """Stands in for a DataLoader's iterator, and calls a function before each fetch."""
+
+    def __init__(self, inner: Any, before_fetch: Callable[[], None]) -> None:
+        self._inner, self._before_fetch = inner, before_fetch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_inner"), name)
+
+    def __iter__(self) -> _Observed:
+        return self
+
+    def __next__(self) -> Any:
+        self._before_fetch()
+        return next(self._inner)
+
+
+def _batches_per_fetch(loader: Any) -> int:
+    """Return how many batches the first rank loads at once for Accelerate's dispatcher."""
+    if not hasattr(loader, "_fetch_batches") or loader.split_batches or getattr(loader, "submesh_tp", None):
+        return 1
+    return int(loader.state.num_processes)
