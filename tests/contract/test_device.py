@@ -168,6 +168,31 @@ def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(device: 
     assert (whole.step, whole.state_root) == (halves.step, halves.state_root)
 
 
+def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_disk(device: torch.device, directory: Path) -> None:
+    def trained(folder: Path, stop_at: int = 0) -> torch.Tensor:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(80, 80).requires_grad_(False), nn.Linear(80, 80)).to(device)
+        optimizer, batches = torch.optim.AdamW(model[1].parameters()), list(torch.randn(4, 2, 80))
+        run = unbroken.follow(folder, model=model, optimizer=optimizer, loader=batches)
+        for _ in run.epochs(1):
+            model[0].weight.mul_(0.5)
+            for x in run.batches():
+                optimizer.zero_grad()
+                model(x.to(device)).square().mean().backward()
+                optimizer.step()
+                run.step()
+                if run.completed == stop_at:
+                    run.save(wait=True)
+                if stop_at and run.completed > stop_at:
+                    shutil.copytree(folder, directory / "copy", ignore=shutil.ignore_patterns(".*", "writer.json"))
+                    stop_at = 0
+        return torch.cat([layer.weight.detach().cpu() for layer in model])
+
+    whole = trained(directory / "whole", stop_at=2)
+    assert commits(directory / "copy")[-1].step == 2
+    assert torch.equal(trained(directory / "copy"), whole)
+
+
 def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, directory: Path) -> None:
     dataset = samples()
     with device:

@@ -189,8 +189,8 @@ class OwnLoop:
         protection.stop_if_asked()
 
     def hold(self) -> Rewind:
-        """Copy the training state, to undo the effects of code that runs a second time after a restart."""
-        return Rewind(self._stack)
+        """Remember the training state, to undo the effects of code that runs a second time after a restart."""
+        return Rewind(self._stack, self._session.startup.start.source())
 
     def enter(self) -> None:
         """Start the loop: save a new run's initial state, and defer stop requests to step boundaries from now on."""

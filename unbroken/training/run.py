@@ -175,7 +175,8 @@ class Run:
         try:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
-                self._rewind = None if self._is_epoch_start() and not self._is_joining else Rewind(self._stack)
+                repeats_start = self._is_joining or not self._is_epoch_start()
+                self._rewind = Rewind(self._stack, self._session.startup.start.source()) if repeats_start else None
                 position = self.completed, self._session.checkpointer
                 self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
                 yield self._epoch

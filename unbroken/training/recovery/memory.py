@@ -6,7 +6,7 @@ the target device. That is safe because the checkpoint of the same step can over
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import MutableMapping, Sequence
 
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import Damaged
@@ -87,15 +87,23 @@ def check_copied(loaded: Loaded, items: Sequence[Item]) -> set[str]:
     return matching
 
 
-def mismatched(items: Sequence[Item], hashes: Mapping[str, Hashes]) -> list[str]:
-    """Return the pointers of the live items that do not have the given hashes."""
-    live = fingerprints(items)
+def mismatched(items: Sequence[Item], hashes: MutableMapping[str, Hashes]) -> list[str]:
+    """Return the pointers of the live items that do not have the given hashes.
 
-    def matches(item: Item) -> bool:
-        known = hashes.get(item.piece.pointer)  # the fingerprint of a tensor that has moved to an accelerator cannot be compared
-        return known is not None and (live[item.piece] in known or checksum(view(item)) == known.checksum)
-
-    return [item.piece.pointer for item in items if not matches(item)]
+    A tensor that has moved to an accelerator has another fingerprint there, so it is copied back, one at a time, to compare its checksum.
+    If that matches, its fingerprint is entered in `hashes`, and later comparisons need no copy.
+    """
+    live, wrong = fingerprints(items), []
+    for item in items:
+        pointer, found = item.piece.pointer, live[item.piece]
+        known = hashes.get(pointer)
+        if known is not None and found in known:
+            continue
+        if known is not None and checksum(view(item)) == known.checksum:
+            hashes[pointer] = Hashes(known.checksum, found)
+        else:
+            wrong.append(pointer)
+    return wrong
 
 
 def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:

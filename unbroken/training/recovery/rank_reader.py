@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
-from dataclasses import dataclass
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Set
 
 from msgspec.structs import replace
 
-from unbroken.core.errors import Damaged
+from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.messages import Plan
-from unbroken.core.ports import Tier
+from unbroken.core.ports import Buffer, Tier
 from unbroken.core.records import MAIN_LINEAGE, Piece
 from unbroken.core.snapshot import NodeSnapshot
 from unbroken.training.recovery.agent_client import AgentClient
@@ -18,7 +18,7 @@ from unbroken.training.recovery.memory import from_own_slot, loaders_in, open_sn
 from unbroken.training.recovery.sources import InMemory, Loaded, Shares, open_reader, read_loaders, read_state, stored_state
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class RankReader:
     """What one rank needs, and where it can look.
 
@@ -52,6 +52,17 @@ class RankReader:
             raise
         loaded.snapshot = snapshot
         return loaded
+
+    @contextlib.contextmanager
+    def read_again(self, plan: Plan, memory: InMemory, pointers: Set[str]) -> Iterator[Mapping[str, tuple[Piece, Buffer]]]:
+        """Yield some pieces of a plan that was read before. The agents keep its snapshot until a newer one is taken."""
+        reader = dataclasses.replace(self, wants=lambda piece: piece.pointer in pointers)
+        try:
+            loaded = reader.read(plan, memory)
+        except UnbrokenError:  # the agent or a peer has gone, but may have committed the step first
+            loaded = reader.read(replace(plan, source="disk"), InMemory())
+        with contextlib.closing(loaded):
+            yield loaded.pieces
 
     def _from_own_slot(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded | None:
         if plan.source != "memory" or snapshot is None or snapshot.world_size != self.world_size or self.wants is not None:

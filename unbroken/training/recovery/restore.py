@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import MAIN_LINEAGE, OPAQUE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import view
+from unbroken.state.rewind import RestoreSource
 from unbroken.state.training_state import Pieces, TrainingState
 from unbroken.state.tree import Item, flatten, rebuild
 from unbroken.training.recovery.agent_client import AgentClient
@@ -112,6 +114,7 @@ class Restorer:
     _verified: set[str] = field(default_factory=set)
     _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
     _own: bool = False
+    _source: tuple[int, RestoreSource] | None = None
 
     def __post_init__(self) -> None:
         self.nodes = Nodes(self.exchange, self.directory, self.lineage, self.clock)
@@ -190,11 +193,19 @@ class Restorer:
         """Return the pointers of the items whose bytes differ from those that the generation was opened with."""
         return mismatched(items, self._hashes)
 
+    def source(self) -> RestoreSource | None:
+        """Return what the state was restored from. After the first step, newer snapshots may have replaced it, so the result is None."""
+        if self._source is None:
+            return None
+        step, source = self._source
+        return source if step == self.counters.step else None
+
     def continue_from(self, link: AgentClient, plan: Plan) -> Plan:
         """Open a generation on a plan without loading it: the live state descends from it. Raises Fenced if it does not."""
         if 0 <= self.generation < plan.stored_generation:
             link.fenced = f"{self.directory}: another job has continued this run meanwhile, so this one can commit nothing. Restart it"
             raise Fenced(link.fenced)
+        self._source = None
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root or self.root, origin=self.origin)
         self._open_generation(link, plan, opened)
         return plan
@@ -248,6 +259,7 @@ class Restorer:
             loaded = self.resident.read(reader, plan, memory) if self.resident else reader.read(plan, memory)
             if not self.rules.allow_nonfinite:
                 require_sound(loaded, plan, rank)
+            self._source = plan.step, RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
             return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
         except Damaged as error:
             if loaded is not None:
