@@ -31,3 +31,14 @@ def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_however_it_save
 @pytest.mark.long
 def test_I13_a_killed_job_resumes_from_memory_to_the_same_bits(jobs: Jobs, tmp_path: Path) -> None:
     jobs.check_memory_snapshots(tmp_path, "checkpoint")
+
+
+@pytest.mark.parametrize("memory", [False, True])
+def test_a_job_in_progress_switches_from_torchtitans_own_checkpoints(jobs, tmp_path, memory):
+    whole, switched = tmp_path / "whole", tmp_path / "switched"
+    end = jobs.run(whole, 2)
+    assert jobs.run(switched, 2, (0, 30), native=True) is None  # in step 8
+    assert end and jobs.run(switched, 2, memory=memory) == end
+    saved = Repository.open(DiskTier(str(switched / "checkpoint/unbroken"))).log.state.commits
+    assert min(commit.step for commit in saved) > 6 and (switched / "checkpoint/step-6/.metadata").exists()
+    assert jobs.run(switched, 2, (0, 1), memory=memory) == end, "it continues from step 12, so it runs no forward pass"

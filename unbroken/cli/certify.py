@@ -60,6 +60,11 @@ def command(
 
 
 def _print(certificate: Certificate) -> None:
+    from unbroken.checkpoint.certificate.certify import NO_STEPS
+
+    if certificate.problems == [NO_STEPS]:
+        console().print(f"The checkpoints up to step {certificate.final_step} are intact, but {NO_STEPS}.")
+        return
     table = Table(box=None, show_header=False)
     for name in FACTS:
         value = getattr(certificate, name)

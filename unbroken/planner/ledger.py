@@ -196,17 +196,32 @@ class _Book:
         self._per_step = per_step
         self._ranks = 0
         self._step_s = 0.0
+        self._earlier_step_s = 0.0  # in a checkpoint-only folder
         self._discarded: list[tuple[int, float]] = []  # steps that do not survive, until an incident is charged with them
 
     def start(self, attempt: Attempt, cause: str) -> None:
         """Book the time until a generation is ready for its first step."""
         self._ranks = attempt.generation.world_size
         self._until(attempt.moment("start", "rendezvous"), cause)
-        self._until(_ready_s(attempt), cause if attempt.generation.parent is None else "restore")
+        is_restore = attempt.generation.parent is not None and self._per_step  # a checkpoint-only folder does not record its loads
+        self._until(self._training_from_s(attempt), "restore" if is_restore else cause)
+
+    def _training_from_s(self, attempt: Attempt) -> float:
+        """Return when a generation began its first step.
+
+        In a checkpoint-only folder it opens with its first save. The steps before that are assumed to have taken the usual time.
+        """
+        if self._per_step or not attempt.steps:
+            return _ready_s(attempt)
+        step_s = _checkpointed_step_s(attempt) or self._earlier_step_s
+        first_saved_s = attempt.ends_s[0] + attempt.offset_s
+        return min(_ready_s(attempt), first_saved_s - (attempt.steps[0] - attempt.generation.base_step) * step_s)
 
     def train(self, attempt: Attempt, survives_to: int, warm_up_cause: str) -> float:
         """Book a generation's steps and its shutdown. Returns its warm-up time."""
         steps = np.asarray(attempt.steps)
+        if not self._per_step:
+            self._earlier_step_s = _checkpointed_step_s(attempt) or self._earlier_step_s
         times_s = np.maximum.accumulate(np.append(self.now_s, np.asarray(attempt.ends_s) + attempt.offset_s))
         whole = np.diff(times_s)
         stalls = np.minimum(_by_step(attempt.stalls_s, steps), whole)
@@ -264,7 +279,7 @@ class _Book:
 
     def interrupt(self, before: Attempt, after: Attempt, kind: Kind) -> str:
         """Book the time until the next generation's processes are started. Returns the cause for the rest of its start."""
-        process_s = after.moment("start", "process") or _ready_s(after)
+        process_s = after.moment("start", "process") or self._training_from_s(after)
         launched_s = after.moment("start", "launched_s")
         detected_s = before.moment("hang", "alarm") or after.moment("recovery", "detect")
         if detected_s is not None and detected_s > process_s:  # measured with another host's clock
@@ -324,6 +339,12 @@ def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
 
 def _ready_s(attempt: Attempt) -> float:
     return attempt.moment("start", "align") or attempt.begin_s + attempt.offset_s
+
+
+def _checkpointed_step_s(attempt: Attempt) -> float:
+    """Return the mean time of a step between a generation's first and last checkpoint, or 0 if it has only one."""
+    num_steps = attempt.last_step - attempt.steps[0] if attempt.steps else 0
+    return (attempt.ends_s[-1] - attempt.ends_s[0]) / num_steps if num_steps > 0 else 0.0
 
 
 def _end_s(attempt: Attempt) -> float:

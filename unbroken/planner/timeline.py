@@ -189,7 +189,10 @@ class AttemptReader:
 
     def notes(self) -> list[str]:
         """Describe everything that could not be read."""
-        no_steps = "This folder records checkpoints but not steps. Time between checkpoints counts as productive."
+        no_steps = (
+            "This folder records checkpoints but not steps. Time between checkpoints counts as productive. "
+            "After an interruption, lost work and loading count as part of the outage."
+        )
         return [*([] if has_steps(self._repository) else [no_steps]), *self._notes.values()]
 
     def _open(self, generation: Generation) -> bool:

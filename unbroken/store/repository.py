@@ -113,6 +113,11 @@ class Repository:
         if any(map(paths.is_ours, found)):
             raise Damaged(paths.RUN, "missing, though the folder contains checkpoints: restore it from a copy")
         others = [path for path in found if path != paths.WRITER and not path.endswith(".log")]
+        if others and (native := [path for path in others if path.endswith(".distcp")]):
+            raise ForeignFolder(
+                f"holds checkpoints of torch's own writer, such as {native[0]!r}, but no run. To continue that job, load its newest "
+                "checkpoint once with torch's reader, and save to an empty folder"
+            )
         if others:
             raise ForeignFolder(
                 f"holds {len(others)} files such as {others[0]!r} but no run: choose a run's folder, or for a new run an empty one"

@@ -20,7 +20,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Approximation, Attempt, History, read_history
+from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Approximation, Attempt, History, read_history, records_steps
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core import progress
 from unbroken.core.corruption import Corruption
@@ -41,6 +41,11 @@ _NO_LOSS = 0x7FF8 << 48
 _MOVING = (
     "DDP rebuilds its buckets after the first step, so that a resumed process on 3 or more ranks may add in another order; "
     "find_unused_parameters=True keeps them"
+)
+
+NO_STEPS = (
+    "this folder has no certificate, because it holds only checkpoints and no record of steps. "
+    "`unbroken verify` checks its bytes, and `unbroken diff` compares a checkpoint with another run's"
 )
 
 MAX_SKIPPED = 1000
@@ -218,6 +223,8 @@ def _examine(repository: Repository) -> tuple[History, list[str]]:
     told = [problem for problem in history.problems if problem not in stored]
     if history.final is None:
         told.append("no checkpoint is visible: nothing is proven")
+    elif not records_steps(repository):
+        told.append(NO_STEPS)
     return history, stored + told
 
 
@@ -353,7 +360,7 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
             for attempt in history.attempts
             if attempt.end > attempt.base and scaling.lr_factor(attempt.generation.world_size) != 1
         ]
-    if history.samples_as_ordered is None:
+    if history.samples_as_ordered is None and "units" in options:
         found.append("the loader keeps its own order, so it is not verified that each sample was used exactly once")
     if options.get("grade") == "order-only":
         found.append("the order of samples is kept, but their augmentation is not keyed: equal bits are not claimed for it")

@@ -144,6 +144,11 @@ class History:
         return known
 
 
+def records_steps(repository: Repository) -> bool:
+    """Return False for a folder written by `Store` or DCP, which holds only checkpoints."""
+    return "units" in repository.facts.options
+
+
 def read_history(repository: Repository, expected: ExpectedUnits | None, at: tuple[int, int] | None = None) -> History:
     """Read every generation's journal once, checking each line against the log, the clock and `expected`.
 
@@ -205,6 +210,7 @@ class _Reader:
     ):
         self._repository = repository
         self._stop = stop
+        self._records_steps = records_steps(repository)
         self._attempt = attempt
         self._heads: dict[int, list[CommitEntry]] = {}
         for commit in commits:
@@ -251,7 +257,7 @@ class _Reader:
         for commit in self._heads.pop(number, ()):
             if commit.journal_head != line.chain:
                 self._problem(f"{self._path} line {number}: not the head that the commit of step {commit.step} names")
-            elif self._attempt.last < commit.step:
+            elif self._records_steps and self._attempt.last < commit.step:
                 self._problem(f"{self._path} line {number}: the commit of step {commit.step} precedes that step's record")
 
     def _take_begin(self, number: int, record: BeginRecord) -> None:
@@ -309,7 +315,7 @@ class _Reader:
             self._problem(f"{self._path}: missing, though a later generation was opened after it")
         if lines and attempt.begin is None:
             self._problem(f"{self._path} line 1: is not the begin of generation {attempt.generation.number}")
-        if attempt.last < attempt.end:
+        if self._records_steps and attempt.last < attempt.end:
             self._problem(f"{self._path}: ends at step {attempt.last}, but steps up to {attempt.end} survive")
         for commits in self._heads.values():
             for commit in commits:
