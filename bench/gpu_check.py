@@ -2,6 +2,9 @@
 
 tests: run tests/contract/test_device*.py, which cover snapshots, reduction, sharding, aborts and restarts.
 
+situations: kill and resume DDP, the Hugging Face Trainer, FSDP2 with CPU offloading or float8, Transformer Engine, 8-bit and paged
+optimizers and CUDA graphs, and list the outcome of each. One whose library is not installed is skipped.
+
 reduction: compare the step time with DDP's.
 
 syncs: count and locate the device synchronisations in `run.step()`.
@@ -28,6 +31,7 @@ import time
 import warnings
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import torch
 from torch import nn
@@ -37,7 +41,8 @@ import unbroken
 LIMIT_S = 1200
 """Time limit for each part."""
 
-PARTS = ("tests", "reduction", "syncs", "capture", "restart-plain", "restart-parked", "restart-compiled")
+SITUATIONS = "tests/contract/test_device_jobs.py"
+PARTS = ("tests", "situations", "reduction", "syncs", "capture", "restart-plain", "restart-parked", "restart-compiled")
 EVERY, TURNS = 5, 3
 ROWS = 128
 """Repetitions of each sample on an accelerator, so that a step with 20 GB of state takes tenths of a second."""
@@ -204,11 +209,34 @@ def restart(kind: str, options: argparse.Namespace) -> dict[str, Any]:
 def tests(device: torch.device) -> dict[str, Any]:
     """Run the device tests. Those that need several devices are left out if there is only one."""
     files = sorted(map(str, Path("tests/contract").glob("test_device*.py")))
+    files.remove(SITUATIONS)
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "not slow", "-k", device.type, *files]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     if done.returncode:
         return {"failed": (done.stdout + done.stderr)[-8000:]}
     return {"summary": done.stdout.splitlines()[-1], "devices": torch.accelerator.device_count()}
+
+
+def situations(device: torch.device) -> dict[str, Any]:
+    """Run the jobs that are killed and resumed, and return the outcome of each."""
+    if device.type == "cpu":
+        return {"skipped": "needs an accelerator"}
+    with tempfile.TemporaryDirectory() as folder:
+        report = Path(folder, "report.xml")
+        flags = ["-q", "--tb=short", "--timeout", "900", "-m", "", "-k", device.type, f"--junitxml={report}"]
+        done = subprocess.run(
+            [sys.executable, "-m", "pytest", *flags, SITUATIONS], capture_output=True, text=True, timeout=LIMIT_S, check=False
+        )
+        cases = ElementTree.parse(report).iter("testcase") if report.exists() else ()
+        found = {case.attrib["name"]: _outcome(case) for case in cases}
+    return found | ({"failed": (done.stdout + done.stderr)[-8000:]} if done.returncode else {})
+
+
+def _outcome(case: ElementTree.Element) -> str:
+    for detail in case:
+        if detail.tag in ("skipped", "failure", "error"):
+            return f"{detail.tag}: {detail.get('message', '')[:200]}"
+    return "passed"
 
 
 def reduction(device: torch.device, share: float) -> dict[str, Any]:
@@ -221,6 +249,9 @@ def reduction(device: torch.device, share: float) -> dict[str, Any]:
     return {"failed": done.stderr[-2000:]} if done.returncode else json.loads(done.stdout)["results"][0]
 
 
+MEASUREMENTS = {"reduction": reduction, "syncs": syncs, "capture": capture}
+
+
 def _told(options: argparse.Namespace) -> list[str]:
     return ["--device", options.device, "--share-gb", str(options.share_gb)]
 
@@ -230,6 +261,8 @@ def measured(part: str, options: argparse.Namespace) -> dict[str, Any]:
     try:
         if part == "tests":
             return tests(device_of(options.device))
+        if part == "situations":
+            return situations(device_of(options.device))
         if part.startswith("restart"):
             return restart(part.partition("-")[2], options)
         command = [sys.executable, "-W", "ignore", "-m", "bench.gpu_check", "--part", part, *_told(options)]
@@ -262,7 +295,7 @@ def main() -> int:
         worker(options.folder, device, share, options.part.partition("-")[2])
         return 0
     if options.part != "all":
-        print(json.dumps({"reduction": reduction, "syncs": syncs, "capture": capture}[options.part](device, share)))
+        print(json.dumps(situations(device) if options.part == "situations" else MEASUREMENTS[options.part](device, share)))
         return 0
     if device.type == "cpu" and options.device == "auto":
         print("no accelerator here: nothing to check")

@@ -46,6 +46,11 @@ def test_buckets_are_aligned_overlap_backward_and_fit_the_budget(ranks: list[dic
             assert found["announced_bytes"] < found["gradient_bytes"] + 4 * layer_bytes
 
 
+def test_the_backend_takes_its_memory_before_the_first_step(ranks: list[dict[str, Any]]) -> None:
+    for found in (rank[f"{torch.float32} 1"] for rank in ranks):
+        assert found["late_backend_bytes"] < 10 << 20 <= found["backend_bytes"]  # loading kernels takes a little
+
+
 def test_I11_a_timeout_is_raised_and_the_process_can_reconnect(ranks: list[dict[str, Any]]) -> None:
     assert ranks[0]["timeout"] == ["the backend reported TIMEOUT", list(range(RANKS))]
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from torch.utils.data import TensorDataset
 import unbroken
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs.agent_end import WAIT_S, AgentEnd
+from tests.rigs.torture_runs import wait_until
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
 from unbroken.core.snapshot import NodeSnapshot
@@ -99,6 +102,47 @@ def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(worker: 
     after = torch.standin.counters()
     assert after["pinned_bytes"] - before["pinned_bytes"] == worker.weight.nbytes
     assert after["unpinned_bytes"] - before["unpinned_bytes"] < 100
+
+
+@pytest.fixture
+def registrations(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Records the threads that pin memory. Pinning fails if `code` is set."""
+    module = torch.get_device_module(device)
+    if not hasattr(module, "cudart"):
+        pytest.skip("this device cannot pin existing memory")
+    runtime, seen = module.cudart(), SimpleNamespace(threads=[], code=0)
+
+    def register(*args: int) -> int:
+        seen.threads.append(threading.current_thread())
+        return seen.code or runtime.cudaHostRegister(*args)
+
+    monkeypatch.setattr(module, "cudart", lambda: SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=runtime.cudaHostUnregister))
+    return seen
+
+
+def test_slots_are_pinned_before_their_snapshots_and_not_by_the_training_thread(
+    device: torch.device, registrations: SimpleNamespace
+) -> None:
+    worker = Worker(device)
+    with closing(worker.agent), closing(worker.snapshots):
+        worker.snapshots.reserve(1 << 20, wait=False)
+        worker.snapshots.pin_for(worker.items)
+        wait_until(lambda: len(registrations.threads) == 2, WAIT_S, "both slots are pinned")
+        for step in range(3):
+            worker.take(step, overlap=False)
+        assert worker.newest() == (2, [[1.0], [1.0]])
+    assert len(registrations.threads) == 2 and threading.current_thread() not in registrations.threads
+
+
+def test_a_failure_to_pin_is_reported_once_and_snapshots_block(
+    device: torch.device, registrations: SimpleNamespace, capsys: pytest.CaptureFixture[str]
+) -> None:
+    registrations.code, worker = 304, Worker(device)
+    with closing(worker.agent), closing(worker.snapshots):
+        for step in range(3):
+            worker.take(step)
+            assert worker.newest() == (step, [[1.0], [1.0]])
+    assert capsys.readouterr().err.count("could not be pinned: cudaHostRegister returned error 304") == 1
 
 
 def test_a_fingerprint_depends_on_the_values_and_their_order_but_not_on_the_layout(device: torch.device) -> None:

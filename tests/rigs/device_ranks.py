@@ -21,6 +21,12 @@ from unbroken.training.step.update import Update
 WIDTH, DEPTH = 255, 16
 
 
+def foreign_bytes(module: Any) -> int:
+    """Return the device memory that is in use outside torch's allocator, such as NCCL's."""
+    free, total = module.mem_get_info()
+    return total - free - getattr(module, "memory_reserved", module.memory_allocated)()
+
+
 def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[str, Any]:
     """Train a model whose first half is frozen, and measure the third step."""
     module, num_units = torch.get_device_module(exchange.device), units_per_rank * exchange.world_size
@@ -32,6 +38,7 @@ def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[
     reduce.BUCKET_BYTES = (WIDTH + 1) ** 2 * dtype.itemsize
     before = module.memory_allocated()
     update = Update(stack_of(model), num_units, exchange)
+    foreign_before = foreign_bytes(module)
     for _ in range(3):
         module.reset_peak_memory_stats()
         update.begin()
@@ -44,6 +51,8 @@ def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[
         "peak_bytes": module.max_memory_allocated() - before,
         "announced_bytes": update.reduction.buffers_bytes,
         "gradient_bytes": sum(gradient.nbytes for gradient in gradients),
+        "late_backend_bytes": foreign_bytes(module) - foreign_before,
+        "backend_bytes": exchange.device_bytes,
         "sent_early": sent_early,
         "is_aligned": all(gradient.data_ptr() % 64 == 0 for gradient in gradients),
     }

@@ -7,6 +7,7 @@ the same result in any order. A changed row keeps its sum with a probability of 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import hashlib
 import threading
@@ -30,23 +31,42 @@ DeviceOutOfMemory = torch.OutOfMemoryError
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
 _ROW_WORDS = 16 << 10
 _PORTABLE = 1  # cudaHostRegisterPortable
+_CAPTURE_MODE_RELAXED = 2
 
 
 class ChangedDuringCopy(SaveFailed):
     """A tensor was modified between the step boundary and the end of its background copy."""
 
 
+class PinningFailed(RuntimeError):
+    """The driver has refused to page-lock host memory."""
+
+
 def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None:
-    """Page-lock host memory. Returns the call that undoes it, to be made before unmapping, or None if the device cannot pin it."""
+    """Page-lock host memory. Returns the call that undoes it, to be made before unmapping, or None if the device has no way to pin it.
+
+    Raises:
+        PinningFailed: With the driver's error code.
+    """
     module = torch.get_device_module(device)
     if not hasattr(module, "cudart"):
         return None
     runtime, address = module.cudart(), torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
-    if int(runtime.cudaHostRegister(address, len(memory), _PORTABLE)) == 0:
+    code = int(runtime.cudaHostRegister(address, len(memory), _PORTABLE))
+    if code == 0:
         return functools.partial(runtime.cudaHostUnregister, address)
-    with contextlib.suppress(RuntimeError):  # the next kernel launch reports and clears the error
+    with contextlib.suppress(RuntimeError):  # this thread's next kernel launch reports and clears the error
         torch.ones(1, device=device)
-    return None
+    raise PinningFailed(f"cudaHostRegister returned error {code}")
+
+
+def enter_side_thread(device: torch.device) -> None:
+    """Prepare a new thread for work on `device` while the script uses it too."""
+    torch.accelerator.set_device_index(device.index)  # or leaving a stream would create a context on device 0
+    if device.type == "cuda" and torch.version.hip is None:
+        # While a script captures a CUDA graph, calls such as cudaHostRegister in any other thread fail the capture, unless it opts out.
+        with contextlib.suppress(OSError):
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
 class DeviceCopy:
@@ -95,15 +115,13 @@ class DeviceCopy:
 class BackgroundCopy:
     """Finishes a capture in a thread. Every `optimizer.step()` of the process waits until `copied` is set."""
 
-    def __init__(self, step: int, finish: Callable[[], None], copied: threading.Event) -> None:
+    def __init__(self, step: int, device: torch.device, finish: Callable[[], None], copied: threading.Event) -> None:
         self.step = step
         self.result: Future[None] = Future()
 
-        device_index = torch.accelerator.current_device_index()
-
         def run() -> None:
             try:
-                torch.accelerator.set_device_index(device_index)  # or leaving a stream would create a context on device 0
+                enter_side_thread(device)
                 finish()
             except Exception as error:  # noqa: BLE001  the training thread reports it
                 copied.set()

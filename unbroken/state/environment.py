@@ -9,6 +9,7 @@ import functools
 import importlib.metadata
 import platform
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
@@ -32,7 +33,9 @@ _VARIABLES = (
     "CUBLAS_WORKSPACE_CONFIG",
     "CUDA_LAUNCH_BLOCKING",
     "NVIDIA_TF32_OVERRIDE",
+    "FLASH_ATTENTION_DETERMINISTIC",
     "NCCL_ALGO",
+    "NCCL_NVLS_ENABLE",
     "NCCL_PROTO",
     "PYTORCH_CUDA_ALLOC_CONF",
     "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE",
@@ -84,15 +87,30 @@ def kernel_settings(device: torch.device) -> dict[str, Any]:
     } | (_cuda_settings() if device.type == "cuda" else {})
 
 
-def nondeterminism(device: torch.device) -> tuple[str, ...]:
+def nondeterminism(device: torch.device, models: Iterable[torch.nn.Module] = ()) -> tuple[str, ...]:
     """Return a message for each setting that lets an accelerator compute different bits from the same inputs."""
+    if device.type == "cpu":
+        return ()
     remedies = []
-    is_strict = torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
-    if device.type != "cpu" and not is_strict:
-        remedies.append("call torch.use_deterministic_algorithms(True)")
+    if not torch.are_deterministic_algorithms_enabled() or torch.is_deterministic_algorithms_warn_only_enabled():
+        # NCCL reads the flag when a communicator is created, to turn off NVLink SHARP.
+        when = " before init_process_group" if device.type == "cuda" and dist.is_initialized() else ""
+        remedies.append(f"call torch.use_deterministic_algorithms(True){when}")
     if device.type == "cuda" and torch.backends.cudnn.benchmark:
         remedies.append("set torch.backends.cudnn.benchmark = False")
-    return tuple(f"Kernels on {device.type} may be nondeterministic. For bit-identical resumes, {remedy}." for remedy in remedies)
+    for model in models:
+        remedies += filter(None, map(_attention_remedy, model.modules()))
+    return tuple(f"Kernels on {device.type} may be nondeterministic. For bit-identical resumes, {one}." for one in dict.fromkeys(remedies))
+
+
+def _attention_remedy(module: torch.nn.Module) -> str:
+    """Return how to make a module's flash-attn backward pass deterministic, or "". That library ignores torch's flag."""
+    implementation = getattr(vars(module).get("config"), "_attn_implementation", None)  # of a transformers model
+    if isinstance(implementation, str) and "flash" in implementation and environment("FLASH_ATTENTION_DETERMINISTIC") != "1":
+        return "set FLASH_ATTENTION_DETERMINISTIC=1"
+    if type(module).__module__.startswith("flash_attn.") and vars(module).get("deterministic") is False:
+        return f"construct {type(module).__name__} with deterministic=True"
+    return ""
 
 
 def variables() -> dict[str, str]:

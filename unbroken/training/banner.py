@@ -65,6 +65,8 @@ def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
 def _log_settings(startup: Startup, memory: MemoryPlan, local: str) -> None:
     config = startup.config
     logger.info(f"{config.interval}; {describe_memory(memory)}")
+    if startup.exchange.device_bytes:
+        logger.info(f"communication buffers of unbroken take {size(startup.exchange.device_bytes)} on {startup.device}")
     if config.origins:
         logger.info(", ".join(config.origins))
     if strange := told_strange_variables():

@@ -168,6 +168,7 @@ class Checkpointer:
         peer_bytes = max((sum(needs[rank][0].copy_bytes for rank in ranks) for ranks in other_nodes), default=0)  # any may be the one
         snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks), peer_bytes)
         snapshots.reserve(own.slot_bytes, wait=self._plan.source == "fresh")  # a new run takes its first snapshot at once
+        snapshots.pin_for(items)
         self.integrity.load()
         return snapshots.memory
 

@@ -218,7 +218,7 @@ class Startup:
             together(self.exchange, self._require_finite)  # of a sharded state each rank sees its own part
         if not self.run_id:
             self.room = self._look_around()
-            self.start.notes += facts.nondeterminism(self.device)
+            self.start.notes += facts.nondeterminism(self.device, self.stack.parts.models.values())
         pieces = together(self.exchange, lambda: [*self.pieces(self.start.counters), *self.facts()])
         self.start.open(self.link, plan, pieces)
         self.watchdog.start(self.link)

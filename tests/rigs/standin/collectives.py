@@ -3,6 +3,7 @@
 - Only contiguous device tensors are accepted, and collectives are matched by their order alone.
 - A collective runs on the group's own stream. `wait()` orders the current stream after it, and never raises.
 - A peer's death or abort is silent. The collective hangs until this rank aborts, and then leaves garbage.
+- The first collective of each kind takes device memory outside torch's allocator.
 - A timeout shows in `get_error()`, and ends the process unless TORCH_NCCL_ASYNC_ERROR_HANDLING was 0 when the group was created.
 
 One difference remains: kernels run eagerly here, so the host blocks in the call instead of at its next synchronization.
@@ -28,6 +29,10 @@ GARBAGE = 0x3C
 """As bytes of a float this is a plausible gradient, which no scan for NaN finds."""
 
 WATCHDOG_EXIT_CODE = 134
+
+BUFFER_BYTES = 10 << 20
+connected: set[tuple[int, str]] = set()
+"""The kinds of collective that each group of this process has run. Each holds `BUFFER_BYTES`."""
 
 
 class Work(dist.Work):
@@ -68,13 +73,13 @@ class Collectives(dist.ProcessGroup):
         self._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
 
     def all_to_all_single(self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any) -> Work:
-        return self._run(out, given, lambda out, given: self._gloo.alltoall_base(out, given, received, sent))
+        return self._run("all-to-all", out, given, lambda out, given: self._gloo.alltoall_base(out, given, received, sent))
 
     def all_gather_single(self, out: torch.Tensor, given: torch.Tensor, *_: Any) -> Work:
         offset = given.data_ptr() - out.data_ptr()
         if -given.nbytes < offset < out.nbytes and offset != self.rank() * given.nbytes:
             raise ValueError("an all-gather in place needs its input at this rank's position in the output")
-        return self._run(out, given, lambda out, given: self._gloo._allgather_base(out.view(-1), given.view(-1)))
+        return self._run("gather", out, given, lambda out, given: self._gloo._allgather_base(out.view(-1), given.view(-1)))
 
     def all_gather_single_coalesced(self, outs: list[torch.Tensor], givens: list[torch.Tensor], *_: Any) -> Work:
         return self.all_gather_single(*outs, *givens)
@@ -87,13 +92,20 @@ class Collectives(dist.ProcessGroup):
         return Work(torch.accelerator.current_stream(given.device), parts)
 
     def reduce_scatter_single(self, out: torch.Tensor, given: torch.Tensor, options: Any) -> Work:
-        return self._run(out, given, lambda out, given: self._gloo._reduce_scatter_base(out, given, options))
+        total = given.clone()  # Gloo's own reduce-scatter cannot be polled
+        self.allreduce([total]).wait()
+        out.copy_(total.view(self.size(), *out.shape)[self.rank()])
+        if options.reduceOp == dist.ReduceOp.AVG:
+            out.div_(self.size())
+        elif options.reduceOp != dist.ReduceOp.SUM:
+            raise NotImplementedError("the stand-in only sums and averages in a reduce-scatter")
+        return Work(torch.accelerator.current_stream(out.device), [out])
 
     def allreduce(self, tensors: list[torch.Tensor], *options: Any) -> Work:
-        return self._run(*tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options))
+        return self._run("reduce", *tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options))
 
     def broadcast(self, tensors: list[torch.Tensor], *options: Any) -> Work:
-        return self._run(*tensors, *tensors, lambda out, _: self._gloo.broadcast([out], *options))
+        return self._run("gather", *tensors, *tensors, lambda out, _: self._gloo.broadcast([out], *options))
 
     def barrier(self, opts: Any = None) -> Work:
         return self.allreduce([torch.zeros(1, device="standin")])
@@ -122,12 +134,13 @@ class Collectives(dist.ProcessGroup):
     def getGroupName(self) -> str:
         return self._name
 
-    def _run(self, out: torch.Tensor, given: torch.Tensor, start: Callable[[torch.Tensor, torch.Tensor], dist.Work]) -> Work:
+    def _run(self, kind: str, out: torch.Tensor, given: torch.Tensor, start: Callable[[torch.Tensor, torch.Tensor], dist.Work]) -> Work:
         if any(tensor.device.type != "standin" or not tensor.is_contiguous() for tensor in (out, given)) or out.dtype != given.dtype:
             raise ValueError("tensors must be on the device, contiguous and of one dtype")
         if self._aborted.is_set():
             raise dist.DistBackendError("the communicator was aborted")
         self._num_collectives += 1
+        connected.add((id(self._gloo), kind))
         self._stream = self._stream or torch.Stream(out.device)
         self._stream.wait_stream(torch.accelerator.current_stream(out.device))
         with self._stream:

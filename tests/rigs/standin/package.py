@@ -10,7 +10,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .collectives import Collectives
+from .collectives import BUFFER_BYTES, Collectives, connected
+
+TOTAL_BYTES = 80 << 30
 
 
 class Module(ModuleType):
@@ -43,6 +45,9 @@ class Module(ModuleType):
 
     def max_memory_allocated(self) -> int:
         return self.counters()["peak_bytes"]
+
+    def mem_get_info(self, device: Any = None) -> tuple[int, int]:
+        return TOTAL_BYTES - self.memory_allocated() - BUFFER_BYTES * len(connected), TOTAL_BYTES
 
     def reset_peak_memory_stats(self) -> None:
         torch.ops.standin.reset_peak()

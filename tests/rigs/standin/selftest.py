@@ -96,3 +96,16 @@ def test_collectives_need_a_wait_and_an_abort_is_silent(monkeypatch: pytest.Monk
         outs.tolist()
     work.wait()
     assert outs[0].tolist() == [GARBAGE] * 2
+
+
+def test_a_reduce_scatter_averages_each_ranks_part() -> None:
+    store, options = dist.HashStore(), dist.ReduceScatterOptions()
+    options.reduceOp = dist.ReduceOp.AVG
+
+    def part(rank: int) -> list[float]:
+        group, out = Collectives(store, rank, 2, datetime.timedelta(seconds=60)), torch.empty(2, device=DEVICE)
+        group.reduce_scatter_single(out, torch.arange(4.0).to(DEVICE) * (1 + 2 * rank), options).wait()
+        return out.tolist()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(part, range(2))) == [[0, 2], [4, 6]]

@@ -133,3 +133,15 @@ def test_nondeterministic_kernels_are_reported_for_accelerators(restored: None) 
     assert "use_deterministic_algorithms(True)" in environment.nondeterminism(torch.device("cuda"))[0]
     torch.use_deterministic_algorithms(True)
     assert environment.nondeterminism(torch.device("cuda")) == ()
+
+
+def test_flash_attention_needs_its_own_switch(restored, monkeypatch):
+    torch.use_deterministic_algorithms(True)
+    model, cuda = torch.nn.Sequential(torch.nn.Identity(), torch.nn.Identity()), torch.device("cuda")
+    for module in model:
+        module.config = SimpleNamespace(_attn_implementation="flash_attention_2")
+    monkeypatch.delenv("FLASH_ATTENTION_DETERMINISTIC", raising=False)
+    (message,) = environment.nondeterminism(cuda, [model])
+    assert "set FLASH_ATTENTION_DETERMINISTIC=1" in message
+    monkeypatch.setenv("FLASH_ATTENTION_DETERMINISTIC", "1")
+    assert environment.nondeterminism(cuda, [model]) == ()

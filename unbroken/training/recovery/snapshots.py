@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import threading
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+import torch
 from msgspec import structs
 
 from unbroken.core.errors import SaveWarning, UnbrokenError
@@ -18,12 +17,13 @@ from unbroken.core.messages import NeedSlots, Ready, Slots
 from unbroken.core.ports import Clock, failpoint
 from unbroken.core.records import Piece, SlotIndex
 from unbroken.core.slots import Hashes, Slot, pick
-from unbroken.state.device_copy import BackgroundCopy, DeviceOutOfMemory, pin
+from unbroken.state.device_copy import BackgroundCopy, DeviceOutOfMemory
 from unbroken.state.freeze import Capture, Replicas, begin_slot, finish_slot, is_frozen, left_to_others, needed_bytes, plan_slot
 from unbroken.state.tree import Item
 from unbroken.training.memory_plan import MemoryPlan, spare_bytes
 from unbroken.training.recovery.agent_client import AgentClient, Patience
 from unbroken.training.recovery.frozen import FrozenSlot
+from unbroken.training.recovery.pinning import SlotPages, allocate_in_background, pin_in_background
 
 _MAX_UNUSED_BYTES = 1 << 20
 
@@ -63,7 +63,8 @@ class Snapshots:
         self._generation = generation
         self._slots: list[Slot] = []
         self._awaited_until: dict[Slot, float] = {}
-        self._unpin: dict[Slot, Callable[[], object] | None] = {}
+        self._pages: dict[Slot, SlotPages] = {}
+        self._device: torch.device | None = None
         self._frozen = FrozenSlot(rank, self._request_frozen)
         self._background: BackgroundCopy | None = None
         self._may_overlap = True
@@ -74,6 +75,14 @@ class Snapshots:
         """Switch to a new agent, which supplies new slots at the next `take`."""
         self.close()
         self._link, self._generation = link, generation
+
+    def pin_for(self, items: Sequence[Item]) -> None:
+        """Pin the slots, now and when they are replaced, if any of these items is on an accelerator."""
+        if self._device is not None:
+            return
+        self._device = next((item.data.device for item in items if not isinstance(item.data, bytes) and not item.data.is_cpu), None)
+        if self._device is not None:
+            self._prepare_pages()
 
     def reserve(self, size_bytes: int, *, shrink: bool = False, wait: bool = True) -> None:
         """Get slots of at least this size, reusing those of an earlier process.
@@ -92,6 +101,7 @@ class Snapshots:
         request = NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
         self._slots = self._request(request, wait=wait)
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
+        self._prepare_pages()
 
     def has_room(self) -> bool:
         """Return True if a snapshot could start now, without claiming a slot."""
@@ -142,12 +152,13 @@ class Snapshots:
             )
             size = needed_bytes(index)
             self.reserve(size, shrink=step > 0)
+            self.pin_for(items)
             slot = self._wait_for_slot(wait_s)
             if slot is None:
                 warnings.warn(f"no snapshot at step {step}: the one before is still being written", SaveWarning, stacklevel=3)
                 return None
             copying = self._clock.monotonic()
-            overlap = self._prepare(slot, items) and overlap and self._may_overlap
+            overlap = self._pages[slot].prepare() and overlap and self._may_overlap
             self._fill(slot, index, items, staged, overlap=overlap, memory_only=memory_only)
             copied = self._clock.monotonic()
             self._awaited_until[slot] = copied + MILESTONE_WAIT_S if milestone or (self.persists_all and not memory_only) else 0.0
@@ -205,25 +216,21 @@ class Snapshots:
             self._link.send(ready)
             self._newest = ready
 
-        if overlap:
-            self._background = BackgroundCopy(index.step, finish, copied)
+        if overlap and self._device is not None:
+            self._background = BackgroundCopy(index.step, self._device, finish, copied)
             self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
         else:
             finish()
 
-    def _prepare(self, slot: Slot, items: Sequence[Item]) -> bool:
-        """Allocate and map a slot's pages before its first use, and pin them for an accelerator. Returns True if it is pinned."""
-        if slot not in self._unpin:
-            slot.allocate()
-            slot.populate()
-            device = next((item.data.device for item in items if not isinstance(item.data, bytes) and not item.data.is_cpu), None)
-            self._unpin[slot] = None if device is None or slot.is_on_disk else pin(slot.memory, device)
-        return self._unpin[slot] is not None
+    def _prepare_pages(self) -> None:
+        self._pages = {slot: SlotPages(slot, self._device) for slot in self._slots}
+        if self._device is not None and self._slots:
+            free_first = sorted(self._slots, key=lambda slot: slot.is_ready)  # the order in which snapshots will use them
+            pin_in_background([self._pages[slot] for slot in free_first], self._device)
 
     def _close_slots(self) -> None:
         for slot in self._slots:
-            if unpin := self._unpin.pop(slot, None):
-                unpin()
+            self._pages.pop(slot).close()
             slot.close()
         self._slots, self._newest, self._awaited_until = [], None, {}
 
@@ -238,7 +245,7 @@ class Snapshots:
                 f"rank {self._rank}: host memory is short, so snapshots are staged on disk in {self._directory}, which is slower"
             )
         if not wait:
-            _allocate_in_background(slots)
+            allocate_in_background(slots)
             return slots
         try:
             for slot in slots:
@@ -267,15 +274,3 @@ class Snapshots:
             patience.look()
             self._clock.sleep(0.002)
         return slot
-
-
-def _allocate_in_background(slots: Sequence[Slot]) -> None:
-    """Allocate the slots' pages in a thread. It has its own descriptors, so the slots may be closed meanwhile."""
-
-    def allocate() -> None:
-        for slot in own:
-            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
-                slot.allocate()
-
-    if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
-        threading.Thread(target=allocate, name="unbroken-allocate", daemon=True).start()

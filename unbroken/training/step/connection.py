@@ -7,6 +7,7 @@ Gloo does this by itself, because dropping a group closes its sockets. NCCL and 
 | Peers notice neither an abort nor, within a host, a death | A rank that drops its groups says so in the store, which peers poll |
 | An aborted collective returns garbage and raises nothing | The connection counts as dropped before the abort starts |
 | An abort may wait for peers, or for another group's abort | Each abort runs in its own thread |
+| Only a non-blocking communicator can be aborted safely | Ours are created that way |
 | Errors go to torch's watchdog, which ends the process | That is switched off for these groups, and `get_error` is polled |
 """
 
@@ -15,7 +16,7 @@ from __future__ import annotations
 import datetime
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -140,18 +141,58 @@ def new_group(device: torch.device, store: Any, rank: int, world_size: int, time
     name = dist.get_default_backend_for_device(device).upper()
     if name == "GLOO":
         return dist.ProcessGroupGloo(store, rank, world_size, timeout)
-    with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"):  # read by the constructor
-        if name not in dist.Backend._plugins:  # torch's own: NCCL, XCCL
-            kind = getattr(c10d, f"ProcessGroup{name}")
-            options = kind.Options()
-            options._timeout = timeout
-            return kind(store, rank, world_size, options)
+    with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):  # read by the constructor
+        if name not in dist.Backend._plugins:  # torch's own, before 2.14: NCCL, XCCL
+            return getattr(c10d, f"ProcessGroup{name}")(store, rank, world_size, _options(name, timeout))
         make, is_extended = dist.Backend._plugins[name]
         if not is_extended:
             return make(store, rank, world_size, timeout)
         given = c10d._DistributedBackendOptions()  # type: ignore[attr-defined]
         given.store, given.group_rank, given.group_size, given.timeout = store, rank, world_size, timeout
-        return make(given, None)
+        return make(given, _options(name, timeout) if name == "NCCL" else None)
+
+
+def binding_groups_to(device: torch.device) -> AbstractContextManager[None]:
+    """Make the NCCL groups that are created in this context use `device`.
+
+    From torch 2.15, a group takes the GPU with the number LOCAL_RANK, whichever the script has selected. `init_process_group(device_id=)`
+    would also do, but it changes how older versions create all later groups.
+    """
+    if device.type != "cuda" or device.index is None:
+        return nullcontext()
+    return temporary_environment("LOCAL_RANK", str(device.index))
+
+
+def lazy_options(backend: str) -> Any:
+    """Return the `pg_options` with which a group connects at its first collective, or None where that is the default."""
+    if backend != "nccl":
+        return None
+    options: Any = getattr(c10d, "ProcessGroupNCCL").Options()  # noqa: B009  a build without CUDA lacks it
+    if not hasattr(options, "lazy_init"):
+        return None
+    options.lazy_init = True
+    return options
+
+
+def free_bytes(device: torch.device) -> int:
+    """Return the memory that the device's driver can still give out, or 0 if that is unknown."""
+    module = torch.get_device_module(device)
+    return int(module.mem_get_info(device)[0]) if hasattr(module, "mem_get_info") else 0
+
+
+def release_cache(device: torch.device) -> None:
+    """Return the unused memory of torch's allocator to the driver. NCCL allocates for itself, and cannot reclaim it."""
+    module = torch.get_device_module(device)
+    if hasattr(module, "empty_cache"):
+        module.empty_cache()
+
+
+def _options(name: str, timeout: datetime.timedelta) -> Any:
+    options = getattr(c10d, f"ProcessGroup{name}").Options()
+    options._timeout = timeout
+    if name == "NCCL":
+        options.config.blocking = 0  # or an abort may wait forever for a peer that died while connecting
+    return options
 
 
 def _error_of(group: Any) -> str:

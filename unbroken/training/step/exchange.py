@@ -27,7 +27,15 @@ from unbroken.cluster.replacement_setup import LAZY_GLOO
 from unbroken.core.hosts import node_timeout_s
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.ports import environment, failpoint, temporary_environment
-from unbroken.training.step.connection import Connection, MonitoredConnection, new_group
+from unbroken.training.step.connection import (
+    Connection,
+    MonitoredConnection,
+    binding_groups_to,
+    free_bytes,
+    lazy_options,
+    new_group,
+    release_cache,
+)
 from unbroken.training.step.rounds import launch_round
 
 DIRECT_RANKS = 16
@@ -65,6 +73,7 @@ class Exchange:
 
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with each connection.
+        device_bytes: The device memory that the backend took for the current connection, as far as the driver reports it.
     """
 
     def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
@@ -74,6 +83,8 @@ class Exchange:
         self.device = device
         self._connection = Connection([])
         self.store: Any = None
+        self.device_bytes = 0
+        self._uses_all_to_all = False
         self._name = ""
         self._root_store: Any = None
         self._parts: dict[str, Exchange] = {}
@@ -83,6 +94,7 @@ class Exchange:
         """Return an unconnected exchange among processes that meet in `store`, or in that of the default group if it is None."""
         made = cls(device, timeout_s)
         made._root_store, made.rank, made.world_size = store, rank, world_size
+        made._uses_all_to_all = True  # it is connected in the middle of training, when its members may be in different places
         return made
 
     def as_connected(self) -> Exchange:
@@ -96,6 +108,7 @@ class Exchange:
         which = f"of {'-'.join(map(str, members))}"
         if which not in self._parts:
             made = Exchange.among(self.device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
+            made._uses_all_to_all = self._uses_all_to_all
             self._parts[which] = made
             if self._name:
                 made.connect(f"{self._name}/{which}")
@@ -118,6 +131,8 @@ class Exchange:
             _times_named[name] += 1
         # Collectives are matched by order, so those that may overtake others need a second group. Direct sends have tags for that.
         stores = [store] if self._is_direct else [store, c10d.PrefixStore("aside", store)]
+        release_cache(self.device)
+        free_before = free_bytes(self.device)
         try:
             groups = [new_group(self.device, own, self.rank, self.world_size, self.timeout_s) for own in stores]
         except RuntimeError as error:
@@ -127,6 +142,29 @@ class Exchange:
             self._connection = Connection(groups)
         else:
             self._connection = MonitoredConnection(groups, store, self.world_size)
+            self._run_each_collective()
+            self.device_bytes = max(free_before - free_bytes(self.device), 0)
+
+    def prepare_all_to_all(self) -> None:
+        """Connect every pair of ranks, now and with each later connection. Call on all ranks, before training fills the device."""
+        if self._uses_all_to_all or self.world_size == 1 or fails_by_itself(self.device):
+            return
+        self._uses_all_to_all = True
+        release_cache(self.device)
+        free_before = free_bytes(self.device)
+        self._run_each_collective()
+        self.device_bytes += max(free_before - free_bytes(self.device), 0)
+
+    def _run_each_collective(self) -> None:
+        """NCCL allocates its buffers at the first collective of each kind. By the first backward pass, torch may have all the memory."""
+        one, many = (torch.zeros(size, dtype=torch.int64, device=self.device) for size in (1, self.world_size))
+        for aside in (False, True):
+            self._wait("exchange.connect", lambda group: [group._allgather_base(many, one)], aside=aside)
+        self._wait("exchange.connect", lambda group: [group.allreduce([one], dist.AllreduceOptions())])
+        if self._uses_all_to_all:
+            self._wait("exchange.connect", lambda group: [all_to_all_once(group, self.world_size, self.device)])
+        torch.accelerator.current_stream(self.device).synchronize()
+        self.require_connected()
 
     def abandon(self) -> None:
         """Drop the groups. The collectives in which peers wait for this rank fail."""
@@ -277,6 +315,12 @@ class Exchange:
             work.wait()
 
 
+def all_to_all_once(group: Any, size: int, device: torch.device) -> Any:
+    """Start an all-to-all of one byte per rank, which makes the backend connect every pair of the `size` ranks. Returns its work."""
+    sent, received = (torch.zeros(size, dtype=torch.uint8, device=device) for _ in range(2))
+    return group.alltoall_base(received, sent, [1] * size, [1] * size)
+
+
 def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> bool:
     """Initialise torch.distributed if there are several ranks and the script has not done so. Returns True if this call did.
 
@@ -289,7 +333,7 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
         store, rank, world_size = next(rendezvous("env://", timeout=datetime.timedelta(seconds=timeout_s)))
         store = c10d.PrefixStore(f"unbroken/{launch_round(store)}", store)
         # After an error in any NCCL group, the default one would dump its trace and end the process 8 minutes later, even if we recover.
-        with temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")):
+        with temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")), binding_groups_to(device):
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=datetime.timedelta(seconds=timeout_s))
     except (RuntimeError, ValueError) as error:
         raise ExchangeFailed(f"torch.distributed could not start from the launcher's environment: {error}") from error
@@ -301,7 +345,8 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
 def renew_world(exchange: Exchange, store: Any) -> None:
     """Replace the default process group by one of the ranks of `exchange`, so that the script's own collectives work again.
 
-    Nothing is done if there are other groups, such as a device mesh's, which would be destroyed with it. Connects on first use.
+    Nothing is done if there are other groups, such as a device mesh's, which would be destroyed with it. It connects on first use,
+    where the backend allows that.
     """
     backend = dist.get_default_backend_for_device(exchange.device)
     if dist.is_initialized():
@@ -312,9 +357,12 @@ def renew_world(exchange: Exchange, store: Any) -> None:
     with (
         temporary_environment(LAZY_GLOO, "1"),
         temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")),
+        binding_groups_to(exchange.device),
     ):
-        timeout = datetime.timedelta(seconds=exchange.timeout_s)
-        dist.init_process_group(backend, store=store, rank=exchange.rank, world_size=exchange.world_size, timeout=timeout)
+        timeout, options = datetime.timedelta(seconds=exchange.timeout_s), lazy_options(backend)
+        dist.init_process_group(
+            backend, store=store, rank=exchange.rank, world_size=exchange.world_size, timeout=timeout, pg_options=options
+        )
     atexit.unregister(_destroy_world)
     atexit.register(_destroy_world, os.getpid())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -93,3 +94,9 @@ def dense(gradient: torch.Tensor | None) -> torch.Tensor | None:
     """Return a gradient as a plain, dense tensor."""
     gradient = None if gradient is None else local(gradient)
     return gradient.to_dense() if gradient is not None and gradient.is_sparse else gradient
+
+
+def outputs_are_reused(device: torch.device) -> bool:
+    """Return True if `torch.compile` has recorded CUDA graphs on this device. The next forward pass then overwrites their gradients."""
+    trees = sys.modules.get("torch._inductor.cudagraph_trees")
+    return trees is not None and trees.get_manager(device.index or 0, create_if_none_exists=False) is not None

@@ -8,7 +8,7 @@ Other parameters and the buffers are reduced by `Update`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
@@ -23,7 +23,7 @@ from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.training.step import fsdp
 from unbroken.training.step.clipping import scratch_bytes
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.exchange import Exchange, ExchangeFailed, all_to_all_once
 from unbroken.training.step.facts import Flags, RankFacts, share_facts
 from unbroken.training.step.flat import sum_type
 from unbroken.training.step.partial import NO_SHIFT, shift_of
@@ -112,6 +112,7 @@ class ShardedUpdate(Update):
     ) -> None:
         self._outlives_replicas = outlives_replicas
         self._private: dict[Stage, PrivateGroup] = {}
+        self._connected: set[Any] = set()
         sharded.reshard(stack.parts.models)
         self._roles, self._world = roles, exchange
         self._per_host = per_host
@@ -137,12 +138,21 @@ class ShardedUpdate(Update):
             self._private |= {stage: PrivateGroup(self._world, stage) for stage in (*schedule.shard_stages, *schedule.replica_stages)}
         for name, module in modules:
             groups = self._private or stage_groups(schedule, sharded.data_mesh(module), self._roles.degree)
+            self._connect_pairs(groups)
             sums = ShardSums(schedule, self._roles.rank, groups, self._shifts)
             self._sums.setdefault(schedule.shards, []).append(sums)
             reducer = fsdp.OrderedReduceScatter(name, fsdp.own_parameters(module), self._round, sums)
             self._reducers.append(reducer)
             self._undone += [reducer.reset, fsdp.replace_reduction(module, reducer)]
         self.added_bytes += added_device_bytes([fsdp.own_parameters(module) for _, module in modules], schedule)
+
+    def _connect_pairs(self, groups: Mapping[Stage, Any]) -> None:
+        """Make torch's groups allocate their buffers for an all-to-all now, not in the first backward pass."""
+        device = self._world.device
+        for stage, group in groups.items():
+            if device.type != "cpu" and not self._private and group not in self._connected:
+                self._connected.add(group)
+                all_to_all_once(group, stage.size, device).wait()
 
     def redeal(self, deal: Deal) -> None:
         """Also plan the rounds. A shadow's are padding for the reduce-scatter, and dropped units need none."""

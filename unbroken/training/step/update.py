@@ -30,7 +30,7 @@ from unbroken.training.step.flat import ALIGN, sum_type
 from unbroken.training.step.lazy import LazyModules
 from unbroken.training.step.live_buffers import LiveBuffers
 from unbroken.training.step.optimizers import Applying, Optimizers
-from unbroken.training.step.overlap import EarlyStart, dense
+from unbroken.training.step.overlap import EarlyStart, dense, outputs_are_reused
 from unbroken.training.step.partial import shift_of
 from unbroken.training.step.reduce import HeldSums, OrderedReduction, Reduced
 
@@ -117,6 +117,8 @@ class Update:
         self._undone: list[Callable[[], None]] = []
         self._epochs: list[Any] | None = None
         self._refresh_layout()
+        if silence and self._reduced:  # otherwise DDP or FSDP2 reduces all gradients
+            exchange.prepare_all_to_all()
         for model in stack.parts.models.values():
             if silence and isinstance(model, DistributedDataParallel):
                 self._silence(model)
@@ -278,6 +280,8 @@ class Update:
     def _add_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None) -> None:
         shift, buffers = _shift(weight, samples), self._buffers
         gradients = [dense(p.grad) if weight else None for p in self._reduced]
+        if self._num_units > 1 and outputs_are_reused(self._exchange.device):
+            gradients = [None if g is None else g.to(sum_type(g.dtype), copy=True) for g in gradients]
         rows = [_touched_rows(p.grad) if weight else None for p in self._sparse]
         self._clear_gradients()
         scale = math.ldexp(weight, -shift)
@@ -309,7 +313,7 @@ class Update:
     ) -> None:
         """Record a unit's metadata for the collective phase, without reading from the device."""
         samples = weight if samples is None else samples
-        told = None if loss is None else loss.detach().double()
+        told = None if loss is None else loss.detach().to(torch.float64, copy=True)
         (self.collected if self._is_own(unit) else self._mirrored).append(_Unit(unit, digest, weight, samples, told, changed, integers))
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:

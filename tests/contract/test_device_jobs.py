@@ -1,0 +1,59 @@
+"""Ordinary jobs on accelerators survive a kill with the bits of plain PyTorch. Without any, test_device.py runs this on the stand-in."""
+
+import json
+
+import pytest
+import torch
+
+from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device_job import KILLED_AFTER
+from tests.rigs.device_situations import SITUATIONS
+from tests.rigs.torture_runs import ROOT, finish
+from tests.rigs.warm import unbroken_run
+
+pytestmark = pytest.mark.long
+
+LIBRARIES = [(kind, name) for kind in ACCELERATORS if kind != "standin" for name, one in SITUATIONS.items() if one.needs]
+
+
+def survive_a_kill(folder, name, ranks, least_ranks=1):
+    """Return what each rank found."""
+    ranks = min(ranks, torch.accelerator.device_count())
+    if ranks < least_ranks:
+        pytest.skip(f"needs {least_ranks} devices")
+    job = unbroken_run("--nproc-per-node", str(ranks), ROOT / "tests/rigs/device_job.py", folder, name, env={})
+    code, _, err = finish(job, timeout_s=600)
+    assert code == 0, err
+    found = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(ranks)]
+    assert all(one["is_exact"] and one["resumed_at"] for one in found), (found, err)
+    return found
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+def test_ddp_resumes_in_mid_epoch_within_the_memory_of_training(kind, tmp_path):
+    for found in survive_a_kill(tmp_path, "ddp", 3):
+        assert found["resumed_at"] == KILLED_AFTER
+        assert found["resume_peak"] <= found["training_peak"], found
+        assert found["to_host"] < found["frozen_bytes"] / 4, found  # less than any one frozen weight, or any trained one
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+def test_the_trainer_resumes_under_ddp(kind, tmp_path):
+    pytest.importorskip("transformers")
+    for found in survive_a_kill(tmp_path, "trainer", 2, least_ranks=2):
+        assert (found["device"], found["wrapper"]) == (kind, "DistributedDataParallel")
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("driver", ["", "run:"], ids=["follow", "Run"])
+def test_fsdp2_resumes_with_cpu_offloading(kind, driver, tmp_path):
+    survive_a_kill(tmp_path, f"{driver}offload", 2, least_ranks=2)
+
+
+@pytest.mark.parametrize(("kind", "name"), LIBRARIES)
+def test_gpu_libraries_and_cuda_graphs_resume(kind, name, tmp_path):
+    situation = SITUATIONS[name]
+    if missing := situation.missing(kind):
+        pytest.skip(f"{name} needs {' and '.join(missing)}")
+    driver = "run:" if name == "compiled" else ""  # `Run` holds the gradients of one unit while it computes the next
+    survive_a_kill(tmp_path, driver + name, situation.ranks, least_ranks=situation.ranks)

@@ -1,0 +1,91 @@
+"""Allocate a snapshot slot's pages and pin them for an accelerator, ahead of the snapshot that needs them.
+
+Pinning takes 0.1 to 0.5 s per GB, for each slot and after every start. A thread does it while training continues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import Callable, Sequence
+
+import torch
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.log import logger
+from unbroken.core.slots import Slot
+from unbroken.state.device_copy import PinningFailed, enter_side_thread, pin
+
+
+class SlotPages:
+    """The pages of one slot. `prepare` may be called from several threads; the first does the work and the others wait for it."""
+
+    def __init__(self, slot: Slot, device: torch.device | None) -> None:
+        self._slot, self._device = slot, None if slot.is_on_disk else device
+        self._lock = threading.Lock()
+        self._unpin: Callable[[], object] | None = None
+        self._has_tried_to_pin = self._is_mapped = self._is_closed = False
+
+    def prepare(self) -> bool:
+        """Make the slot ready to be written, and return True if it is pinned. Raises UnbrokenError or OSError if space runs out."""
+        self.pin()
+        if self._unpin is None and not self._is_mapped:
+            self._slot.allocate()
+            self._slot.populate()  # holds the GIL, so it is not done in the background. Pinning maps the pages too.
+            self._is_mapped = True
+        return self._unpin is not None
+
+    def pin(self) -> None:
+        """Allocate and pin the pages, once, if the slot is for an accelerator."""
+        with self._lock:
+            if self._device is None or self._has_tried_to_pin or self._is_closed:
+                return
+            self._slot.allocate()
+            self._has_tried_to_pin = True
+            try:
+                self._unpin = pin(self._slot.memory, self._device)
+            except PinningFailed as error:
+                _warn_once(str(error))
+
+    def close(self) -> None:
+        """Unpin the pages. Call before the slot is closed."""
+        self._is_closed = True
+        with self._lock:
+            unpin, self._unpin = self._unpin, None
+        if unpin is not None:
+            unpin()
+
+
+def pin_in_background(pages: Sequence[SlotPages], device: torch.device) -> None:
+    """Pin the slots in order, in a thread."""
+
+    def run() -> None:
+        enter_side_thread(device)
+        for one in pages:
+            with contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
+                one.pin()
+
+    with contextlib.suppress(RuntimeError):  # no thread starts while Python exits, so the last snapshot pins its own slot
+        threading.Thread(target=run, name="unbroken-pin", daemon=True).start()
+
+
+def allocate_in_background(slots: Sequence[Slot]) -> None:
+    """Allocate the slots' pages in a thread. It has its own descriptors, so the slots may be closed meanwhile."""
+
+    def allocate() -> None:
+        for slot in own:
+            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
+                slot.allocate()
+
+    if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
+        threading.Thread(target=allocate, name="unbroken-allocate", daemon=True).start()
+
+
+@functools.cache
+def _warn_once(reason: str) -> None:
+    logger.warning(
+        f"WARNING: snapshot memory could not be pinned: {reason}. Training will wait while each snapshot is copied, at a lower speed. "
+        "Check the limit on locked memory (ulimit -l), and whether this kernel and driver can pin shared memory."
+    )
