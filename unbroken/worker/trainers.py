@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 from collections.abc import Iterable
 from types import ModuleType
@@ -24,6 +23,7 @@ at the script's first line. Five lines protect it:
         for batch in run.batches():       # was: loader
             run.step(loss)                # after optimizer.step()"""
 
+_TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
 _has_skipped = False
@@ -38,23 +38,27 @@ def patch_transformers(module: ModuleType) -> None:
         if attachment_in_force() is None:
             return train(trainer, *args, **kwargs)
         rank = trainer.args.process_index
-        if inspect.signature(train).bind(trainer, *args, **kwargs).arguments.get("trial") is not None:
+        given = dict(zip(_TRAIN_PARAMETERS, args, strict=False)) | kwargs
+        if given.get("trial") is not None:
             _skip("a trial of a hyperparameter search", rank)
-            return train(trainer, *args, **kwargs)
+            return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
         with training(_name(trainer), rank, own_directory=own) as directory:
-            if own:
-                return train(trainer, *args, **kwargs)
-            from unbroken.integrations.huggingface import UnbrokenCallback
+            return train(trainer, **given) if own else train_with_callback(trainer, directory, given)
 
-            ours = [UnbrokenCallback(directory), LogCutter()] if is_continued(directory) else [UnbrokenCallback(directory)]
-            for callback in ours:
-                trainer.add_callback(callback)
-            try:
-                return train(trainer, *args, **kwargs)
-            finally:
-                for callback in ours:
-                    trainer.remove_callback(callback)
+    def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
+        from unbroken.integrations.huggingface import UnbrokenCallback
+
+        callback = UnbrokenCallback(directory)
+        ours = [callback, LogCutter()] if is_continued(directory) else [callback]
+        for one in ours:
+            trainer.add_callback(one)
+        try:
+            checkpoint = callback.checkpoint_to_load(trainer, given.get("resume_from_checkpoint"))
+            return train(trainer, **given | {"resume_from_checkpoint": checkpoint})
+        finally:
+            for one in ours:
+                trainer.remove_callback(one)
 
     class LogCutter(module.TrainerCallback):  # type: ignore[misc,name-defined]
         """Before the first step of a restart, removes what the stack has logged about the steps that are repeated."""

@@ -120,7 +120,20 @@ def give_torchtitan_a_device(module):
     )
 
 
+def run_deepspeed_on_cpus(module):
+    """Compile no C++, and set up DeepSpeed's own collectives, which Accelerate does for GPUs only."""
+    module.ops.__compatible_ops__ = {}
+    init = module.zero.Init.__init__
+
+    def init_with_gloo(*args, **kwargs):
+        module.init_distributed("gloo")
+        init(*args, **kwargs)
+
+    module.zero.Init.__init__ = init_with_gloo
+
+
 PATCHES = {
+    "deepspeed": run_deepspeed_on_cpus,
     "torchtitan.tools.utils": give_torchtitan_a_device,
     "transformers.trainer_callback": in_callbacks,
     "transformers.trainer": in_trainer,
