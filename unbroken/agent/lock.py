@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 
@@ -13,7 +12,7 @@ RETRY_S = 0.05
 
 
 class AgentLock:
-    """Held from `take` on until the process ends."""
+    """Held from `take` on until `release`, or until the process ends."""
 
     def __init__(self) -> None:
         self._fd = -1
@@ -35,7 +34,12 @@ class AgentLock:
                 os.close(fd)
                 return False
             clock.sleep(RETRY_S)
-        with contextlib.suppress(OSError):  # there was none before the first time
-            os.close(self._fd)
+        self.release()
         self._fd = fd
         return True
+
+    def release(self) -> None:
+        """Unlock the path, if it is locked."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1

@@ -89,18 +89,27 @@ class NodeAgent(ABC):
         return False
 
     def run(self) -> int:
-        """Serve until the last client is gone and all READY snapshots are durable, or until a signal. Returns the exit code."""
+        """Take over this process's signals, and serve. Returns the exit code."""
         signal.signal(signal.SIGTERM, lambda *_: self._end(SERVE_AFTER_SIGNAL_S))
-        signal.signal(signal.SIGINT, lambda *_: self._end())  # even if workers are connected
+        signal.signal(signal.SIGINT, lambda *_: self._end())
         for sig in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):  # job-wide signals are meant for the workers
             signal.signal(sig, signal.SIG_IGN)
         signal.set_wakeup_fd(self._server.wake_fd, warn_on_full_buffer=False)
+        return self.serve()
+
+    def serve(self) -> int:
+        """Serve until the last client is gone and all READY snapshots are durable, or until `stop`. Returns the exit code."""
         while not self._is_over():
             self._server.turn(self._patience_s())
             self._keep_place()
             self._watchdog.look()
             self._turn()
         return self._close()
+
+    def stop(self) -> None:
+        """Make `serve` return once all READY snapshots are durable, even if workers are connected."""
+        self._end()
+        self._server.wake()
 
     # Lifecycle
 
