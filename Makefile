@@ -10,14 +10,17 @@ STREAMING := mosaicml-streaming brotli catalogue cramjam python-snappy zstd
 # Only their optimizers and schedulers are tested, which do not need torchvision.
 OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
+QUANTISERS := $(VENV)/quantisers
 NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
 SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
 MONITORING := chromium chromium-driver prometheus
-# Tests often wait for other processes, so three workers suit two cores. A file stays on one worker and shares its fixtures.
-WORKERS ?= 3
-PYTEST_ARGS ?= -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+WORKERS ?= 2
+AREA ?= $(shell $(BIN)/python -m tests.tiers)
+PYTEST_ARGS ?=
+# Long tests often wait for other processes. A file stays on one worker and shares its fixtures.
+BY_FILE := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 DEMO_DIR ?= demo-run
 DEMO_ARGS ?=
 
@@ -46,9 +49,9 @@ $(STAMP): $(BASE)
 	$(INSTALL) --no-deps -c constraints.txt $(STREAMING) $(OPTIMIZERS)
 	touch $@
 
-$(ENGINES): $(STAMP) tests/engines.txt
+$(ENGINES) $(QUANTISERS): $(VENV)/%: $(STAMP) tests/%.txt
 	rm -rf $@
-	$(INSTALL) --no-deps --target $@ -r tests/engines.txt
+	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
 	touch $@
 
 servers: $(SERVERS)/bin/etcd ## Install the S3 and etcd servers for tests from conda-forge (needs micromamba).
@@ -82,13 +85,16 @@ demo: $(BASE) ## Train a small GPT through five faults, and certify the result. 
 	rm -rf $(DEMO_DIR)
 	$(BIN)/unbroken demo --dir $(DEMO_DIR) $(DEMO_ARGS)
 
-test: $(STAMP) $(ENGINES) servers ## Run the quick tests. COVERAGE=1 also reports line coverage, in build/coverage.
+test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. COVERAGE=1 also reports line coverage, in build/coverage.
 	@rm -rf build/coverage
-	$(PYTEST) -m "not long and not slow"
+	$(PYTEST) --tier in-process -n $(WORKERS) --dist worksteal --junit-xml build/tests/in-process.xml
+	$(PYTEST) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: test schedulers monitoring ## Run the quick tests, then the long matrices and heavy rigs.
-	$(PYTEST) -m "long and not slow"
+test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
+	@failed=; for area in $(AREA); do \
+		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
+	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
 	$(REPORT)
 
 STACKS ?= trl llamafactory swift torchtitan
@@ -121,10 +127,10 @@ docs: $(STAMP) ## Build the manual into build/docs. A broken link fails the buil
 	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 campaign-exact: $(STAMP) ## The long form of the exactness tests.
-	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 600 tests/e2e/test_exact.py
+	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 600 tests/e2e/run/test_exact.py
 
 campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
-	$(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 -m slow
+	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
 	$(BIN)/python -W ignore -m bench.corruption > bench/results/corruption.json.new || (cat bench/results/corruption.json.new; exit 1)
@@ -148,7 +154,7 @@ campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and 
 	$(BIN)/python -W ignore -m bench.crash --kinds nodes --points 10000 > bench/results/crash_nodes.json
 
 fuzz: $(STAMP) ## The long form of the parsers' fuzz tests, about 20 minutes.
-	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(PYTEST_ARGS) --timeout 3600 tests/fuzz
+	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 tests/fuzz
 
 bench-bounds: $(STAMP) ## Check speed bounds: import, restart, stop, growth with size. Needs an idle machine.
 	$(BIN)/python -W ignore -m bench.bounds

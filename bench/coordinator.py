@@ -23,8 +23,9 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from tests.rigs.fake_trainer import FakeRank, open_run, run_folder, status, until
-from tests.rigs.nodes import free_port
+from tests.rigs.fake_trainer import FakeRank, open_run, run_folder, status
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_until
 from unbroken.agent.layouts import layout_id
 from unbroken.agent.memory_source import MemorySource
 from unbroken.agent.network import FollowerSocket
@@ -94,7 +95,7 @@ class LightAgents:
         self.train(1 / STEPS_PER_S)
         first, step = self.first, self.step
         first.state["/w"] = b"%08d" % step * 12_500
-        until(lambda: first.ready(step), "a free slot")
+        wait_until(lambda: first.ready(step), "a free slot")
         slots = [max(first.slots, key=lambda slot: slot.step if slot.is_ready else -1)]
         staged, layout = NodeSnapshot(slots), layout_id(slots)
         for rank, socket in self._sockets.items():
@@ -104,7 +105,7 @@ class LightAgents:
             socket.send(m.Ready(generation=first.generation, step=step, rank=rank, slot=0))
         shards = ShardMap(dict.fromkeys(range(self._size), self._sources[1].layout()))
         fingerprints = fingerprints_of(self._sources[1], shards)
-        until(lambda: self._answer(fingerprints) == step, "the commit", TIMEOUT_S)
+        wait_until(lambda: self._answer(fingerprints) == step, "the commit", TIMEOUT_S)
 
     def _answer(self, fingerprints: dict[str, str]) -> int | None:
         """Answer all messages, and return the step that they report as committed."""
@@ -184,7 +185,7 @@ def lead(endpoint: Endpoint) -> None:
 def measure_leader(endpoint: Endpoint, pid: int) -> dict[str, float]:
     """Return the leader's load while the job runs."""
     launchers = [LightLauncher(endpoint, index) for index in range(1, endpoint.rules.max_nodes)]
-    until(lambda: time.sleep(0.1) or all(one.role.job and one.role.job.phase == "running" for one in launchers), "a round", TIMEOUT_S)
+    wait_until(lambda: time.sleep(0.1) or all(one.role.job and one.role.job.phase == "running" for one in launchers), "a round", TIMEOUT_S)
     time.sleep(1)  # the start of the round is over
     began_s, polls = time.monotonic(), sum(one.role.polls for one in launchers)
     used_s = cpu_s(pid, lambda: time.sleep(WINDOW_S))
@@ -211,10 +212,10 @@ def main() -> None:
     for size in args.nodes if args.only != "coordinator" else ():
         node = NodeState(id="first", host="localhost", workers=8, index=0, config={"--rdzv-id": "bench"}, store_port=1)
         rules = Rules(min_nodes=size, max_nodes=size, timeouts=Timeouts(TIMEOUT_S))
-        endpoint = Endpoint(host="127.0.0.1", port=free_port(), rules=rules, is_host=True, connect_timeout_s=TIMEOUT_S, node=node)
+        endpoint = Endpoint(host="127.0.0.1", port=reserve_port(), rules=rules, is_host=True, connect_timeout_s=TIMEOUT_S, node=node)
         leader = multiprocessing.get_context("fork").Process(target=lead, args=(endpoint,), daemon=True)
         leader.start()
-        until(lambda pid=leader.pid: len(psutil.Process(pid).net_connections()) > 2, "the leader listens")
+        wait_until(lambda pid=leader.pid: len(psutil.Process(pid).net_connections()) > 2, "the leader listens")
         results[size] = measure_leader(endpoint, leader.pid)
         leader.kill()
         print(size, results[size], file=sys.stderr, flush=True)

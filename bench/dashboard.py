@@ -16,8 +16,8 @@ from statistics import median
 import psutil
 
 from tests.rigs.large_job import large_job
-from tests.rigs.launched import wait_until
 from tests.rigs.monitoring import chromium, dashboard, get
+from tests.rigs.waiting import wait_until
 
 STEPS, NODES, LIVE_S = 1_000_000, 1024, 30
 FETCHES = "performance.getEntriesByType('resource').map(entry => entry.duration)"

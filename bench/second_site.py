@@ -24,7 +24,7 @@ import unbroken
 from tests.rigs.s3_server import S3Server, s3_server, weed
 from tests.rigs.slow_link import SlowLink, profile
 from tests.rigs.tiny_run import end_agent
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 
 UNBROKEN = [sys.executable, "-m", "unbroken"]
 STEP_S, CHECKPOINT_STEPS = 0.25, 20
@@ -77,9 +77,9 @@ def measure(servers: tuple[S3Server, S3Server], folder: Path, size_mb: int, link
 
     with closing(SlowLink(servers[1], link_mb_s * 1e6)) as link, background([sys.executable, *script("east", 10**6)], east, steps):
         config.write_text(profile("west", servers[1], link.endpoint))
-        wait_until(lambda: len(records(steps.read_text())) >= CHECKPOINT_STEPS, 600, "training")
+        wait_until(lambda: len(records(steps.read_text())) >= CHECKPOINT_STEPS, "training", 600)
         with background([*UNBROKEN, "replicate", url, url, "--dst-profile", "west", "--watch", "--keep", "2", "--json"], east, lags):
-            wait_until(lambda: any(lag["copy_step"] for lag in records(lags.read_text())), 600, "the first copy")
+            wait_until(lambda: any(lag["copy_step"] for lag in records(lags.read_text())), "the first copy", 600)
             time.sleep(delay_s)
             link.cut_at, cut_s = 0, time.time()
             trained = {line["step"]: line["time"] for line in records(steps.read_text())}

@@ -20,9 +20,10 @@ from pathlib import Path
 import psutil
 
 import unbroken
-from tests.e2e.test_elastic import start_in_order
+from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.nodes import Cluster, Node, signal_all
-from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference, wait_until
+from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference
+from tests.rigs.waiting import wait_until
 from unbroken.core.os import is_alive
 
 SIZE = "2:2"
@@ -56,16 +57,16 @@ class Soak:
         """Inject one fault at a random moment, and wait until the job trains again."""
         time.sleep(self._dice.uniform(0, 0.1))
         index = self._dice.randrange(2) if "worker" in kind or "pause" in kind else int(not at_first)
-        node, worker = wait_until(lambda: self._holder(index), 60, f"rank {index}")
+        node, worker = wait_until(lambda: self._holder(index), f"rank {index}", 60)
         self.seen.update(psutil.Process(node.process.pid).children(recursive=True))
         if kind.startswith("kill a worker"):
             worker.kill()
             if kind.endswith("twice"):  # the second time during its recovery
-                _, worker = wait_until(lambda: (found := self._holder(index)) and found[1] != worker and found, 60, "a new worker")
+                _, worker = wait_until(lambda: (found := self._holder(index)) and found[1] != worker and found, "a new worker", 60)
                 time.sleep(self._dice.uniform(0, 0.3))
                 signal_all([worker], signal.SIGKILL)
         elif kind == "kill an agent":
-            signal_all(wait_until(node.agents, 60, "an agent"), signal.SIGKILL)
+            signal_all(wait_until(node.agents, "an agent", 60), signal.SIGKILL)
         elif kind == "pause a node":
             frozen = node.freeze()
             time.sleep(self._dice.uniform(0.1, 0.5))
@@ -142,7 +143,7 @@ def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, objec
         codes = [node.wait() for node in job.nodes]
         alive = lambda: [one.pid for one in job.seen if one.is_running() and is_alive(one.pid)]  # noqa: E731
         with contextlib.suppress(AssertionError):  # agents linger for a moment
-            wait_until(lambda: not alive(), 30, "all processes end")
+            wait_until(lambda: not alive(), "all processes end", 30)
         left = alive()
     reference(folder / "whole", job.committed())
     certificate = unbroken.open(run).certify(folder / "whole")

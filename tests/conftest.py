@@ -6,7 +6,6 @@ import gc
 import importlib.util
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,12 +14,13 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.rigs.pinned import Pinned
+from tests.rigs.waiting import Gate
+
 if TYPE_CHECKING:
     from tests.rigs.s3_server import S3Server
 
-ROOT = Path(__file__).resolve().parent.parent
-if str(ROOT) not in sys.path:
-    sys.path.insert(0, str(ROOT))
+pytest_plugins = ["tests.tiers"]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # torch looks up the name of each TCPStore address, and the resolver waits 5 s for an answer that was dropped.
@@ -32,8 +32,11 @@ settings.load_profile("seeded")
 LAUNCHERS_TRACES = ("UNBROKEN_", "TORCHELASTIC_", "PET_", "RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_", "GROUP_RANK", "ROLE_")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--pin", action="store_true", help="Add what is new in the public interface to tests/golden/interface.")
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "matrix(quick): `make test` runs this many of the cases, `make test-all` runs all")
     # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a handler, but not SIG_IGN.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
@@ -49,21 +52,6 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """See rigs/warm_main.py."""
-    os.environ["SKIP_TEARDOWN"] = "0" if item.get_closest_marker("long") or item.get_closest_marker("slow") else "1"
-
-
-@pytest.fixture(scope="session", autouse=True)
-def warm_agents() -> Iterator[None]:
-    from tests.rigs.warm_agents import agent_starter
-
-    with agent_starter() as start, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("unbroken.agent.channel.start_module", start)
-        yield
 
 
 @pytest.fixture(autouse=True)
@@ -115,26 +103,14 @@ def directory(tmp_path: Path) -> Iterator[Path]:
     end_agent(tmp_path / "run")
 
 
-def mark_long_cases(items: list[pytest.Item]) -> None:
-    """Keep `quick` evenly spaced cases of each `matrix` test, starting with the first, and mark the others `long`."""
-    matrices: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        if item.get_closest_marker("matrix") and not item.get_closest_marker("slow"):
-            matrices.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for cases in matrices.values():
-        quick = cases[0].get_closest_marker("matrix").kwargs["quick"]
-        kept = {i * len(cases) // quick for i in range(quick)}
-        for index, case in enumerate(cases):
-            if index not in kept:
-                case.add_marker(pytest.mark.long)
+@pytest.fixture
+def gate(tmp_path: Path) -> Iterator[Gate]:
+    """Holds another process at a failpoint. It is released at the end, so that a failed test leaves nothing waiting."""
+    gate = Gate(tmp_path)
+    yield gate
+    gate.release()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Split the matrices before `-m` selects. Campaigns run with `-m slow` only."""
-    mark_long_cases(items)
-    if "slow" in config.option.markexpr:
-        return
-    for item in items:
-        if item.get_closest_marker("slow"):
-            item.add_marker(pytest.mark.skip(reason="a campaign: runs with -m slow"))
+@pytest.fixture
+def pinned(request: pytest.FixtureRequest) -> Pinned:
+    return Pinned(request.config.option.pin)

@@ -18,6 +18,8 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def jobs() -> Iterator[Jobs]:
@@ -75,7 +77,6 @@ def test_the_state_root_is_the_same_on_every_mesh(jobs: Jobs, tmp_path: Path) ->
     assert roots == [roots[0]] * 7 and unbroken.open(tmp_path).verify().bad == []
 
 
-@pytest.mark.long
 def test_a_rank_of_any_mesh_reads_little_more_than_its_share(jobs: Jobs, tmp_path: Path) -> None:
     found = jobs.run("shares", tmp_path, 4)
     assert len(found[0]) == 7
@@ -85,7 +86,6 @@ def test_a_rank_of_any_mesh_reads_little_more_than_its_share(jobs: Jobs, tmp_pat
 SLOW = [pytest.param(where, marks=pytest.mark.slow) for where in ("1:store.write.after_packs", "0:sharing.share_written")]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("where", ["1:sharing.share_written", "0:saving.before_commit", *SLOW])
 def test_B01_I1_a_rank_that_dies_in_a_save_leaves_nothing_visible(jobs: Jobs, tmp_path: Path, where: str) -> None:
     assert None in jobs.run("save", tmp_path, 2, UNBROKEN_TEST_DIE=f"{where}:20")
@@ -98,7 +98,6 @@ def test_B01_I1_a_rank_that_dies_in_a_save_leaves_nothing_visible(jobs: Jobs, tm
     assert stored_files(tmp_path) == needed_files(tmp_path), "leftovers are collected"
 
 
-@pytest.mark.long
 def test_B04_I3_damage_that_one_rank_alone_sees_makes_all_of_them_take_an_older_one(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 2) == [{}, {}]
     flip(tmp_path, *shard_of(tmp_path, 30, "large", 1))
@@ -114,7 +113,6 @@ def test_B04_I3_damage_that_one_rank_alone_sees_makes_all_of_them_take_an_older_
     assert all("no usable checkpoint" in one["error"] and one["step"] is None and one["is_right"] for one in nothing), nothing
 
 
-@pytest.mark.long
 def test_an_older_checkpoint_of_another_mesh_is_taken_where_the_newest_is_damaged(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 2) == [{}, {}]
     assert None in jobs.run("save", tmp_path, 3, UNBROKEN_TEST_DIE="2:sharing.share_written:50")
@@ -124,7 +122,6 @@ def test_an_older_checkpoint_of_another_mesh_is_taken_where_the_newest_is_damage
     assert found["step"] == 30 and "step 40: packs/" in found["warnings"][0]
 
 
-@pytest.mark.long
 def test_B01_lost_files_of_the_newest_are_passed_over_on_another_number_of_ranks(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 3) == [{}] * 3
     newest = Repository.open(DiskTier(str(tmp_path))).visible()[-1]
@@ -151,7 +148,6 @@ def test_a_file_of_a_sharded_checkpoint_is_refused_by_older_versions(jobs: Jobs,
     ]
 
 
-@pytest.mark.long
 def test_I2_prune_leaves_what_other_meshes_need_and_ranks_go_on_after_it(jobs: Jobs, tmp_path: Path) -> None:
     jobs.run("save", tmp_path, 2)
     archive = unbroken.open(tmp_path)
@@ -168,7 +164,6 @@ def test_I2_prune_leaves_what_other_meshes_need_and_ranks_go_on_after_it(jobs: J
     assert archive.verify().ok and loaded(jobs, tmp_path, 2)["step"] == 60
 
 
-@pytest.mark.long
 def test_B01_in_an_object_store_a_rank_dies_and_other_ranks_go_on(jobs: Jobs, s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)

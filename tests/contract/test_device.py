@@ -62,6 +62,7 @@ class Waits(TorchDispatchMode):
         return out
 
 
+@pytest.mark.long
 def test_tensors_of_every_form_and_type_come_back_bit_for_bit(device: torch.device, tmp_path: Path) -> None:
     odd = torch.tensor([0x7FC01234, -(2**31), 1, 0x7F800000], dtype=torch.int32).view(torch.float32)  # a NaN, -0.0, a denormal, infinity
     table = torch.randn(7, 3).to(device)
@@ -217,7 +218,7 @@ def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(kind: str,
 
 @pytest.mark.parametrize("kind", ACCELERATORS)
 def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: Path) -> None:
-    """Up to three ranks with a device each, against one. On the CPU tests/e2e/test_exact.py does it."""
+    """Up to three ranks with a device each, against one. On the CPU tests/e2e/run/test_exact.py does it."""
     env = {"TORTURE_DEVICE": kind, "UNBROKEN_STANDBY": "context"}
     reference(tmp_path / "one", 6, **env)
     ranks = min(3, torch.accelerator.device_count())

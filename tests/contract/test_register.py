@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.nodes import free_port
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_until
 from unbroken.cluster.endpoint import lease_at
 from unbroken.core.errors import Transient
 from unbroken.core.hosts import Timeouts
@@ -23,17 +23,17 @@ def etcd(tmp_path_factory):
     program, folder = Path(sys.prefix, "servers/bin/etcd"), tmp_path_factory.mktemp("etcd")
     if not program.exists():
         (pytest.fail if os.environ.get("CI") else pytest.skip)("etcd is not installed: make servers")
-    client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    client, peer = (f"127.0.0.1:{reserve_port()}" for _ in range(2))
     flags = f"--listen-client-urls http://{client} --advertise-client-urls http://{client} --listen-peer-urls http://{peer}"
     with (folder / "log").open("w") as log, subprocess.Popen([program, *flags.split()], cwd=folder, stderr=log) as server:
         try:
-            wait_until(lambda: "ready to serve client requests" in (folder / "log").read_text(), 120, "etcd")
+            wait_until(lambda: "ready to serve client requests" in (folder / "log").read_text(), "etcd", 120)
             yield client
         finally:
             server.kill()
 
 
-@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long), "etcd"])
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)])
 def location(request, tmp_path, monkeypatch):
     if request.param == "s3":
         server = request.getfixturevalue("s3")
@@ -58,8 +58,9 @@ def test_I16_one_contender_wins_and_a_stale_one_never(location):
     assert registers[1].read() == (0, b"")
 
 
+@pytest.mark.long
 def test_the_next_member_of_etcd_is_used_after_an_error(etcd):
-    register = lease_at(f"etcd://127.0.0.1:{free_port()}+{etcd}/members", "job", PATIENT)
+    register = lease_at(f"etcd://127.0.0.1:{reserve_port()}+{etcd}/members", "job", PATIENT)
     with pytest.raises(Transient, match="etcd at"):
         register.read()
     assert register.swap(0, b"x")

@@ -9,8 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.fake_trainer import FakeJob, agent_pid, hang_up, kill, open_run, run_folder
+from tests.rigs.fake_trainer import FakeJob, agent_pid, hang_up, open_run, run_folder
+from tests.rigs.waiting import kill
 from unbroken.core import messages as m
+
+pytestmark = pytest.mark.long
+
 
 NUM_KILLS = 8
 

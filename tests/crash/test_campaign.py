@@ -58,6 +58,7 @@ def test_every_kind_has_a_part_in_the_short_campaign() -> None:
     assert {*COUNTS, "s3", "s3kill"} == set(SHARES)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", COUNTS)
 def test_I1_I2_I3_I9_nothing_acknowledged_is_lost_whatever_ends_the_writer(kind: str) -> None:
     if why := skipped(kind):
@@ -77,6 +78,7 @@ def test_I1_I2_I3_I9_nothing_acknowledged_is_lost_in_a_bucket_either(s3: S3Serve
     assert [f"python -m bench.crash --point {name}: {wrong}" for name, wrong in run(points) if wrong] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if "fsync" in name])
 def test_I1_a_store_that_does_not_sync_is_found_out(mutant: str) -> None:
     if why := powerloss.missing():
@@ -89,6 +91,7 @@ def test_I1_a_store_that_does_not_sync_is_found_out(mutant: str) -> None:
     pytest.fail("the campaign would not notice")
 
 
+@pytest.mark.long
 def test_I1_objects_that_are_written_in_place_are_found_out() -> None:
     names = [f"failpoint/pruning/0/store.create.part/{nth}" for nth in range(8, 20)]
     assert any(_alone(name, "written in place") for name in names)

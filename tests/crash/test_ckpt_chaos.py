@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.s3_server import free_ports
+from tests.rigs.ports import reserve_port
+
+pytestmark = pytest.mark.long
+
 
 ROOT = Path(__file__).resolve().parents[2]
 POINTS = 40
@@ -21,7 +24,7 @@ NEWEST = "import sys, unbroken; newest = unbroken.open(sys.argv[1]).steps()[-1];
 @pytest.mark.timeout(3600)
 def test_I1_I9_ckpt_chaos_finds_no_way_to_harm_an_example(tmp_path: Path) -> None:
     pytest.importorskip("ckpt_chaos", reason="pip install ckpt-chaos")
-    (port,) = free_ports(1)
+    port = reserve_port()
     job = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     command = [sys.executable, "-m", "ckpt_chaos", "run", "--max-points", str(POINTS), "--work", str(tmp_path), "--timeout", "300"]
     command += ["--result-cmd", f"{sys.executable} -c '{NEWEST}' {{out}}/run"]

@@ -75,7 +75,7 @@ def assert_completed(tier: DiskTier) -> None:
     assert [path for path in Path(tier.root).rglob(".*") if ".tmp-" in path.name] == []
 
 
-@pytest.mark.matrix(quick=7)
+@pytest.mark.long
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
 def test_I2_I3_a_compacting_killed_at_a_named_place_is_completed_by_the_next(tmp_path: Path, place: str, nth: int) -> None:
@@ -86,6 +86,7 @@ def test_I2_I3_a_compacting_killed_at_a_named_place_is_completed_by_the_next(tmp
     assert_completed(tier)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_I2_I3_a_compacting_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path, seed: int) -> None:
     tier = prepared(tmp_path / "run")
@@ -100,6 +101,7 @@ def test_I2_I3_a_compacting_killed_at_any_moment_is_completed_by_the_next(tmp_pa
     assert_completed(tier)
 
 
+@pytest.mark.long
 def test_B12_two_at_once_one_does_it_and_none_harms(tmp_path: Path) -> None:
     tier = prepared(tmp_path / "run")
     pids = []

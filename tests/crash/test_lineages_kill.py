@@ -23,6 +23,9 @@ from unbroken.store.logs.lease import WriterLease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 PLACES = [
     "store.log.before_create",
     "store.log.after_create",
@@ -116,7 +119,6 @@ def job(root: str, lineage: str, seed: int, say: Callable[[str], None]) -> None:
     del lease
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
 def test_B12_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything(tmp_path: Path, seed: int) -> None:
     root = tmp_path / "run"

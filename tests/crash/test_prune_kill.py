@@ -21,6 +21,9 @@ from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 PLACES = [
     "store.log.before_create",
     "store.create.before_fsync",
@@ -72,7 +75,6 @@ def assert_completed(tier: DiskTier) -> None:
     assert whole_value(load(Repository.open(tier), Repository.open(tier).visible()[-1])) == 7
 
 
-@pytest.mark.matrix(quick=11)
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("nth", [1, 2, 3])
 @pytest.mark.parametrize("place", PLACES)

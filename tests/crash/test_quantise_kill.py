@@ -17,6 +17,9 @@ from unbroken.store.logs.log import is_exact
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 PLACES = [
     "quantise.opened",
     "store.create.before_fsync",
@@ -68,7 +71,6 @@ def assert_completed(tier: DiskTier) -> None:
     assert [path for path in Path(tier.root).rglob(".*") if ".tmp-" in path.name] == []
 
 
-@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("place", PLACES)
 def test_I1_I2_I3_a_quantising_killed_at_a_named_place_is_completed_by_the_next(tmp_path: Path, place: str) -> None:
     for nth in (1, 2):

@@ -101,6 +101,7 @@ def test_what_others_need_of_a_branch_stays(tmp_path: Path) -> None:
         assert [whole_value(load(repository, commit)) for commit in repository.visible()] == ([3, 4] if lineage == "main" else [1, 7])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("place", "nth"), [*((place, 1) for place in PLACES), *((place, 3) for place in PLACES[len(REMOVAL) :])])
 def test_I2_a_removal_killed_at_a_named_place_is_finished_by_the_next(tmp_path: Path, place: str, nth: int) -> None:
     tier = two(tmp_path / "run")

@@ -64,6 +64,7 @@ def ready_of_a_frozen(pid: int, slots: list[Slot]) -> list[Slot]:
     return frozen
 
 
+@pytest.mark.long
 @pytest.mark.timeout(120)
 def test_I4_after_a_kill_at_any_moment_ready_is_whole_and_one_slot_is_ready() -> None:
     size = slot_bytes(INDEX)
@@ -110,6 +111,7 @@ def test_I4_an_agent_that_announces_itself_too_late_does_not_disturb_the_writer(
     slot.close()
 
 
+@pytest.mark.long
 def test_I4_a_reader_that_holds_a_slot_is_never_overwritten() -> None:
     """The agent holds and reads while the trainer writes as fast as it can."""
     size = slot_bytes(INDEX)

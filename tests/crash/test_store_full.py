@@ -17,6 +17,9 @@ from unbroken.core.errors import StoreError
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 NUM_FLOATS = 100_000
 
 

@@ -73,6 +73,7 @@ def assert_recovers(root: Path, at_least: int, at_most: int) -> None:
     assert report.ok, report.bad
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
@@ -99,7 +100,7 @@ def test_B01_I1_I2_killed_at_a_named_place_nothing_is_half_there(tmp_path: Path,
     assert_recovers(tmp_path / "run", max([3, *ended]), max([3, *begun]))
 
 
-@pytest.mark.matrix(quick=10)
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("seed", range(30))
 def test_B01_e_killed_at_any_moment_the_newest_is_whole_and_not_older_than_the_last_save_that_returned(

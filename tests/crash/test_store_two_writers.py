@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.rigs.store_child import in_child
 from tests.rigs.store_run import load, newest_good, start, state
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Transient
@@ -16,6 +18,8 @@ from unbroken.core.records import Writer
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
+
+pytestmark = pytest.mark.long
 
 
 def job(root: str, value: int, use_lease: bool, say: Callable[[str], None]) -> None:

@@ -119,6 +119,7 @@ def _load(repository: Repository, commit: Any, must_be_right: bool) -> None:
         assert found == expected(commit.step), f"step {commit.step} was loaded with wrong bytes"
 
 
+@pytest.mark.long
 @fuzz(60)
 @given(st.data())
 def test_I3_a_broken_file_of_a_run_is_an_error_and_never_other_bytes(data: st.DataObject) -> None:
@@ -127,6 +128,7 @@ def test_I3_a_broken_file_of_a_run_is_an_error_and_never_other_bytes(data: st.Da
     use(with_file(path, data.draw(st.none() | broken(raw))), must_be_right=True)
 
 
+@pytest.mark.long
 @fuzz(60)
 @given(st.data())
 def test_I3_a_forged_sealed_file_is_an_error_or_consistent(data: st.DataObject) -> None:
@@ -139,6 +141,7 @@ def test_I3_a_forged_sealed_file_is_an_error_or_consistent(data: st.DataObject) 
     use(tier, must_be_right=False)
 
 
+@pytest.mark.long
 @fuzz(60)
 @given(st.data())
 def test_I3_a_forged_derivation_is_an_error_or_gives_the_right_bytes(data: st.DataObject) -> None:
@@ -252,6 +255,7 @@ def test_names_are_ours_or_not_and_lead_nowhere_else(path: str) -> None:
     paths.number(path), paths.manifest_name(path), paths.pack_origin(path), paths.is_stacks(path), paths.is_lineage(path)
 
 
+@pytest.mark.long
 @fuzz(40)
 @given(
     st.lists(

@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -71,6 +72,7 @@ def use(there: MemoryTier, *, must_be_right: bool) -> None:
     outcome(lambda: verify(there, "main"), UnbrokenError)
 
 
+@pytest.mark.long
 @fuzz(40)
 @given(st.data())
 def test_I3_a_broken_file_is_an_error_and_never_other_numbers(data: st.DataObject) -> None:

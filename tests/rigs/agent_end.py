@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import TypeVar
 
+from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel
 from unbroken.agent.slot_table import SlotTable
 from unbroken.core.messages import Message, NeedSlots, OldSlots, Slots
@@ -19,7 +19,7 @@ from unbroken.training.recovery.agent_client import AgentClient
 M = TypeVar("M")
 Said = Message | tuple[Message, list[int]]
 Answer = Callable[[Message], Iterable[Said]]
-WAIT_S = 10.0
+WAIT_S = 60.0
 
 
 def line(clock: Clock | None = None) -> tuple[AgentClient, Channel]:
@@ -64,12 +64,12 @@ class AgentEnd:
 
     def wait_for(self, kind: type[M], num: int = 1) -> list[M]:
         """Messages of this type, once there are `num` of them."""
-        deadline = time.monotonic() + WAIT_S
-        found: list[Any]
-        while len(found := [message for message in self.heard if isinstance(message, kind)]) < num:
-            assert time.monotonic() < deadline, f"{len(found)} of {num} {kind.__name__} came"
-            time.sleep(0.002)
-        return found
+
+        def found() -> list[M]:
+            return [message for message in self.heard if isinstance(message, kind)]
+
+        wait_until(lambda: len(found()) >= num, f"{num} messages {kind.__name__}")
+        return found()
 
     def hang_up(self) -> None:
         """End like an agent that is killed; its slots are gone."""

@@ -18,7 +18,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from unbroken.core.ports import SystemClock
+from tests.rigs.fake_trainer import status
+from tests.rigs.waiting import wait_until
 
 STEPS = 20
 
@@ -44,7 +45,7 @@ class Case(Struct, frozen=True, kw_only=True):
     reduce: str = "ordered"
     tells_loss: bool = True
     passes: int = 0
-    pause_s: float = 0.02
+    waits_for_agent: bool = True
     saves: tuple[int, ...] = (10,)
     asks: tuple[int, ...] = ()
 
@@ -139,6 +140,13 @@ def update(run: unbroken.Run, batch: Any, case: Case) -> bool:
     return True
 
 
+def is_idle(run: unbroken.Run) -> bool:
+    try:
+        return status(run._session.startup.directory, run._session.startup.config.lineage).phase == "idle"
+    except ConnectionError:  # the test has killed it
+        return True
+
+
 def train(run: unbroken.Run, case: Case, extras: dict[str, Any]) -> list[tuple[int, bool]]:
     """The rest of a run; (step, what run.step() said) of every turn of the loop."""
     seen = []
@@ -152,7 +160,8 @@ def train(run: unbroken.Run, case: Case, extras: dict[str, Any]) -> list[tuple[i
             run.save(wait=True)
         if done and batch.step in case.asks:
             run.save()
-        SystemClock().sleep(case.pause_s)  # the agent shall not fall behind
+        if case.waits_for_agent:  # which must not fall behind
+            wait_until(lambda: is_idle(run), "the agent has written the snapshot")
     return seen
 
 

@@ -18,6 +18,8 @@ from typing import Any, TypeVar
 import pytest
 from msgspec.structs import replace
 
+from tests.rigs import threaded_agents
+from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.channel import Channel, agent_environment, connect
 from unbroken.core import messages as m
 from unbroken.core.records import EventRecord, Piece, Placed, Record, SlotIndex, StepRecord
@@ -229,9 +231,9 @@ class FakeJob:
             rank.vanish()
 
 
-def status(directory: str) -> m.StatusReply:
+def status(directory: str, lineage: str = "main") -> m.StatusReply:
     """Ask the agent."""
-    channel = connect(directory, start=False)
+    channel = connect(directory, False, lineage)
     try:
         channel.send(m.Hello(role="observer", pid=os.getpid()))
         channel.send(m.Status())
@@ -250,24 +252,6 @@ def _serves(directory: str) -> bool:
         return False
 
 
-def until(condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> Any:
-    """Wait for a condition; its value."""
-    deadline = time.monotonic() + timeout_s
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
-        time.sleep(0.005)
-    return value
-
-
-def lives(pid: int) -> bool:
-    """True while a process runs (a zombie does not)."""
-    try:
-        with open(f"/proc/{pid}/stat", encoding="ascii") as f:
-            return f.read().rsplit(")", 1)[1].split()[0] not in "ZX"
-    except OSError:
-        return False
-
-
 def open_files(pid: int) -> list[str]:
     """The targets of a process's descriptors. One that closes during the listing is left out."""
     found = []
@@ -277,13 +261,6 @@ def open_files(pid: int) -> list[str]:
     return found
 
 
-def kill(pid: int, sig: int = signal.SIGKILL) -> None:
-    """End a process and wait until it is gone."""
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, sig)
-    until(lambda: not lives(pid), f"process {pid} ends")
-
-
 @contextlib.contextmanager
 def prepared_agent(directory: str, prepare: str) -> Iterator[int]:
     """An agent whose process runs some lines first, such as arming a failpoint; its pid."""
@@ -291,7 +268,7 @@ def prepared_agent(directory: str, prepare: str) -> Iterator[int]:
     code += "from unbroken.agent.__main__ import main\nsys.exit(main())"
     process = subprocess.Popen([sys.executable, "-c", code, directory], env=agent_environment())
     try:
-        until(lambda: _serves(directory), "the agent serves")
+        wait_until(lambda: _serves(directory), "the agent serves")
         yield process.pid
     finally:
         process.kill()
@@ -306,6 +283,7 @@ def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]
     folder = str(tmp_path / "run")
     yield folder
     hang_up()
+    threaded_agents.stop(folder)
     with contextlib.suppress(ConnectionError):
         kill(agent_pid(folder))
     shutil.rmtree(runtime)
@@ -337,4 +315,5 @@ def events_of(directory: str, generation: int) -> dict[str, EventRecord]:
 
 def shut(directory: str) -> None:
     """End the agent in order, so that everything is on disk."""
-    kill(agent_pid(directory), signal.SIGINT)
+    if not threaded_agents.stop(directory):
+        kill(agent_pid(directory), signal.SIGINT)

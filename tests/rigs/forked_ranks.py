@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 from torch.nn.modules.module import register_module_forward_hook
 
-from tests.rigs.launched import wait_until
-from tests.rigs.ranks import free_port
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_until
 from unbroken.core import ports
 from unbroken.integrations.dcp import latest
 from unbroken.store.repository import Repository
@@ -150,7 +150,7 @@ def _be_rank(train: Callable[..., str], rank: int, port: int, told: int, job: li
 
 
 def _run(train: Callable[..., str], job: list[Any]) -> str | None:
-    port, (read, write), alive = free_port(), os.pipe(), set()
+    port, (read, write), alive = reserve_port(), os.pipe(), set()
     for rank in range(job[1]):
         pid = os.fork()
         if not pid:

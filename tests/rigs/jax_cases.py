@@ -1,4 +1,4 @@
-"""The cases of tests/e2e/test_jax.py that need one JAX process with four devices. Reads "name folder" lines, and answers each in JSON."""
+"""The cases of test_jax.py that need one JAX process with four devices. Reads "name folder" lines, and answers each in JSON."""
 
 import dataclasses
 import errno

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from tests.rigs.hosts import TIMEOUT_S, Host, Network, require
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 
 
 class Kubernetes:
@@ -41,7 +41,7 @@ class Kubernetes:
             *("--service-account-key-file=/run/accounts.key", "--service-account-signing-key-file=/run/accounts.key"),
             f"--service-account-issuer={self.url}",
         )
-        wait_until(lambda: self.kubectl("get", "--raw=/readyz", check=False) == "ok" or time.sleep(1), TIMEOUT_S, "the API server")
+        wait_until(lambda: self.kubectl("get", "--raw=/readyz", check=False) == "ok", "the API server", TIMEOUT_S, every_s=1)
         head.start(
             "kube-controller-manager", f"--kubeconfig={folder}/config", "--controllers=job", "--leader-elect=false", "--secure-port=0"
         )
@@ -81,7 +81,7 @@ class Kubelet:
         self._kill_at_s: dict[str, float] = {}
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        wait_until(lambda: condition() or self._sync() or time.sleep(0.5), TIMEOUT_S, what)
+        wait_until(lambda: condition() or self._sync(), what, TIMEOUT_S, every_s=0.5)
 
     def _sync(self) -> None:
         for pod in self._cluster.get("pods")["items"]:

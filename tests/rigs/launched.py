@@ -6,19 +6,20 @@ import contextlib
 import json
 import signal
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
 
+from tests.rigs.waiting import wait_until
 from tests.rigs.warm import unbroken_run
 from unbroken.cluster.settings import PRELOAD
 
 MARK = """
 import json, os, signal, sys, time
+from tests.rigs.waiting import wait_until
 RANK, ATTEMPT = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 def mark(name, **facts):
@@ -28,12 +29,8 @@ def mark(name, **facts):
 def marks(name):
     with open(os.path.join(FOLDER, "marks.jsonl")) as f:
         return [m for m in map(json.loads, f) if m["name"] == name]
-def wait_for(condition, seconds=30):
-    end = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > end:
-            sys.exit("the toy script waited in vain")
-        time.sleep(0.005)
+def wait_for(condition, seconds=60):
+    wait_until(condition, "the toy script's condition", seconds)
 mark("start")
 """
 
@@ -46,15 +43,6 @@ WARM = ("--preload", PRELOAD)
 
 SHORT_TMPDIR = {"TMPDIR": tempfile.gettempdir()}
 """For toys with loader workers. These bind a socket in TMPDIR, and a test's folder can be too long for its address."""
-
-
-def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = 60.0) -> Any:
-    """The first true value of `condition`, or a failure that says what did not happen."""
-    end = time.monotonic() + timeout_s
-    while not (value := condition()):
-        assert time.monotonic() < end, f"{what} did not happen within {timeout_s:g} s"
-        time.sleep(0.005)
-    return value
 
 
 class Launched:
@@ -108,16 +96,3 @@ def launched(folder: Path, script: str, *flags: str, env: dict[str, str] | None 
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         one.process.wait(30)
-
-
-def gone(pids: list[int], timeout_s: float = 30.0) -> None:
-    """Fail unless all of these processes end in time."""
-    wait_until(lambda: not any(is_running(pid) for pid in pids), f"end of {pids}", timeout_s)
-
-
-def is_running(pid: int) -> bool:
-    """True while the process exists and is no zombie."""
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False

@@ -18,7 +18,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.rigs.launched import wait_until
+from tests.rigs.waiting import wait_until
 
 RULES = Path(__file__).parents[2] / "examples/monitoring/alerts.yml"
 QUIET = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update --disable-sync"

@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -16,17 +15,12 @@ from pathlib import Path
 
 import psutil
 
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_for_exit, wait_until
 from tests.rigs.warm import CHECKOUT, search_path, unbroken_run
-from unbroken.core.os import is_alive
 
 TIMEOUT_S = 240
 FIRST_ADDRESS = "10.77.0.1"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 @contextlib.contextmanager
@@ -97,7 +91,7 @@ class Node:
         processes = self.freeze()
         signal_all(processes, signal.SIGKILL)
         self.wait()
-        wait_until(lambda: not any(is_alive(process.pid) for process in processes), TIMEOUT_S, "the node is dead")
+        wait_for_exit(*(process.pid for process in processes))
 
     def wait(self) -> int:
         return self.process.wait(TIMEOUT_S)
@@ -113,7 +107,7 @@ class Cluster(contextlib.ExitStack):
 
     def __init__(self, folder: Path, script: list, *, backend="c10d", workers=2, faults=(), spaces=None, torchrun=False, env=None) -> None:
         super().__init__()
-        self.script, self.port = [str(word) for word in script], free_port()
+        self.script, self.port = [str(word) for word in script], reserve_port()
         self._folder, self._backend, self._workers, self._spaces, self._torchrun = folder, backend, workers, spaces, torchrun
         self._fault_log = folder / "faults"
         self._env = {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": str(self._fault_log)} | (env or {})
@@ -142,7 +136,7 @@ class Cluster(contextlib.ExitStack):
 
     def until(self, condition, what: str) -> None:
         """Wait for a condition, but not after all launchers have exited."""
-        wait_until(lambda: condition() or all(node.process.poll() is not None for node in self._started), TIMEOUT_S, what)
+        wait_until(lambda: condition() or all(node.process.poll() is not None for node in self._started), what, TIMEOUT_S)
         assert condition(), what
 
     def wait_for_faults(self, count: int) -> dict:

@@ -16,7 +16,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -25,6 +24,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+
+from tests.rigs.waiting import wait_until
 
 ROOT_NODE = 1
 BLOCK_BYTES = 4096
@@ -213,11 +214,9 @@ def recorded(mount: Path, content: Path | None = None) -> Iterator[Recording]:
     server = subprocess.Popen(command, cwd=Path(__file__).resolve().parents[2], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     recording = Recording()
     try:
-        deadline = time.monotonic() + _READY_S
-        while not os.path.ismount(mount):
-            if server.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"{mount} could not be mounted (exit code {server.poll()})")
-            time.sleep(0.005)
+        wait_until(lambda: os.path.ismount(mount) or server.poll() is not None, f"{mount} is mounted", _READY_S)
+        if server.poll() is not None:
+            raise RuntimeError(f"{mount} could not be mounted (exit code {server.poll()})")
         yield recording
     finally:
         subprocess.run(["fusermount3", "-u", "-z", str(mount)], check=False, capture_output=True, timeout=_READY_S)

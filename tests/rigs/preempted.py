@@ -14,7 +14,8 @@ import msgspec
 import psutil
 
 import unbroken
-from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched, wait_until
+from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched
+from tests.rigs.waiting import wait_until
 from unbroken.core.os import is_alive
 from unbroken.core.records import EventRecord, JournalLine
 

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Mapping, Sequence
 
+from tests.rigs.ports import reserve_port
 from tests.rigs.warm import WarmProcess, search_path
-
-
-def free_port() -> int:
-    """A TCP port that was free a moment ago."""
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return int(s.getsockname()[1])
 
 
 def environments(world_size: int, env: Mapping[str, str] | None, port: int | None = None) -> list[dict[str, str]]:
     """Of each rank."""
-    port = port or free_port()
+    port = port or reserve_port()
     common = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "PYTHONPATH": search_path()} | dict(env or {})
     if world_size == 1:
         return [common]

@@ -12,16 +12,17 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import obstore
 from obstore.store import S3Store
 
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_until
 from unbroken.core.os import die_with_parent
 
 READY_S = 60.0
@@ -89,21 +90,10 @@ class S3Server:
             os.kill(self.pid, signal.SIGCONT)
 
 
-def free_ports(count: int) -> list[int]:
-    """Return unused ports below Linux's default ephemeral range, which the kernel does not give to other sockets meanwhile."""
-    found = []
-    for port in range(10_000 + os.getpid() % 1000 * 16, 32_768):  # parallel test workers start at different ports
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise RuntimeError(f"fewer than {count} ports are free")
-
-
 @contextmanager
 def s3_server(program: str) -> Iterator[S3Server]:
     """Start it, wait until it answers, end it. Its data go with it."""
-    ports = dict(zip([*PORTS, *(f"{name}.grpc" for name in PORTS)], free_ports(2 * len(PORTS)), strict=True))
+    ports = {name + kind: reserve_port() for name in PORTS for kind in ("", ".grpc")}
     at = {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
     with tempfile.TemporaryDirectory(prefix="weed") as folder:
         server = S3Server(at["s3.port"], at["filer.port"], pid=0)
@@ -142,14 +132,13 @@ def _identities(server: S3Server) -> list[dict[str, object]]:
 
 
 def _wait(process: subprocess.Popen[bytes], server: S3Server, said: Callable[[], str]) -> None:
-    deadline = time.monotonic() + READY_S
-    while time.monotonic() < deadline:
-        if process.poll() is not None:
-            raise RuntimeError(f"the server ended: {said()[-2000:]}")
+    def answers() -> bool:
+        assert process.poll() is None, f"the server ended: {said()[-2000:]}"
         try:
             socket.create_connection(("127.0.0.1", int(server.endpoint.rpartition(":")[2])), timeout=1).close()
             server.make_bucket()
-            return
         except OSError:
-            time.sleep(0.1)
-    raise RuntimeError(f"the server did not come up in {READY_S:g} s: {said()[-2000:]}")
+            return False
+        return True
+
+    wait_until(answers, "the S3 server answers", READY_S, every_s=0.1)

@@ -6,12 +6,11 @@ import contextlib
 import os
 import re
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from tests.rigs.hosts import TIMEOUT_S, Host, Network, require
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 
 CONFIG = """
 ClusterName=rig
@@ -88,7 +87,7 @@ class Slurm:
 
     def until(self, condition: Callable[[], object], what: str, job: str = "") -> None:
         """Wait for a condition, but not after `job` has ended."""
-        wait_until(lambda: condition() or (job and not self.run("squeue", "-h", "-j", job)) or time.sleep(0.25), TIMEOUT_S, what)
+        wait_until(lambda: condition() or (job and not self.run("squeue", "-h", "-j", job)), what, TIMEOUT_S, every_s=0.25)
         assert condition(), what
 
     def _start_munge(self, host: Host) -> None:

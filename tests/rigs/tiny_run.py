@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from tests.rigs.torture_runs import wait_until
+from tests.rigs import threaded_agents
+from tests.rigs.waiting import kill
 from unbroken.agent.channel import connect
 from unbroken.core.messages import Hello, Status, StatusReply, Welcome
-from unbroken.core.os import is_alive
 from unbroken.core.records import CommitEntry
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -102,11 +102,9 @@ def agent_pid(directory: Path) -> int | None:
 
 def end_agent(directory: Path) -> None:
     """End the folder's agent in good order, as it would by itself after a while: its memory slots are gone then."""
-    pid = agent_pid(directory)
-    if pid is None:
-        return
-    os.kill(pid, signal.SIGINT)
-    wait_until(lambda: not is_alive(pid), 20, f"end of the agent {pid}")
+    threaded_agents.stop(directory)
+    if (pid := agent_pid(directory)) is not None:
+        kill(pid, signal.SIGINT)
 
 
 def commits(directory: Path) -> tuple[CommitEntry, ...]:

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -55,17 +54,6 @@ def processes_of(directory: Path) -> list[str]:
             if str(directory) in line and state not in ("Z", "X"):
                 found.append(f"{entry.name} {line}")
     return found
-
-
-def wait_until(condition: Any, timeout_s: float, what: str) -> Any:
-    """Poll until `condition()` is true; its value. AssertionError after the deadline."""
-    end = time.monotonic() + timeout_s
-    while time.monotonic() < end:
-        value = condition()
-        if value:
-            return value
-        time.sleep(0.02)
-    raise AssertionError(f"not within {timeout_s} s: {what}")
 
 
 def journal(directory: Path) -> list[dict[str, Any]]:

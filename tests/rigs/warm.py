@@ -8,9 +8,11 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import tempfile
+import weakref
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -49,12 +51,18 @@ def _kill_child(pid: int) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
+def _remove(folder: Path, owner: int) -> None:
+    if os.getpid() == owner:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 class WarmProcess(ForkedProcess):
     """What tests ask of a `Popen(["python", *command], text=True)` in the checkout. Its output goes to `out` and `err` in a folder."""
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str], folder: Path | None = None, cwd: Path | str = CHECKOUT) -> None:
-        self._own = None if folder else tempfile.TemporaryDirectory(prefix="process")
-        folder = folder or Path(self._own.name)
+        if folder is None:
+            folder = Path(tempfile.mkdtemp(prefix="process"))
+            weakref.finalize(self, _remove, folder, os.getpid())  # TemporaryDirectory would warn, in whichever test is running then
         self._out, self._err = folder / "out", folder / "err"
         for path in (self._out, self._err):  # a test may look before the process writes
             path.touch()
@@ -64,10 +72,9 @@ class WarmProcess(ForkedProcess):
         atexit.register(_kill_child, self.pid)  # a test that failed may not have ended it
 
     def communicate(self, timeout: float = 600) -> tuple[str, str]:
-        """Standard output and error, once it has ended. To be asked for once."""
+        """Standard output and error, once it has ended."""
         self.wait(timeout)
-        with self._own or contextlib.nullcontext():
-            return self._out.read_text(), self._err.read_text()
+        return self._out.read_text(), self._err.read_text()
 
     def output(self) -> str:
         """Return the standard output so far."""

@@ -5,7 +5,8 @@ The imports cost more than most of these tests. Runs in other processes start th
 
 from __future__ import annotations
 
-import contextlib
+import atexit
+import functools
 import gc
 import importlib
 import json
@@ -16,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from setproctitle import setproctitle
 
@@ -26,24 +27,25 @@ from unbroken.core.os import start_module
 ROOM_FOR_TITLES = " " * 4096
 
 
-@contextlib.contextmanager
-def agent_starter() -> Iterator[Callable[..., int]]:
-    """Yield a replacement for `start_module`."""
-    owner, lock = os.getpid(), threading.Lock()
+_OWNER = os.getpid()
+_lock = threading.Lock()
+
+
+@functools.cache
+def _server() -> subprocess.Popen[str]:
     command = [sys.executable, __file__, ROOM_FOR_TITLES]
-    with subprocess.Popen(command, env=agent_environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+    server = subprocess.Popen(command, env=agent_environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    atexit.register(lambda: os.getpid() == _OWNER and (server.kill(), server.__exit__(None, None, None)))
+    return server
 
-        def start(module: str, args: Sequence[str], env: Mapping[str, str], log: str) -> int:
-            if os.getpid() != owner:  # a forked test may have set limits that its agent must inherit
-                return start_module(module, args, env, log)
-            with lock:
-                print(json.dumps([module, args, dict(env), log, os.getcwd()]), file=server.stdin, flush=True)
-                return int(server.stdout.readline())
 
-        try:
-            yield start
-        finally:
-            server.kill()
+def start_warm(module: str, args: Sequence[str], env: Mapping[str, str], log: str) -> int:
+    """A replacement for `start_module`."""
+    if os.getpid() != _OWNER:  # a forked test may have set limits that its agent must inherit
+        return start_module(module, args, env, log)
+    with _lock:
+        print(json.dumps([module, args, dict(env), log, os.getcwd()]), file=_server().stdin, flush=True)
+        return int(_server().stdout.readline())
 
 
 def become(module: str, args: list[str], env: dict[str, str], log: str, cwd: str) -> None:

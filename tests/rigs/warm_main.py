@@ -4,7 +4,7 @@ A launcher would start a new interpreter as its fork server and import torch the
 that server from itself. Everything else in the launcher and the server is the product's code.
 
 Python takes 0.4 s to unload torch, longer than most of these processes work. With SKIP_TEARDOWN=1, they and the workers forked from them
-exit without that. conftest.py sets it for the quick tests, so the long ones still see a crash during shutdown.
+exit without that. tiers.py sets it for the real scenarios, so the long ones still see a crash during shutdown.
 """
 
 from __future__ import annotations

@@ -414,6 +414,7 @@ def checked(*actors: Actor) -> Model:
     return model
 
 
+@pytest.mark.long
 def test_I6_no_interleaving_of_writer_zombie_recoverer_gc_and_reader_breaks_a_property() -> None:
     model = checked(zombie, gc, writer, recoverer, reader)
     assert model.num_states > 100_000

@@ -162,6 +162,7 @@ def test_each_unit_enters_each_update_once(shadows, replay):
     assert bool(checker.seen["dropped"]) != replay
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("shadows", "replay"), [(0, True), (1, False)])
 def test_each_unit_enters_each_update_once_after_one_death(monkeypatch, shadows, replay):
     monkeypatch.setitem(globals(), "DEATHS", 1)

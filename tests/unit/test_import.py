@@ -6,6 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.long
+
+
 SCRIPT = """
 import os, signal, sys, threading, warnings
 def picture():

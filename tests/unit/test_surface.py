@@ -95,6 +95,7 @@ def test_warnings_can_be_filtered_by_their_public_names() -> None:
     assert not issubclass(unbroken.StepLost, unbroken.UnbrokenError)
 
 
+@pytest.mark.long
 def test_import_loads_no_dependency() -> None:
     script = "import sys, unbroken; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)

@@ -205,6 +205,7 @@ def test_without_an_agent_connect_says_so_at_once(runtime: Path) -> None:
         connect("run", start=False)
 
 
+@pytest.mark.long
 def test_an_agent_that_cannot_start_is_explained_by_its_log(runtime: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("unbroken.agent.channel.AGENT_MODULE", "unbroken.no_such_module")
     with pytest.raises(ConnectionError, match=r"(?s)3 starts.*\.log:.*No module named unbroken.no_such_module"):

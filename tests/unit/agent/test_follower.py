@@ -11,13 +11,18 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from tests.rigs.fake_trainer import FakeJob, FakeRank, kill, lives, open_run, run_folder, status, until
+from tests.rigs.fake_trainer import FakeJob, FakeRank, open_run, run_folder, status
+from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
 from unbroken.agent.secret import read_secret
 from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
+from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemClock
 from unbroken.store.packs.stored_state import StoredState
+
+pytestmark = pytest.mark.long
+
 
 SHARD, SHARD_BYTES = "/model/parameters/shard", 700_000
 
@@ -65,7 +70,7 @@ class ThreeNodes(FakeJob):
 
     def snapshot(self, milestone=False):
         for rank in self.ranks:  # a follower releases its older slot a moment after the commit
-            until(lambda rank=rank: rank.ready(self.step, milestone), "a free slot")
+            wait_until(lambda rank=rank: rank.ready(self.step, milestone), "a free slot")
 
 
 @pytest.fixture
@@ -77,7 +82,7 @@ def job(tmp_path, monkeypatch, request):
         job.save()
         yield job
         for agent in job.agents[1:]:
-            if lives(agent.pid):
+            if is_alive(agent.pid):
                 os.kill(agent.pid, signal.SIGKILL)
 
 
@@ -86,7 +91,7 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
         job.train(1)
         assert job.ranks[0].ready(job.step) and job.ranks[1].ready(job.step)
     job.vanish()
-    until(lambda: not status(job.directory).facts["members"], "all ranks have left")
+    wait_until(lambda: not status(job.directory).facts["members"], "all ranks have left")
     plan = job.start()
     assert (plan.source, plan.step) == ("memory", 1)
     assert "ranks 0-1 at step 4 of generation 0, rank 2 at step 1 of generation 0" in plan.notes[-1]
@@ -114,7 +119,7 @@ def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
 
 
 def test_replicas_are_compared_by_the_new_layout_after_it_changes(job):
-    until(lambda: is_copied(job), "the copies")
+    wait_until(lambda: is_copied(job), "the copies")
     job.train(1)
     job.ranks[1].state["/new"], job.ranks[2].state["/new"] = b"a", b"b"
     job.snapshot()
@@ -181,24 +186,24 @@ def test_I15_an_uncommitted_snapshot_survives_its_node_and_is_committed_from_the
     job.train(1)
     job.snapshot()
     job.ranks[0].expect(m.Failed)
-    until(lambda: is_copied(job), "all parts have a copy")
+    wait_until(lambda: is_copied(job), "all parts have a copy")
     job.vanish()
-    until(lambda: not status(job.directory).facts["members"], "all ranks have left")
+    wait_until(lambda: not status(job.directory).facts["members"], "all ranks have left")
     kill(job.agents[2].pid)
     os.unlink(manifests)
     os.rename(f"{manifests}.away", manifests)
     own = job.ranks[2].own["/rng"]
     plan = job.start()
     assert (plan.source, plan.step, plan.state_root) == ("memory", 2, "")
-    until(lambda: newest(job).commit.step == 2, "the base is committed")
+    wait_until(lambda: newest(job).commit.step == 2, "the base is committed")
     assert bytes(newest(job).get(SHARD)) == b"".join(map(shard_of, range(3))) and "/stage2" in newest(job).pieces
     assert [bytes(data) for _, data in newest(job).read_rank(2)] == [own]
 
 
 @pytest.mark.parametrize("job", [0.0, 1.0], indirect=True, ids=["copies off", "rate limit of 1 B/s"])
 def test_I9_without_a_copy_a_lost_follower_fails_the_save_and_the_next_start_reads_the_disk(job):
-    os.kill(job.agents[2].pid, signal.SIGKILL)
-    until(lambda: status(job.directory).facts["members"] == [0, 1], "the follower is missed")
+    kill(job.agents[2].pid)
+    wait_until(lambda: status(job.directory).facts["members"] == [0, 1], "the follower is missed")
     job.train(1)
     assert job.ranks[0].ready(job.step)
     assert "was lost" in job.ranks[1].expect(m.Failed).text
@@ -207,7 +212,7 @@ def test_I9_without_a_copy_a_lost_follower_fails_the_save_and_the_next_start_rea
     assert (plan.source, plan.step) == ("disk", 1)
 
     job.ranks[0].vanish()  # torchrun has given this node other ranks
-    until(lambda: status(job.directory).facts["members"] == [1, 2], "rank 0 has left")
+    wait_until(lambda: status(job.directory).facts["members"] == [1, 2], "rank 0 has left")
     job.ranks[0].dial()
     job.ranks[0].ask(m.Hello(role="observer", pid=os.getpid()), m.Welcome)
     job.ranks[0].ask(m.Dismiss(keeper_pid=os.getpid()), m.Dismiss)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import zmq
 
-from tests.rigs.fake_trainer import until
+from tests.rigs.waiting import wait_until
 from unbroken.agent import network
 from unbroken.agent.network import CoordinatorSocket, FollowerSocket
 from unbroken.agent.peer_messages import CopyPart, Directive, Inventory
@@ -30,7 +30,7 @@ def follow(folder, coordinator):
 
 
 def received(endpoint):
-    until(lambda: endpoint.has_input, "a message")
+    wait_until(lambda: endpoint.has_input, "a message")
     return list(endpoint.receive())
 
 
@@ -40,10 +40,10 @@ def test_messages_pass_both_ways_and_each_side_notices_the_others_end(tmp_path, 
         follower.send(Inventory(host="b"))
         assert received(coordinator) == [("follower", Inventory(host="b"))]
         assert coordinator.send("follower", Directive()) and received(follower) == [Directive()]
-    until(lambda: not coordinator.has_input and not coordinator.send("follower", Directive()), "the follower is missed")
+    wait_until(lambda: not coordinator.has_input and not coordinator.send("follower", Directive()), "the follower is missed")
     with follow(tmp_path, coordinator) as follower:
         coordinator.close()
-        until(lambda: not follower.is_connected, "the coordinator is missed")
+        wait_until(lambda: not follower.is_connected, "the coordinator is missed")
     assert not list(tmp_path.iterdir())
 
 
@@ -77,6 +77,7 @@ def test_a_wrong_or_missing_secret_and_garbage_deliver_nothing(tmp_path, coordin
             assert received(coordinator) == [("follower", Inventory(host="b"))]
 
 
+@pytest.mark.long
 def test_a_folder_that_is_not_shared_is_refused(tmp_path, coordinator, monkeypatch):
     monkeypatch.setattr("unbroken.agent.secret.SECRET_WAIT_S", 0.1)
     with pytest.raises(Refused, match="file system that all nodes share"):

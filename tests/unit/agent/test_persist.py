@@ -12,8 +12,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.rigs.fake_trainer import pieces_of, until
+from tests.rigs.fake_trainer import pieces_of
 from tests.rigs.persist_jobs import LocalJob, job_of, save
+from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import encode
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.peer_messages import CopyPart
@@ -56,7 +57,7 @@ def test_a_node_whose_plan_has_no_room_makes_no_peer_copy(folder: RunFolder) -> 
     table.partial_cuts, table.find = lambda: [job.cut], lambda _: job.slots
     job.memory.update(table)
     job.memory.start_copy(CopyPart(snapshot, tuple(job.parts), 0, 1e9), Routes())
-    until(lambda: job.memory.is_copy_done(snapshot), "the copy has ended")
+    wait_until(lambda: job.memory.is_copy_done(snapshot), "the copy has ended")
     assert "memory plan has no room" in job.memory.take_events()[0].facts["reason"]
     table.close()
 
@@ -164,6 +165,7 @@ def test_I2_nothing_is_removed_while_a_start_is_in_progress(folder: RunFolder) -
     assert steps(folder) == [1]
 
 
+@pytest.mark.long
 def test_I11_a_start_does_not_wait_for_a_long_collection(folder: RunFolder) -> None:
     live = open_run(folder, keep=100)
     for step in range(8):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.fake_trainer import until
 from tests.rigs.store_run import Trainer
 from tests.rigs.stripped import Stripped
+from tests.rigs.waiting import wait_until
 from unbroken.agent import replication as copies
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.replication import Copier
@@ -83,15 +83,15 @@ def test_I9_a_place_that_is_off_is_told_once_and_used_again_when_it_is_on(make: 
     trainer, copier = make(tier)
     trainer.save(1)
     copier.go_on()
-    until(lambda: newest(tier) == 1, "step 1 is copied")
-    until(lambda: not copier.is_wanted, "all is copied")
+    wait_until(lambda: newest(tier) == 1, "step 1 is copied")
+    wait_until(lambda: not copier.is_wanted, "all is copied")
     tier.is_off = True
     trainer.save(2)
     copier.go_on()
-    until(lambda: copier.facts()["failing_s"] > 0.3, "several tries")
+    wait_until(lambda: copier.facts()["failing_s"] > 0.3, "several tries")
     assert (copier.is_wanted, copier.facts()["error"]) == (False, "Permanent: off")
     tier.is_off = False
-    until(lambda: copier.facts()["last_step"] == 2 and not copier.facts()["error"], "step 2 is copied")
+    wait_until(lambda: copier.facts()["last_step"] == 2 and not copier.facts()["error"], "step 2 is copied")
     events = copier.take_events()
     assert [event.name for event in events] == ["copied", "copy_failed", "copied"]
     assert events[2].facts["failed_for_s"] > 0.2
@@ -105,8 +105,8 @@ def test_B12_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Call
     for step in (1, 2):
         trainer.save(step)
         copier.go_on()
-        until(lambda step=step: newest(tier) == step, "copied")
-        until(lambda: not copier.is_wanted, "settled")
+        wait_until(lambda step=step: newest(tier) == step, "copied")
+        wait_until(lambda: not copier.is_wanted, "settled")
         events += copier.take_events()
     assert [event.name for event in events] == ["copy_lower_level", "copied", "copied"]
     assert "see to it that only one writes" in events[0].facts["reason"]
@@ -115,7 +115,7 @@ def test_B12_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Call
 def test_what_nobody_wants_copied_is_not_copied(make: Callable[[Tier], tuple[Trainer, Copier]], folder: RunFolder) -> None:
     tier = MemoryTier()
     trainer, copier = make(tier)
-    until(lambda: not copier.is_wanted, "nothing to do")
+    wait_until(lambda: not copier.is_wanted, "nothing to do")
     folder.rules = Rules()
     trainer.save(1)
     copier.go_on()

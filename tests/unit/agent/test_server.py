@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, address, connect, listen
 from unbroken.agent.server import MAX_OUTBOX, Client, Server
 from unbroken.core.messages import Bye, Hello, Message, Note, Status, Welcome
@@ -52,11 +52,7 @@ class Rig:
         return channel, list(self.server)[-1]
 
     def until(self, condition: object) -> None:
-        assert callable(condition)
-        deadline = time.monotonic() + 10
-        while not condition():
-            assert time.monotonic() < deadline
-            self.server.turn(0.01)
+        wait_until(lambda: condition() or self.server.turn(0.01), "the server has handled it", every_s=0)
 
     def close(self) -> None:
         for channel in self.channels:
@@ -131,6 +127,7 @@ def test_what_a_slow_client_did_not_read_yet_comes_later_and_in_order(rig: Rig) 
     assert [message.pid for message in read if isinstance(message, Welcome)] == list(range(800))
 
 
+@pytest.mark.long
 def test_the_death_of_a_watched_process_ends_its_connection_and_frees_a_keeper(rig: Rig) -> None:
     _, client = rig.join()
     worker, keeper = subprocess.Popen(["sleep", "60"]), subprocess.Popen(["sleep", "60"])

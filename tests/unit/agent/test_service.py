@@ -14,21 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.fake_trainer import (
-    FakeJob,
-    FakeRank,
-    Told,
-    agent_pid,
-    events_of,
-    kill,
-    open_run,
-    prepared_agent,
-    run_folder,
-    shut,
-    status,
-    steps,
-    until,
-)
+from tests.rigs.fake_trainer import FakeJob, FakeRank, Told, agent_pid, events_of, open_run, prepared_agent, run_folder, shut, status, steps
+from tests.rigs.waiting import kill, wait_until
 from unbroken.core import messages as m
 from unbroken.core.records import Writer
 from unbroken.store.logs.journal import read_journal
@@ -82,7 +69,7 @@ def test_a_cut_without_its_step_in_the_journal_is_not_committed_yet(directory: s
     job.start()
     job.step = 1
     job.snapshot()
-    assert until(lambda: status(directory).facts["last_ready"] is None and status(directory).phase == "idle", "nothing to drain")
+    assert wait_until(lambda: status(directory).facts["last_ready"] is None and status(directory).phase == "idle", "nothing to drain")
     job.ranks[0].journal(1, 1)
     job.committed()
 
@@ -99,7 +86,7 @@ def test_B38_a_poisoned_snapshot_is_neither_a_checkpoint_nor_a_source(directory:
         failed = rank.expect(m.Failed)
         assert (failed.step, failed.poisoned) == (2, True)
         assert "the state of step 2 is poisoned: /model/parameters/w holds NaN" in failed.text
-    assert until(lambda: status(directory).facts["last_ready"] == 0, "only the sound snapshot is held")
+    assert wait_until(lambda: status(directory).facts["last_ready"] == 0, "only the sound snapshot is held")
     assert steps(directory) == [0]
     job.vanish()
     plan = FakeJob(directory, 2).start()
@@ -113,7 +100,7 @@ def test_retention_keeps_the_newest_and_the_milestones(directory: str) -> None:
     for _ in range(5):
         job.train(1)
         job.save()
-    until(lambda: steps(directory) == [0, 3, 4, 5], "old checkpoints are removed")
+    wait_until(lambda: steps(directory) == [0, 3, 4, 5], "old checkpoints are removed")
 
 
 def test_a_snapshot_taken_again_as_a_milestone_becomes_one(directory: str) -> None:
@@ -122,13 +109,14 @@ def test_a_snapshot_taken_again_as_a_milestone_becomes_one(directory: str) -> No
     job.train(1)
     job.save()
     job.save(milestone=True)
-    until(lambda: open_run(directory).visible()[-1].milestone, "the commit is a milestone")
+    wait_until(lambda: open_run(directory).visible()[-1].milestone, "the commit is a milestone")
     assert steps(directory) == [1]
 
 
 # -- starting again -------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_after_the_agents_death_a_start_comes_from_disk(directory: str) -> None:
     job = FakeJob(directory, 2)
     job.start()
@@ -144,8 +132,9 @@ def test_after_the_agents_death_a_start_comes_from_disk(directory: str) -> None:
     assert any("took the run over" in note for note in plan.notes)
 
 
-def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_drained(directory: str) -> None:
-    with prepared_agent(directory, "import threading; go = threading.Event(); arm('drain.begin', lambda: time.sleep(0.3))"):
+@pytest.mark.long
+def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_drained(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 2)
         job.start()
         job.train(4)
@@ -159,6 +148,7 @@ def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_draine
         loaded = again.ranks[1].old_slots(plan)
         assert [slot.stamp[:2] for slot in loaded] == [(0, 4), (0, 4)]
         assert bytes(loaded[1].data()[:8]) == b"00000004"
+        gate.release()
         assert again.committed().generation == 0
         again.train(2)
         again.save()
@@ -167,9 +157,10 @@ def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_draine
             slot.close()
 
 
-def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overtake_it(directory: str) -> None:
+@pytest.mark.long
+def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overtake_it(directory: str, gate) -> None:
     """Else nobody could prove later that what was loaded is what had been saved."""
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(1))"):
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 2)
         job.start()
         job.train(2)
@@ -184,7 +175,9 @@ def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overta
             rank.need_slots(1 << 20)  # new ones, since the state has grown: the old ones are not in the way of the next snapshot
         again.train(1)
         again.snapshot()
-        until(lambda: steps(directory)[-1:] == [5], "the newest is on disk")
+        wait_until(lambda: status(directory).facts["last_ready"] == 5, "the snapshot is held")
+        gate.release()
+        wait_until(lambda: steps(directory)[-1:] == [5], "the newest is on disk")
         assert 4 in steps(directory)
 
 
@@ -216,18 +209,18 @@ def test_a_cut_whose_ready_messages_were_never_sent_counts(directory: str) -> No
     for rank in job.ranks:
         assert rank.freeze(7)
     job.vanish()
-    until(lambda: status(directory).facts["last_committed"] == 7, "the cut is drained")
+    wait_until(lambda: status(directory).facts["last_committed"] == 7, "the cut is drained")
 
 
 def test_the_last_words_of_a_killed_trainer_count_although_it_had_unread_messages(directory: str) -> None:
     job = FakeJob(directory, 2)
     job.start()
     job.snapshot()
-    until(lambda: status(directory).facts["last_committed"] == 0, "an answer lies unread")
+    wait_until(lambda: status(directory).facts["last_committed"] == 0, "an answer lies unread")
     job.train(3)
     job.snapshot()
     job.vanish()
-    until(lambda: status(directory).facts["last_committed"] == 3, "the last cut is drained")
+    wait_until(lambda: status(directory).facts["last_committed"] == 3, "the last cut is drained")
 
 
 def test_another_world_size_starts_from_the_memory_of_the_old_one(directory: str) -> None:
@@ -242,7 +235,9 @@ def test_another_world_size_starts_from_the_memory_of_the_old_one(directory: str
     again.train(1)
     again.save()
     assert steps(directory) == [1, 2]
-    until(lambda: status(directory).facts["slots_bytes"] == sum(s.size_bytes for r in again.ranks for s in r.slots), "old slots are gone")
+    wait_until(
+        lambda: status(directory).facts["slots_bytes"] == sum(s.size_bytes for r in again.ranks for s in r.slots), "old slots are gone"
+    )
 
 
 def test_I4_larger_slots_do_not_lose_the_only_cut(directory: str) -> None:
@@ -287,6 +282,7 @@ def test_bad_memory_is_dropped_then_bad_disk_is_condemned(directory: str) -> Non
     assert [(entry.step, entry.reason) for entry in open_run(directory).log.state.condemned] == [(10, "digest differs")]
 
 
+@pytest.mark.long
 def test_I10_when_all_checkpoints_are_bad_the_start_is_refused(directory: str) -> None:
     job = FakeJob(directory, 1)
     job.start()
@@ -373,6 +369,7 @@ def test_a_removed_run_folder_is_not_made_again_by_an_agent_that_ends(directory:
 # -- members --------------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_B12_a_second_live_job_is_refused_and_told_who_holds_the_run(directory: str) -> None:
     code = f"""
 import os, sys, time
@@ -412,6 +409,7 @@ def test_B12_the_same_process_takes_its_own_run_over(directory: str) -> None:
     assert second.begin().source == "fresh"
 
 
+@pytest.mark.long
 def test_B12_a_run_held_by_another_host_is_refused(directory: str) -> None:
     os.mkdir(directory)
     writer = Writer(host="elsewhere", pid=1, boot_id="x", since="2026-01-01T00:00:00.000Z")
@@ -436,6 +434,7 @@ def test_a_zombie_of_an_older_generation_is_fenced(directory: str) -> None:
         rank.expect(m.Committed)
 
 
+@pytest.mark.long
 def test_one_agent_serves_many_starters(directory: str) -> None:
     code = f"from unbroken.agent.channel import connect; print(connect({directory!r}, True).peer()[0])"
     starters = [subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) for _ in range(4)]
@@ -475,20 +474,19 @@ def test_a_dead_member_ends_the_hope_of_a_retry(directory: str) -> None:
     assert [job.ranks[rank].expect(m.Verdict).retry for rank in (0, 1)] == [False, False]
 
 
-def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_outrun_the_disk(directory: str, tmp_path: Path) -> None:
-    gate = tmp_path / "gate"
-    slow_disk = f"def wait():\n    while not os.path.exists({str(gate)!r}): time.sleep(0.01)\narm('drain.begin', wait)"
-    with prepared_agent(directory, slow_disk):
+@pytest.mark.long
+def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_outrun_the_disk(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 1)
         job.start(keeper_pid=os.getpid())
         for step in (1, 2, 3):
             job.ranks[0].need_slots(step << 22)  # a growing state gets new slots
             job.train(1)
             job.snapshot()
-            until(lambda: status(directory).facts["last_ready"] == job.step, "the snapshot is held")
+            wait_until(lambda: status(directory).facts["last_ready"] == job.step, "the snapshot is held")
             job.vanish()
             assert job.start(keeper_pid=os.getpid()).step == step
-        gate.touch()
+        gate.release()
         job.committed()
         assert steps(directory) == [1, 2, 3]
 

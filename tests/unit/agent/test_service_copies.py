@@ -11,21 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.rigs.fake_trainer import (
-    FakeJob,
-    Told,
-    agent_pid,
-    events_of,
-    kill,
-    open_run,
-    prepared_agent,
-    run_folder,
-    shut,
-    status,
-    steps,
-    until,
-)
+from tests.rigs.fake_trainer import FakeJob, Told, agent_pid, events_of, open_run, prepared_agent, run_folder, shut, status, steps
 from tests.rigs.tiny_run import flip
+from tests.rigs.waiting import kill, wait_until
 from unbroken.core import messages as m
 from unbroken.core.records import GenerationEntry, LogEntry
 from unbroken.store.logs.log import Log
@@ -65,16 +53,16 @@ def trained(directory: str, copy: str, num_saves: int = 3, **more: Any) -> FakeJ
     for _ in range(num_saves):
         job.train(1)
         job.save()
-    until(lambda: steps_in(copy)[-1:] == [job.step], "the newest checkpoint is copied")
+    wait_until(lambda: steps_in(copy)[-1:] == [job.step], "the newest checkpoint is copied")
     return job
 
 
 def test_checkpoints_are_copied_and_the_journal_and_status_say_so(directory: str, copy: str) -> None:
     job = trained(directory, copy)
-    until(lambda: status(directory).facts["copy"]["copying"] is None, "the copy is done")
+    wait_until(lambda: status(directory).facts["copy"]["copying"] is None, "the copy is done")
     facts = status(directory).facts["copy"]
     assert (facts["last_step"], facts["error"], facts["to"]) == (job.step, "", f"file://{copy.replace(' ', '%20')}")
-    until(lambda: "copied" in _events(directory, job), "the journal says it")
+    wait_until(lambda: "copied" in _events(directory, job), "the journal says it")
     report = Repository.open(DiskTier(copy)).verify()
     assert report.ok, report.bad
     assert {path.name for path in Path(copy).iterdir()} == {"run.json", "runs", "manifests", "packs"}
@@ -90,15 +78,16 @@ def test_retention_of_the_copy_is_its_own(directory: str, copy: str) -> None:
     job = trained(directory, copy, 2, copy_keep=1)
     job.train(1)
     job.save(milestone=True)
-    until(lambda: job.step in steps_in(copy), "the milestone is copied")
+    wait_until(lambda: job.step in steps_in(copy), "the milestone is copied")
     for _ in range(2):
         job.train(1)
         job.save()
-        until(lambda: steps_in(copy)[-1:] == [job.step], "copied")
-    until(lambda: steps_in(copy) == [3, 5], "thinned out")
+        wait_until(lambda: steps_in(copy)[-1:] == [job.step], "copied")
+    wait_until(lambda: steps_in(copy) == [3, 5], "thinned out")
     assert steps(directory) == [3, 4, 5] or steps(directory) == [2, 3, 4, 5]
 
 
+@pytest.mark.long
 def test_a_folder_that_is_gone_comes_back_from_the_copy(directory: str, copy: str) -> None:
     trained(directory, copy)
     run_id = open_run(directory).facts.run_id
@@ -109,13 +98,14 @@ def test_a_folder_that_is_gone_comes_back_from_the_copy(directory: str, copy: st
     assert any(note.startswith(f"step 3 from file://{copy.replace(' ', '%20')}: restored") for note in plan.notes)
     again.train(1)
     again.save()
-    until(lambda: steps_in(copy)[-1:] == [4], "the copy goes on")
+    wait_until(lambda: steps_in(copy)[-1:] == [4], "the copy goes on")
     shut(directory)
     for place in (directory, copy):
         report = Repository.open(DiskTier(place)).verify()
         assert report.ok, report.bad
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", ["packs", "run.json"])
 def test_a_folder_that_has_lost_a_part_comes_back_too(directory: str, copy: str, lost: str) -> None:
     trained(directory, copy)
@@ -126,6 +116,7 @@ def test_a_folder_that_has_lost_a_part_comes_back_too(directory: str, copy: str,
     assert (plan.source, plan.step, plan.generation) == ("disk", 3, 1)
 
 
+@pytest.mark.long
 def test_a_good_folder_wins_over_an_older_copy(directory: str, copy: str, tmp_path: Path) -> None:
     job = trained(directory, copy)
     shutil.copytree(copy, tmp_path / "old")
@@ -137,6 +128,7 @@ def test_a_good_folder_wins_over_an_older_copy(directory: str, copy: str, tmp_pa
     assert not any("restored into the folder" in note for note in plan.notes)
 
 
+@pytest.mark.long
 def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(directory: str, copy: str, tmp_path: Path) -> None:
     job = trained(directory, copy)
     kill(agent_pid(directory))
@@ -145,7 +137,7 @@ def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(directory: str, 
     again.start(**rules(copy))
     again.train(2)
     again.save()
-    until(lambda: steps_in(copy)[-1:] == [job.step + 2], "copied")
+    wait_until(lambda: steps_in(copy)[-1:] == [job.step + 2], "copied")
     gone(directory)
     shutil.copytree(tmp_path / "old", directory)
     plan = FakeJob(directory, 2).start(**rules(copy))
@@ -154,6 +146,7 @@ def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(directory: str, 
     assert open_run(directory).verify().ok
 
 
+@pytest.mark.long
 def test_another_run_in_the_copys_place_is_refused_by_name(directory: str, copy: str, tmp_path: Path) -> None:
     trained(directory, copy)
     mine = open_run(directory).facts.run_id
@@ -175,6 +168,7 @@ def test_I10_must_without_a_checkpoint_names_both_places(directory: str, copy: s
     assert not os.path.exists(directory)
 
 
+@pytest.mark.long
 def test_I10_a_copy_that_cannot_be_read_is_no_reason_for_a_fresh_start(directory: str, copy: str) -> None:
     trained(directory, copy)
     gone(directory)
@@ -185,6 +179,7 @@ def test_I10_a_copy_that_cannot_be_read_is_no_reason_for_a_fresh_start(directory
     assert not Path(directory, "run.json").exists()
 
 
+@pytest.mark.long
 def test_a_checkpoint_that_is_damaged_in_the_copy_is_passed_over_there(directory: str, copy: str) -> None:
     trained(directory, copy)
     gone(directory)
@@ -197,6 +192,7 @@ def test_a_checkpoint_that_is_damaged_in_the_copy_is_passed_over_there(directory
     assert any(f"step {newest.step} in file://" in note and "was passed over" in note for note in plan.notes)
 
 
+@pytest.mark.long
 def test_I3_a_damaged_checkpoint_is_repaired_before_it_is_condemned(directory: str, copy: str) -> None:
     job = trained(directory, copy)
     kill(agent_pid(directory))
@@ -230,6 +226,7 @@ def _planned(job: FakeJob, copy: str) -> m.Plan:
     return job.ranks[0].begin(**rules(copy))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("point", ["copying.objects", "copying.before_commit"])
 def test_B01_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directory: str, copy: str, point: str) -> None:
     trained(directory, copy)
@@ -237,7 +234,7 @@ def test_B01_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directo
     with prepared_agent(directory, f"arm({point!r}, lambda: os.kill(os.getpid(), signal.SIGKILL))") as pid:
         with contextlib.suppress(ConnectionError):
             _planned(FakeJob(directory, 2), copy)
-        until(lambda: not os.path.exists(f"/proc/{pid}") or b"Z" in Path(f"/proc/{pid}/stat").read_bytes()[-400:], "it is dead")
+        wait_until(lambda: not os.path.exists(f"/proc/{pid}") or b"Z" in Path(f"/proc/{pid}/stat").read_bytes()[-400:], "it is dead")
     assert not Path(directory, "run.json").exists()
     job = FakeJob(directory, 2)
     plan = job.start(**rules(copy))
@@ -254,6 +251,7 @@ def test_I9_a_place_that_cannot_be_written_harms_nothing_and_is_told(directory: 
         job.start(**rules(copy))
 
 
+@pytest.mark.long
 def test_I9_a_place_that_fails_in_mid_run_is_told_once_and_copied_to_again_later(directory: str, copy: str) -> None:
     with prepared_agent(directory, "import unbroken.agent.replication as c; c.FIRST_PAUSE_S = c.MAX_PAUSE_S = 0.2"):
         job = trained(directory, copy, 1)
@@ -262,20 +260,21 @@ def test_I9_a_place_that_fails_in_mid_run_is_told_once_and_copied_to_again_later
         for _ in range(3):
             job.train(1)
             job.save()
-        until(lambda: status(directory).facts["copy"]["error"], "it is told")
+        wait_until(lambda: status(directory).facts["copy"]["error"], "it is told")
         assert steps(directory)[-1] == job.step
         os.unlink(copy)
         os.rename(f"{copy}.away", copy)
-        until(lambda: steps_in(copy)[-1:] == [job.step], "it goes on")
-        until(lambda: not status(directory).facts["copy"]["error"], "the error is over")
+        wait_until(lambda: steps_in(copy)[-1:] == [job.step], "it goes on")
+        wait_until(lambda: not status(directory).facts["copy"]["error"], "the error is over")
         job.train(1)
         job.save()
         records = events_of(directory, 0)
         assert "copy_failed" in records
-        until(lambda: steps_in(copy)[-1:] == [job.step], "it goes on")
+        wait_until(lambda: steps_in(copy)[-1:] == [job.step], "it goes on")
         shut(directory)
 
 
+@pytest.mark.long
 def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(directory: str, copy: str, tmp_path: Path) -> None:
     job = trained(directory, copy)
     other = str(tmp_path / "elsewhere")
@@ -283,10 +282,10 @@ def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(directory: 
     assert second.start(**rules(copy)).step == 3
     second.train(1)
     second.save()
-    until(lambda: steps_in(copy)[-1:] == [4], "the newer start copies")
+    wait_until(lambda: steps_in(copy)[-1:] == [4], "the newer start copies")
     job.train(5)
     job.save()
-    until(lambda: "generation 1 was opened there by another job" in status(directory).facts["copy"]["error"], "refused")
+    wait_until(lambda: "generation 1 was opened there by another job" in status(directory).facts["copy"]["error"], "refused")
     job.train(1)
     job.save()
     assert steps_in(copy)[-1] == 4
@@ -297,6 +296,7 @@ def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(directory: 
     kill(agent_pid(other))
 
 
+@pytest.mark.long
 def test_the_last_checkpoint_is_copied_after_the_trainers_have_gone_whatever_the_cadence(directory: str, copy: str) -> None:
     job = trained(directory, copy, 1, copy_steps=1000)
     job.train(1)
@@ -304,5 +304,5 @@ def test_the_last_checkpoint_is_copied_after_the_trainers_have_gone_whatever_the
     assert steps_in(copy) == [1] or steps_in(copy) == [0, 1] or steps_in(copy)[-1] == 1
     pid = agent_pid(directory)
     job.vanish()
-    until(lambda: not os.path.exists(f"/proc/{pid}"), "the agent ends by itself")
+    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "the agent ends by itself")
     assert steps_in(copy)[-1] == 2

@@ -20,7 +20,6 @@ from tests.rigs.fake_trainer import (
     agent_pid,
     events_of,
     journal_of,
-    lives,
     open_files,
     open_run,
     prepared_agent,
@@ -28,11 +27,12 @@ from tests.rigs.fake_trainer import (
     shut,
     status,
     steps,
-    until,
 )
+from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.agent.channel import address, connect, log_path
 from unbroken.core import messages as m
 from unbroken.core.limits import LINGER_S
+from unbroken.core.os import is_alive
 from unbroken.core.records import Best, EventRecord, Keep
 
 
@@ -63,6 +63,7 @@ def test_replicas_that_differ_are_named_and_not_committed(directory: str) -> Non
     assert any("diverged" in text for text in status(directory).facts["failures"])
 
 
+@pytest.mark.long
 def test_I9_a_failed_save_is_told_with_type_and_words_and_the_next_one_works(directory: str) -> None:
     prepare = """
 def strike():
@@ -82,6 +83,7 @@ arm("drain.written", strike)
         assert "No space left" in events_of(directory, 0)["save_failed"].facts["reason"]
 
 
+@pytest.mark.long
 def test_failures_of_any_length_fit_into_the_answer_to_status(directory: str) -> None:
     prepare = """
 def strike():
@@ -98,6 +100,7 @@ arm("drain.written", strike)
         assert len(status(directory).facts["failures"]) == 16
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
 def test_B03_a_full_disk_is_reported_and_older_checkpoints_stay(directory: str) -> None:
     os.mkdir(directory)
@@ -128,14 +131,18 @@ def test_B03_a_full_disk_is_reported_and_older_checkpoints_stay(directory: str) 
         subprocess.run(["umount", directory], check=True)
 
 
-def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str) -> None:
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.5))"):
+@pytest.mark.long
+def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 1)
         job.start()
         job.ranks[0].need_slots(num=4)
         for _ in range(3):
             job.train(1)
             job.snapshot()
+            gate.wait_until_reached()
+        wait_until(lambda: status(directory).facts["last_ready"] == 3, "all snapshots are held")
+        gate.release()
         assert "superseded by step 3" in job.ranks[0].expect(m.Failed, lambda f: f.step == 2).text
         job.committed()
         assert steps(directory) == [1, 3]
@@ -143,8 +150,9 @@ def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str
         assert events_of(directory, 0)["memory_only"].step == 2
 
 
-def test_with_keep_best_no_snapshot_is_overtaken(directory: str) -> None:
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.3))"):
+@pytest.mark.long
+def test_with_keep_best_no_snapshot_is_overtaken(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 3)
         job.start(rules=m.Rules(keep=Keep(newest=9, best=Best(metric="val_loss", largest=False, num=1))))
         for rank in job.ranks:
@@ -152,6 +160,8 @@ def test_with_keep_best_no_snapshot_is_overtaken(directory: str) -> None:
         for _ in range(3):
             job.train(1)
             job.snapshot()
+        wait_until(lambda: status(directory).facts["last_ready"] == 3, "all snapshots are held")
+        gate.release()
         job.committed()
         assert steps(directory) == [1, 2, 3]
         shut(directory)
@@ -177,6 +187,7 @@ def test_the_agent_leaves_the_slow_allocation_of_pages_to_the_ranks(directory: s
 # -- crash of the agent --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["drain.begin", "drain.written", "drain.before_commit", "drain.committed", "drain.collected"])
 def test_I1_an_agent_killed_at_any_point_of_a_drain_leaves_a_whole_run(directory: str, place: str) -> None:
     prepare = f"""
@@ -195,7 +206,7 @@ arm({place!r}, strike)
         job.save()
         job.train(1)
         job.snapshot()
-        until(lambda: not lives(pid), "the agent is killed")
+        wait_for_exit(pid)
     job.vanish()
     again = FakeJob(directory, 2)
     plan = again.start()
@@ -213,6 +224,7 @@ def memory_files(pid: int) -> list[str]:
     return [path for path in open_files(pid) if "memfd:unbroken" in path]
 
 
+@pytest.mark.long
 def test_the_agent_ends_after_its_clients_with_everything_durable_and_nothing_left(directory: str) -> None:
     before = len(memory_files(os.getpid()))  # other tests of this process may have left runs open
     job = FakeJob(directory, 2)
@@ -222,13 +234,14 @@ def test_the_agent_ends_after_its_clients_with_everything_durable_and_nothing_le
     assert memory_files(pid)
     job.snapshot()
     job.vanish()
-    until(lambda: not lives(pid), "the agent ends", 30)
+    wait_for_exit(pid)
     assert steps(directory) == [3]
     assert len(memory_files(os.getpid())) <= before
     assert not os.path.exists(address(directory))
     assert Path(directory, "writer.json").read_bytes() == b""
 
 
+@pytest.mark.long
 def test_a_keeper_keeps_the_agent_over_a_restart(directory: str) -> None:
     keeper = subprocess.Popen(["sleep", "60"])
     job = FakeJob(directory, 1)
@@ -237,13 +250,14 @@ def test_a_keeper_keeps_the_agent_over_a_restart(directory: str) -> None:
     pid = agent_pid(directory)
     end = time.monotonic() + LINGER_S + 0.5
     while time.monotonic() < end:
-        assert lives(pid)
+        assert is_alive(pid)
         time.sleep(0.05)
     keeper.kill()
     keeper.wait()
-    until(lambda: not lives(pid), "the agent ends after its keeper", 30)
+    wait_for_exit(pid)
 
 
+@pytest.mark.long
 def test_B34_a_signal_to_the_whole_job_ends_the_agent_only_after_its_trainers(directory: str) -> None:
     with prepared_agent(directory, "") as pid:
         job = FakeJob(directory, 1)
@@ -254,25 +268,29 @@ def test_B34_a_signal_to_the_whole_job_ends_the_agent_only_after_its_trainers(di
         job.train(2)
         job.save()
         assert steps(directory)[-1] == 2
-        assert lives(pid)
+        assert is_alive(pid)
         job.vanish()
-        until(lambda: not lives(pid), "the agent ends")
+        wait_for_exit(pid)
 
 
-def test_an_interrupt_drains_first(directory: str) -> None:
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.5))") as pid:
+@pytest.mark.long
+def test_an_interrupt_drains_first(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")) as pid:
         job = FakeJob(directory, 1)
         job.start()
         job.snapshot()
+        gate.wait_until_reached()
         os.kill(pid, signal.SIGINT)
         late = FakeRank(directory, 0, 1)
         with pytest.raises((Told, ConnectionError), match=r"ending|gone"):
             late.hello()
+        gate.release()
         job.committed()
-        until(lambda: not lives(pid), "the agent ends")
+        wait_for_exit(pid)
     assert steps(directory) == [0]
 
 
+@pytest.mark.long
 def test_the_agent_loads_no_torch(directory: str) -> None:
     channel = connect(directory, start=True)
     channel.close()
@@ -280,6 +298,7 @@ def test_the_agent_loads_no_torch(directory: str) -> None:
     assert "libtorch" not in maps
 
 
+@pytest.mark.long
 def test_only_the_drain_yields_to_training(directory: str) -> None:
     connect(directory, start=True).close()
     pid = agent_pid(directory)
@@ -288,6 +307,7 @@ def test_only_the_drain_yields_to_training(directory: str) -> None:
     assert list(nice.values()) == [19]
 
 
+@pytest.mark.long
 def test_a_dead_worker_is_noticed_although_its_child_holds_the_socket(directory: str) -> None:
     code = f"""
 import os, time
@@ -307,7 +327,7 @@ time.sleep(60)
     assert status(directory).facts["members"] == [0]
     worker.kill()
     worker.wait()
-    until(lambda: status(directory).facts["members"] == [], "the death is noticed", 30)
+    wait_until(lambda: status(directory).facts["members"] == [], "the death is noticed", 30)
     os.killpg(worker.pid, signal.SIGKILL)
     worker.stdout.close()
 
@@ -392,6 +412,7 @@ def test_notes_become_the_first_events_of_the_next_generation(directory: str) ->
     assert events_of(directory, 1)["last"].at == {"end": 2.5}
 
 
+@pytest.mark.long
 def test_the_log_of_the_agent_is_for_people(directory: str) -> None:
     FakeJob(directory, 1).start()
     assert f"serves {os.path.realpath(directory)}" in Path(log_path(directory)).read_text()
@@ -420,13 +441,16 @@ def test_B37_a_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, sa
     assert steps(directory) == [0]
 
 
-def test_B37_a_rank_whose_part_is_whole_may_go(directory: str) -> None:
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.3))"):
+@pytest.mark.long
+def test_B37_a_rank_whose_part_is_whole_may_go(directory: str, gate) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 3)
         job.start()
-        job.save()
         job.train(1)
         job.snapshot()
+        gate.wait_until_reached()
         job.ranks[1].vanish()
+        wait_until(lambda: 1 not in status(directory).facts["members"], "the agent has seen the rank go")
+        gate.release()
         assert job.ranks[0].expect(m.Committed).step == 1
-        assert steps(directory) == [0, 1]
+        assert steps(directory) == [1]

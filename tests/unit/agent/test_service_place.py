@@ -13,8 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.fake_trainer import FakeJob, agent_pid, lives, prepared_agent, run_folder, status, steps, until
+from tests.rigs.fake_trainer import FakeJob, agent_pid, prepared_agent, run_folder, status, steps
+from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.agent.channel import address, connect, listen
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -30,7 +33,6 @@ def is_found(directory: str) -> bool:
     return False
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("what", ["socket", "folder", "replaced"])
 def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_agent(directory: str, what: str) -> None:
     job = FakeJob(directory, 1)
@@ -46,7 +48,7 @@ def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_
     else:
         Path(address(directory) + ".new").write_text("not a socket")
         os.replace(address(directory) + ".new", address(directory))
-    until(lambda: is_found(directory), "the agent is found again", 30)
+    wait_until(lambda: is_found(directory), "the agent is found again", 30)
     assert agent_pid(directory) == pid
     job.train(2)
     job.snapshot()
@@ -54,7 +56,7 @@ def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_
     assert (job.start().source, job.step, agent_pid(directory)) == ("memory", 2, pid)
     job.save()
     job.vanish()
-    until(lambda: not lives(pid), "the agent ends like any other")
+    wait_for_exit(pid)
     assert not os.path.exists(address(directory))
 
 
@@ -67,16 +69,16 @@ def test_an_agent_listens_where_clients_look_for_it_after_the_login_has_ended(di
         os.rename(runtime, f"{runtime}.gone")
         shutil.rmtree(f"{runtime}.gone")
         assert not address(directory).startswith(runtime)
-        until(lambda: is_found(directory), "the agent is found elsewhere", 30)
+        wait_until(lambda: is_found(directory), "the agent is found elsewhere", 30)
         assert agent_pid(directory) == pid
         os.mkdir(runtime, 0o700)
         assert address(directory).startswith(runtime)
-        until(lambda: is_found(directory), "the agent is found where it was", 30)
+        wait_until(lambda: is_found(directory), "the agent is found where it was", 30)
         assert agent_pid(directory) == pid
 
 
-def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_ends(directory: str) -> None:
-    with prepared_agent(directory, "arm('drain.begin', lambda: time.sleep(0.3))") as pid:
+def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_ends(directory: str, gate, capfd) -> None:
+    with prepared_agent(directory, gate.arming("drain.begin")) as pid:
         job = FakeJob(directory, 1)
         job.start()
         os.kill(pid, signal.SIGSTOP)
@@ -87,8 +89,10 @@ def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_end
         with listen(path):
             job.snapshot()
             os.kill(pid, signal.SIGCONT)
+            wait_until(lambda: "has taken its place" in capfd.readouterr().out, "the agent notices the other one")
+            gate.release()
             job.committed()
-            until(lambda: not lives(pid), "the agent ends", 30)
+            wait_for_exit(pid)
             assert os.path.exists(path), "the other one's socket is left alone"
         os.close(other)
         assert steps(directory) == [0]
@@ -109,9 +113,9 @@ def test_a_place_that_cannot_be_made_anew_harms_nobody_who_is_connected(director
     job = FakeJob(directory, 1)
     job.start()
     pid, folder = agent_pid(directory), os.path.dirname(address(directory))
-    until(lambda: put_in_the_way(folder), "a file lies in the folder's place", 30)
+    wait_until(lambda: put_in_the_way(folder), "a file lies in the folder's place", 30)
     time.sleep(1.2)
     job.save()
     os.unlink(folder)
-    until(lambda: is_found(directory), "the agent is found again", 30)
+    wait_until(lambda: is_found(directory), "the agent is found again", 30)
     assert status(directory).facts["pid"] == pid

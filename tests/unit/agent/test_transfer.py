@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from tests.rigs.certificates import tls_folder
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.agent import node_memory, peer_copy, signed_http, transfer
 from unbroken.agent.layouts import Layouts
 from unbroken.agent.memory_source import Key, MemorySource
@@ -98,7 +98,7 @@ def test_bad_requests_get_no_data_and_the_server_continues(server, monkeypatch):
 def test_idle_strangers_are_dropped_and_do_not_keep_a_peer_out(server, monkeypatch):
     monkeypatch.setattr(signed_http, "MAX_STRANGERS", 1)
     with peer_of(server) as known, socket.create_connection((server.host, server.port), timeout=60) as idle:
-        wait_until(lambda: server._strangers, 60, "it is accepted")
+        wait_until(lambda: server._strangers, "it is accepted", 60)
         assert known.read(KEY) == DATA and idle.recv(1) == b""
 
 
@@ -135,6 +135,7 @@ def test_a_silent_agent_is_given_up_after_the_node_timeout(monkeypatch):
     woken.set()
 
 
+@pytest.mark.long
 def test_a_read_waits_for_a_link_that_is_down(server, monkeypatch):
     errors, post = [OSError(errno.EHOSTUNREACH, "No route to host")], HttpClient.post
 
@@ -148,6 +149,7 @@ def test_a_read_waits_for_a_link_that_is_down(server, monkeypatch):
         assert peer.read(KEY) == DATA
 
 
+@pytest.mark.long
 def test_tls_needs_a_certificate_of_the_same_authority_on_both_sides(remote, tmp_path, monkeypatch):
     for name in ("own", "other"):
         tls_folder(tmp_path / name)
@@ -235,7 +237,7 @@ def test_a_node_offers_all_the_copies_that_it_was_ordered_to_make(monkeypatch, s
     for source in sources or [1]:
         assert not memory.is_copy_done(SNAPSHOT)
         memory.start_copy(CopyPart(SNAPSHOT, parts, source, 1.0, len(sources)), Routes())
-        wait_until(memory.take_news, 60, "the copy")
+        wait_until(memory.take_news, "the copy", 60)
     assert memory.is_copy_done(SNAPSHOT) and [part.ranks[0] for part in memory.parts(SNAPSHOT)] == [0, *sources]
     assert [[key.pointer for key in memory.source(SNAPSHOT, rank).staged] for rank in sources] == [[f"/{rank}"] for rank in sources]
 

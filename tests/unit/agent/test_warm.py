@@ -8,10 +8,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.rigs.fake_trainer import FakeRank, open_files, run_folder, until
+from tests.rigs.fake_trainer import FakeRank, open_files, run_folder
+from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.agent import channel
 from unbroken.agent.warm import claim_warm, start_warm
-from unbroken.core.os import is_alive
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -51,12 +53,12 @@ def test_a_warm_agent_that_has_died_or_would_import_other_modules_is_not_used(di
     start()
     (agent,) = warm_agents()
     agent.kill()
-    until(lambda: not is_alive(agent.pid), "its death")
+    wait_for_exit(agent.pid)
     assert claim_warm([directory], channel.agent_environment(), os.devnull) is None
     start()
     (agent,) = warm_agents()
     assert claim_warm([directory], channel.agent_environment() | {"PYTHONPATH": "/elsewhere"}, os.devnull) is None
-    until(lambda: not is_alive(agent.pid), "its exit")
+    wait_for_exit(agent.pid)
 
 
 def test_an_unused_agent_exits_with_its_launcher(directory):
@@ -64,6 +66,6 @@ def test_an_unused_agent_exits_with_its_launcher(directory):
     with subprocess.Popen([sys.executable, "-uc", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
         launcher.stdout.readline()
         (agent,) = warm_agents()
-        until(lambda: any("pidfd" in path for path in open_files(agent.pid)), "its imports")
+        wait_until(lambda: any("pidfd" in path for path in open_files(agent.pid)), "its imports")
         launcher.communicate(b"\n")
-    until(lambda: not is_alive(agent.pid), "its exit")
+    wait_for_exit(agent.pid)

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.rigs.waiting import wait_until
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.agent.watchdog import Watchdog
@@ -81,18 +82,16 @@ class Bench:
             self.processes[rank] = subprocess.Popen(command, pass_fds=[fd], stderr=err)
         self.dog._watched[rank].pid = self.processes[rank].pid
         os.close(fd)
-        while self.dog._watched[rank].page.read().steps < 7:
-            time.sleep(0.01)
+        wait_until(lambda: self.dog._watched[rank].page.read().steps >= 7, "the rank's first steps")
 
     def look_until(self, condition: Any, timeout_s: float = 20.0) -> None:
-        deadline = time.monotonic() + timeout_s
-        while not condition():
-            assert time.monotonic() < deadline
-            self.dog.look()
-            for rank, process in self.processes.items():
-                if process.poll() is not None:
-                    self.dog.left(rank)
-            time.sleep(0.02)
+        wait_until(lambda: condition() or self._look(), "the watchdog acts", timeout_s, every_s=0.02)
+
+    def _look(self) -> None:
+        self.dog.look()
+        for rank, process in self.processes.items():
+            if process.poll() is not None:
+                self.dog.left(rank)
 
     def look_for(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
@@ -116,6 +115,7 @@ STUCK = "heartbeat.mark(Phase.UNIT, 2); time.sleep(1000)"
 WAITING = "heartbeat.mark(Phase.COLLECTIVE); time.sleep(1000)"
 
 
+@pytest.mark.long
 def test_B37_e_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Bench) -> None:
     bench.rank(0, 2, WAITING)
     bench.rank(1, 2, STUCK, aloud=True)
@@ -133,6 +133,7 @@ def test_B37_e_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Be
     assert Path(f"{bench.folder}.err0").read_text() == "", "a launcher says it once"
 
 
+@pytest.mark.long
 def test_a_disk_that_takes_no_file_does_not_stop_the_watchdog(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: Any) -> str:
         raise StoreError("No space left on device")
@@ -143,6 +144,7 @@ def test_a_disk_that_takes_no_file_does_not_stop_the_watchdog(bench: Bench, monk
     assert "No space left on device" in bench.dog.facts["text"]
 
 
+@pytest.mark.long
 def test_I9_a_watchdog_that_fails_does_not_take_the_agent_along(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.rank(0, 1, STUCK)
     monkeypatch.setattr("unbroken.agent.watchdog.judge", lambda *_: 1 / 0)
@@ -150,6 +152,7 @@ def test_I9_a_watchdog_that_fails_does_not_take_the_agent_along(bench: Bench, mo
     assert bench.codes == [None]
 
 
+@pytest.mark.long
 def test_a_process_that_does_not_end_by_itself_is_killed(bench: Bench) -> None:
     bench.rank(0, 1, "import signal; from unbroken.core.os import ignore_watchdog; ignore_watchdog(fd);" + STUCK)
     bench.look_until(lambda: None not in bench.codes)
@@ -158,6 +161,7 @@ def test_a_process_that_does_not_end_by_itself_is_killed(bench: Bench) -> None:
     assert "(no stacks: the process does not handle the signal; its state is 'S')" in file.read_text()
 
 
+@pytest.mark.long
 def test_a_rank_that_goes_on_while_its_stacks_are_taken_down_is_left_alone(bench: Bench) -> None:
     bench.rank(0, 1, "heartbeat.mark(Phase.UNIT); time.sleep(1.4)\nwhile True: heartbeat.mark(Phase.UNIT); time.sleep(0.01)")
     bench.look_for(2.5)
@@ -165,6 +169,7 @@ def test_a_rank_that_goes_on_while_its_stacks_are_taken_down_is_left_alone(bench
     assert bench.registry.events == []
 
 
+@pytest.mark.long
 def test_who_has_come_in_the_place_of_the_ended_is_not_killed_in_their_stead(bench: Bench) -> None:
     bench.rank(0, 1, STUCK)
     bench.look_until(lambda: None not in bench.codes)
@@ -191,6 +196,7 @@ def test_B37_learned_times_survive_a_restart_and_are_forgotten_in_another_world(
     assert learned(0, 3) == 1
 
 
+@pytest.mark.long
 def test_nobody_is_looked_at_more_often_than_needed(bench: Bench) -> None:
     assert bench.dog.patience_s == HEARTBEAT_S
     bench.rank(0, 2, WAITING, timeout_s=None)

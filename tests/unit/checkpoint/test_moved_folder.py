@@ -82,6 +82,7 @@ def test_B13_b_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_th
     assert links(tmp_path) == []
 
 
+@pytest.mark.long
 def test_B13_c_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_back(tmp_path: Path) -> None:
     made(tmp_path, 0)
     seen: list[int] = []
@@ -109,6 +110,7 @@ def test_B13_c_who_asks_for_the_newest_while_it_changes_never_fails_and_never_go
     assert len(set(seen)) > 5 and unbroken.Store(tmp_path).latest() == 100
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", ["-r", "-rL", "-a"])
 def test_B13_d_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_path: Path, flags: str) -> None:
     made(tmp_path / "run", 1, 2, 3)
@@ -158,6 +160,7 @@ def read_only(tmp_path: Path) -> Iterator[Path]:
             path.chmod(0o755)
 
 
+@pytest.mark.long
 def test_B13_f_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_written(read_only: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in read_only.rglob("*")}
     archive = unbroken.open(read_only)
@@ -173,6 +176,7 @@ def test_B13_f_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_w
     assert {path: path.stat().st_mtime_ns for path in read_only.rglob("*")} == before
 
 
+@pytest.mark.long
 def test_B13_f_writing_to_a_read_only_mount_is_an_error_with_its_errno(read_only: Path) -> None:
     if os.access(read_only, os.W_OK) or os.statvfs(read_only).f_flag & os.ST_RDONLY == 0:
         pytest.skip("needs a mount that takes no writes: a superuser may write to any folder")

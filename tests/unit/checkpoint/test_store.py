@@ -381,6 +381,7 @@ def test_an_archive_sees_later_commits_and_writes_nothing(folder: Path) -> None:
     store.close()
 
 
+@pytest.mark.long
 def test_reading_needs_no_torch_until_a_state_is_loaded(folder: Path) -> None:
     saved(folder, 1)
     run_script(

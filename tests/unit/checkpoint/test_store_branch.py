@@ -15,6 +15,7 @@ import torch
 
 import unbroken
 from tests.rigs.tiny_run import Tiny, open_run, train
+from tests.rigs.waiting import kill
 from tests.rigs.warm import run_python
 from unbroken.agent.channel import connect
 from unbroken.core.errors import Fenced, LayoutMismatch, NoCheckpoint, Refused
@@ -192,7 +193,7 @@ def test_I2_I6_I13_two_jobs_train_two_lineages_of_one_folder_and_are_killed_and_
             if is_killed:
                 assert all(said(job, 3) for job in jobs.values())
                 for lineage in jobs:
-                    os.kill(agent_of(folder, lineage), signal.SIGKILL)
+                    kill(agent_of(folder, lineage))
                 for job in jobs.values():
                     assert said(job, 4)
                     job.kill()
@@ -219,6 +220,7 @@ def cli(*args: str | Path, code: int = 0) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_the_command_branches_lists_and_shows(run: Path) -> None:
     made = cli("branch", run, 3, "hot", "--set", "lr=1e-4", "--set", "betas=0.8,0.9")
     assert (made["lineage"], made["parent"], made["step"]) == ("hot", "main", 3)
@@ -237,7 +239,7 @@ def test_the_command_branches_lists_and_shows(run: Path) -> None:
     assert rate["hash"] != next(v["hash"] for v in cli("show", run, "--variables", "--step", 3)["variables"] if v["name"] == rate["name"])
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("args", "code", "words"),
     [
@@ -255,6 +257,7 @@ def test_what_the_command_refuses(run: Path, args: list[str], code: int, words: 
     assert [one["lineage"] for one in cli("ls", run)] == ["main"] * 3
 
 
+@pytest.mark.long
 def test_a_branch_that_is_there_is_exit_4_and_one_in_the_making_names_its_maker(run: Path) -> None:
     cli("branch", run, 3, "hot")
     assert "lineage 'hot' exists" in cli("branch", run, 3, "hot", code=4)["error"]["text"]

@@ -250,6 +250,7 @@ time.sleep(60)
 """Brings everything back, slowly, and then writes on: it never lets the folder go."""
 
 
+@pytest.mark.long
 def test_of_two_ranks_that_come_at_the_same_moment_one_waits_for_the_other(
     folder: Path, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

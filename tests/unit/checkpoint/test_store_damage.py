@@ -108,6 +108,7 @@ def test_B01_c_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, d
     assert Store(folder).latest() == 20 and whole(Store(folder).load()) == 20
 
 
+@pytest.mark.long
 def test_B01_d_left_over_temporary_names_are_ignored_and_removed(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, _ = copy
     child = os.fork()
@@ -144,6 +145,7 @@ def _last(fd: int) -> int:
     return int.from_bytes(raw[-8:], "little") if raw else 0
 
 
+@pytest.mark.long
 def test_B01_e_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) -> None:
     folder, rng, promised = tmp_path / "run", random.Random(7), 0
     for life in range(30):
@@ -306,6 +308,7 @@ def all_of(value: float) -> dict[str, torch.Tensor]:
     return {"x": torch.full((10_000,), value), "y": torch.full((5,), value)}
 
 
+@pytest.mark.long
 def test_B12_a_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_path: Path) -> None:
     folder, ready = tmp_path / "run", os.pipe()
 
@@ -336,6 +339,7 @@ def test_B12_a_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_
     store.close()
 
 
+@pytest.mark.long
 def test_B12_a_a_reader_is_not_alarmed_by_a_save_under_way(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, ready, go_on = copy[0], os.pipe(), os.pipe()
 
@@ -358,6 +362,7 @@ def test_B12_a_a_reader_is_not_alarmed_by_a_save_under_way(copy: tuple[Path, dic
     assert whole(Store(folder).load()) == 40
 
 
+@pytest.mark.long
 def test_I6_a_writer_whose_run_went_on_elsewhere_stays_fenced(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     old = Store(folder)
@@ -394,6 +399,7 @@ def test_B12_c_a_folder_that_somebody_else_made_first_is_tolerated(tmp_path: Pat
         assert failed and whole(Store(tmp_path / name).load()) == 1
 
 
+@pytest.mark.long
 def test_B12_d_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path: Path) -> None:
     folder = tmp_path / "run"
 
@@ -411,6 +417,7 @@ def test_B12_d_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path:
     store.close()
 
 
+@pytest.mark.long
 def test_B12_d_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("unbroken.store.logs.lease.EXPIRY_S", 0.1)
     folder = tmp_path / "run"

@@ -70,6 +70,7 @@ print(seen[4] - before, seen[29] - seen[4], peak() - before)
     assert most < 1.1 * 64 * MIB + 32 * MIB, "one copy of the state, and what writing needs"
 
 
+@pytest.mark.long
 def test_B40_a_two_saves_in_flight_are_two_copies_and_no_more(tmp_path: Path) -> None:
     code = """
 state = {"w": torch.zeros(16 * MIB)}
@@ -129,6 +130,7 @@ def test_B40_c_twenty_thousand_small_tensors(tmp_path: Path) -> None:
     save_and_load(20_000)
 
 
+@pytest.mark.long
 def test_B40_d_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
     """256 pieces per rank: laid out, checked, committed, read back and chosen from."""
 

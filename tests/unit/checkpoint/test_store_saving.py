@@ -185,6 +185,7 @@ def test_B07_a_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path)
     assert unbroken.open(folder).steps()[0].generation > 0  # what a journal says of the failed attempts must not stand beside this
 
 
+@pytest.mark.long
 def test_B07_b_killed_between_dispatch_and_finish(folder: Path) -> None:
     with Store(folder, keep=1) as store:
         store.save(10, s(10))
@@ -201,6 +202,7 @@ def test_B07_b_killed_between_dispatch_and_finish(folder: Path) -> None:
     assert whole(store.load(10)) == 10
 
 
+@pytest.mark.long
 def test_B07_c_a_normal_exit_right_after_save_finishes_it(folder: Path) -> None:
     done = run_script(
         """
@@ -216,6 +218,7 @@ def test_B07_c_a_normal_exit_right_after_save_finishes_it(folder: Path) -> None:
     assert whole(Store(folder).load()) == 20
 
 
+@pytest.mark.long
 def test_B07_c_I9_a_failure_that_nobody_asked_for_is_told_at_exit(folder: Path) -> None:
     done = run_script(
         """

@@ -1,4 +1,4 @@
-"""The reading commands as processes: their JSON, their exit codes, their errors, and that they start fast."""
+"""The reading commands: their JSON, their exit codes, their errors, and that they start fast."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
+from tests.rigs.commands import run_command
 from tests.rigs.synthetic_run import interrupted, uninterrupted
-from tests.rigs.warm import CHECKOUT, run_python
+from tests.rigs.warm import CHECKOUT
 from unbroken.core.os import boot_id, hostname
 from unbroken.core.records import Writer
 from unbroken.store.logs.lease import WriterLease
@@ -22,7 +23,7 @@ READING = ("ls", "show", "logs", "verify", "certify")
 
 
 def unbroken(*args: str | Path, code: int = 0, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    done = run_python("-m", "unbroken", *args, env={"COLUMNS": "200"}, cwd=cwd or CHECKOUT)
+    done = run_command(*args, cwd=cwd or CHECKOUT)
     assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
     return done
 
@@ -303,12 +304,14 @@ def test_version_and_help() -> None:
         assert "--json" in unbroken(command, "--help").stdout
 
 
+@pytest.mark.long
 def test_a_reader_that_goes_away_is_no_error_of_ours(run: Path) -> None:
     shell = f"'{sys.executable}' -m unbroken ls '{run}' | true"
     done = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=60, check=False)
     assert done.stderr == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", READING)
 def test_reading_commands_load_no_torch(run: Path, command: str) -> None:
     script = (

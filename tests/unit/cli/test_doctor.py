@@ -17,6 +17,8 @@ from unbroken.cluster.settings import LAUNCH
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 
+pytestmark = pytest.mark.long
+
 
 def doctor(*args: str | Path, code: int = 0, limit: Callable[[], None] | None = None, cwd: Path | None = None) -> Any:
     command = [sys.executable, "-m", "unbroken", "doctor", "--json", *map(str, args)]

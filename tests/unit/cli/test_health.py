@@ -49,6 +49,7 @@ def test_bad_input(arguments, message):
     assert message in json.loads(result.stdout)["error"]["text"]
 
 
+@pytest.mark.long
 def test_watch_without_torch_reports_and_records_a_failing_check(tmp_path):
     script = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); sys.modules.update(torch=None, pandas=None);"

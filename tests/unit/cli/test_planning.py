@@ -123,6 +123,7 @@ def test_bad_options_are_usage_errors(line: str, message: str) -> None:
     assert message in ask(line, 2)["error"]["text"]
 
 
+@pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize("folder", GOLDEN, ids=lambda folder: folder.parent.name)
 def test_released_folders(folder: Path, tmp_path: Path) -> None:
     report = ask(f"report {folder} --price 2 --html {tmp_path}/report.html")

@@ -63,6 +63,7 @@ def test_B10_c_nonsense_is_a_usage_error_that_names_the_option(tier: DiskTier, o
     assert steps(tier) == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 def test_B12_refused_with_exit_code_4_while_somebody_writes_and_3_where_nothing_is(tier: DiskTier, tmp_path: Path) -> None:
     lease = WriterLease.acquire(tier.root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
     error = json_of("prune", tier.root, "--keep", "1", code=4)["error"]

@@ -7,6 +7,9 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 SCRIPT = """
 import sys
 from unbroken.cluster.exitcode import use_exit_codes

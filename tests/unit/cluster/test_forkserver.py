@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.rigs.launched import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.cluster.forked import ForkedProcess, ForkedWorker, ForkServer, ServerLost, can_fork
 from unbroken.cluster.forkserver import GROUP_SIGNALS, Order
 
@@ -59,6 +59,7 @@ def run(server: ForkServer, folder: Path, code: str, *args: str, **env: str) -> 
     return process, out.read_text(), err.read_text()
 
 
+@pytest.mark.long
 def test_a_worker_is_our_child_with_its_own_arguments_environment_and_session(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     code = """
 import json, os, sys
@@ -73,6 +74,7 @@ print(json.dumps([sys.argv, dict(os.environ), os.getppid(), os.getsid(0) == os.g
     assert (process.returncode, err) == (0, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("code", "ends"),
     [("import sys; sys.exit(7)", 7), ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", -9), ("import os; os._exit(3)", 3)],
@@ -84,12 +86,14 @@ def test_the_way_it_ended_is_seen_as_of_any_child(serve: Callable[..., ForkServe
         os.waitpid(process.pid, os.WNOHANG)
 
 
+@pytest.mark.long
 def test_an_error_shows_the_programs_frames_only(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     process, _, err = run(serve(), tmp_path, "def f():\n    raise ValueError('mine')\nf()\n")
     assert process.returncode == 1
     assert err.count("File ") == 2 and "unbroken" not in err and "ValueError: mine" in err
 
 
+@pytest.mark.long
 def test_modules_are_there_already_and_luck_is_not_shared(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     (tmp_path / "heavy.py").write_text("import random\nluck = random.random()\n")
     server = serve("heavy")
@@ -99,6 +103,7 @@ def test_modules_are_there_already_and_luck_is_not_shared(serve: Callable[..., F
     assert first[2] != second[2]
 
 
+@pytest.mark.long
 def test_temporary_files_lie_where_the_workers_environment_says(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     (tmp_path / "heavy.py").write_text("import tempfile\ntempfile.gettempdir()\n")
     (tmp_path / "own").mkdir()
@@ -106,12 +111,14 @@ def test_temporary_files_lie_where_the_workers_environment_says(serve: Callable[
     assert run(serve("heavy"), tmp_path, code, TMPDIR=str(tmp_path / "own"))[1] == f"{tmp_path / 'own'}\n"
 
 
+@pytest.mark.long
 def test_what_datasets_and_transformers_import_starts_no_thread(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     server = serve("pyarrow")
     code = "import sys; print('pyarrow' in sys.modules); import pyarrow; print(len(pyarrow.array(range(10**6))))"
     assert run(server, tmp_path, code)[1] == "True\n1000000\n", server.dropped
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("body", "words"),
     [
@@ -137,6 +144,7 @@ def test_a_module_that_must_not_be_there_is_left_out_by_name(
     assert list(server.dropped) == ["bad"] and words in server.dropped["bad"]
 
 
+@pytest.mark.long
 def test_a_server_that_is_gone_is_said(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     server = serve()
     run(server, tmp_path, "")
@@ -147,6 +155,7 @@ def test_a_server_that_is_gone_is_said(serve: Callable[..., ForkServer], tmp_pat
         run(server, tmp_path, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sig", GROUP_SIGNALS)
 def test_B34_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
     serve: Callable[..., ForkServer], tmp_path: Path, sig: signal.Signals
@@ -159,6 +168,7 @@ def test_B34_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
     assert process.returncode == -sig
 
 
+@pytest.mark.long
 def test_B34_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     server = serve()
     (tmp_path / "sleep.py").write_text("import time; time.sleep(600)")
@@ -169,6 +179,7 @@ def test_B34_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve:
         assert process.wait(SLOW_S) == -signal.SIGTERM
 
 
+@pytest.mark.long
 def test_standby_processes_are_used_in_turn_and_one_that_was_killed_is_passed_over(tmp_path: Path) -> None:
     server = ForkServer(())
     server.open()
@@ -218,6 +229,7 @@ def holders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environments: list[
 SHOW = "import os; held = os.environ.get('HELD'); print(os.getpid(), os.environ['LOCAL_RANK'])"
 
 
+@pytest.mark.long
 def test_a_worker_gets_the_process_that_holds_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
     server = holders(tmp_path, monkeypatch, [place(0), place(1)])
     zero, one = server.standby
@@ -230,6 +242,7 @@ def test_a_worker_gets_the_process_that_holds_its_device(tmp_path: Path, monkeyp
     assert capfd.readouterr().err.count("holds a context on fake:1, which takes about 400 MiB of it") == 2
 
 
+@pytest.mark.long
 def test_a_context_on_devices_that_are_not_the_workers_any_more_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = holders(tmp_path, monkeypatch, [place(0), place(1)])
     before = server.standby
@@ -243,6 +256,7 @@ def test_a_context_on_devices_that_are_not_the_workers_any_more_is_let_go(tmp_pa
     server.close()
 
 
+@pytest.mark.long
 def test_a_device_that_takes_no_context_costs_nothing_but_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
     server = holders(tmp_path, monkeypatch, [place(0, BROKEN="0"), place(1, BROKEN="0")])
     zero, one = server.standby
@@ -253,6 +267,7 @@ def test_a_device_that_takes_no_context_costs_nothing_but_time(tmp_path: Path, m
     server.close()
 
 
+@pytest.mark.long
 def test_standby_processes_end_with_the_server(tmp_path: Path) -> None:
     server = ForkServer(())
     server.open()
@@ -269,6 +284,7 @@ def test_standby_processes_end_with_the_server(tmp_path: Path) -> None:
     server.close()
 
 
+@pytest.mark.long
 def test_nothing_of_the_server_outlives_its_launcher(tmp_path: Path) -> None:
     code = (
         "import time; from unbroken.cluster.forked import ForkServer; from unbroken.cluster.forkserver import Order; import os\n"
@@ -297,6 +313,7 @@ def _lives(pid: int) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_the_handler_ends_the_workers_whole_session(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     (tmp_path / "two.py").write_text("import os, time\nos.fork()\ntime.sleep(600)\n")
     env = {"PATH": os.environ["PATH"], "UNBROKEN_LAUNCHER_PID": str(os.getpid())}

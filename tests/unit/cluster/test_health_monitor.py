@@ -110,6 +110,7 @@ def test_a_short_launch_starts_no_monitor(monkeypatch):
     assert not started
 
 
+@pytest.mark.long
 def test_the_monitor_imports_no_large_library():
     script = "import sys, unbroken.cluster.health.__main__; print(*{'numpy', 'torch', 'zmq'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == []

@@ -9,10 +9,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.rigs.launched import is_running, wait_until
+from tests.rigs.waiting import wait_until
 from tests.rigs.warm import search_path
 from unbroken.cluster.forked import ForkedContext, ForkedProcess, ForkServer
 from unbroken.cluster.forkserver import Order
+from unbroken.core.os import is_alive
+
+pytestmark = pytest.mark.long
+
 
 WARM = "import sys; print(*(name for name in ('first', 'odd', 'last', 'own') if name in sys.modules))"
 
@@ -62,7 +66,7 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
     yield made
     pids = made.server.pids
     made.server.close()
-    assert not any(map(is_running, pids))
+    assert not any(map(is_alive, pids))
 
 
 def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: Job) -> None:
@@ -73,7 +77,7 @@ def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: 
     assert job.run(f"{WARM}; import odd; odd.lazy()") == "first odd"
     job.learn()
     assert job.run(f"{WARM}; import os; print(os.environ['SET_BY_ODD'])") == "first odd last\nyes"
-    assert not job.said and not is_running(first_server)
+    assert not job.said and not is_alive(first_server)
 
 
 UNSAFE = {
@@ -164,7 +168,6 @@ def test_a_failed_import_shows_only_the_programs_frames(job: Job) -> None:
     assert text.count("File ") == 3 and "ValueError: mine" in text, text
 
 
-@pytest.mark.long
 def test_the_lazy_modules_of_transformers_are_preloaded(job: Job) -> None:
     job.run("import transformers as t; t.Trainer; t.AutoModelForCausalLM.from_config(t.GPT2Config(n_layer=1, n_embd=12))")
     job.learn()

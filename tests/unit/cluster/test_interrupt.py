@@ -68,6 +68,7 @@ def test_an_error_ends_the_waiting() -> None:
         interrupt.release()
 
 
+@pytest.mark.long
 def test_where_nothing_may_be_raised_it_comes_a_moment_later() -> None:
     interrupt = Interrupt()
     interrupt.hold()

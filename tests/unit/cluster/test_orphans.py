@@ -11,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.launched import is_running
 from unbroken.agent.channel import agent_environment
 from unbroken.cluster.orphans import end_strays
+from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemClock
+
+pytestmark = pytest.mark.long
+
 
 MARK = "UNBROKEN_LAUNCH_FILE"
 STUBBORN = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); time.sleep(600)"
@@ -48,7 +51,7 @@ def test_B36_d_what_this_launch_started_is_killed_and_nothing_else(
     longer = start(started, dict(os.environ) | {MARK: other})
     agent = start(started, agent_environment())
     assert end_strays(mine, [spared], SystemClock()) == []
-    assert [is_running(pid) for pid in (*strays, spared, longer, agent)] == [False, False, True, True, True]
+    assert [is_alive(pid) for pid in (*strays, spared, longer, agent)] == [False, False, True, True, True]
     assert end_strays(mine, [spared], SystemClock()) == []
     for process in started[:2]:
         assert process.wait(5) == -signal.SIGKILL

@@ -96,6 +96,7 @@ print("still here")
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", ["01", "10"])
 def test_B34_when_all_runs_have_ended_a_signal_ends_the_process_again(order: str) -> None:
     """Whatever the order in which they ended: a process that no signal ends is killed, and loses what it had not saved."""
@@ -132,6 +133,7 @@ def strike(sig=signal.SIGTERM):
     return subprocess.run([sys.executable, "-u", "-c", head + script, *args], capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.long
 def test_B34_before_the_first_batch_there_is_nothing_to_finish_so_it_ends_at_once() -> None:
     done = run("stop.install(); strike(); print('still here')")
     assert (done.returncode, done.stdout) == (-signal.SIGTERM, ""), done.stderr
@@ -139,6 +141,7 @@ def test_B34_before_the_first_batch_there_is_nothing_to_finish_so_it_ends_at_onc
     assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
 
 
+@pytest.mark.long
 def test_B34_a_handler_of_the_scripts_is_called_and_the_request_is_kept() -> None:
     for when in ("before", "after"):
         script = """
@@ -159,6 +162,7 @@ print(signal.getsignal(signal.SIGTERM) is own)
         assert run(script, when).stdout == "[15] True\nTrue\n", when
 
 
+@pytest.mark.long
 def test_B34_handlers_that_call_each_other_are_called_once_each() -> None:
     script = """
 heard = []
@@ -179,6 +183,7 @@ print(heard[2:])
     assert run(script).stdout == "['second', 'first'] True\n['second', 'first']\n"
 
 
+@pytest.mark.long
 def test_B34_once_obeyed_a_second_signal_changes_nothing_even_while_the_interpreter_ends() -> None:
     script = """
 stop.install(); stop.underway(); strike(); stop.obeyed(); strike(); strike(signal.SIGUSR1); stop.remove(); strike()
@@ -193,6 +198,7 @@ def test_B34_an_evaluation_may_go_on_for_longer_where_ending_it_costs_more(unsav
     assert evaluation_s(unsaved) == patience_s
 
 
+@pytest.mark.long
 def test_B34_an_evaluation_ends_in_time_whatever_the_main_thread_does() -> None:
     """Nothing of the interpreter's runs any more, and what was printed is not lost."""
     script = """
@@ -209,6 +215,7 @@ print("not here")
     assert "the evaluation is not over: ends inside it, steps to be done again: 1" in done.stderr
 
 
+@pytest.mark.long
 def test_B34_a_short_evaluation_ends_by_itself_and_later_ones_begin_anew() -> None:
     script = f"""
 stop.install(); stop.underway()
@@ -224,6 +231,7 @@ print("over")
     assert (done.returncode, done.stdout, done.stderr) == (0, "over\n", "")
 
 
+@pytest.mark.long
 def test_B34_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UNBROKEN_STOP_FILE", str(tmp_path / "stop"))
     script = "signal.signal(signal.SIGTERM, lambda *_: None); stop.install(); print(stop.requested, stop.name)"
@@ -235,6 +243,7 @@ def test_B34_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(tmp_p
     assert run(script).stdout == "True SIGTERM\n"
 
 
+@pytest.mark.long
 def test_B34_signals_that_the_launcher_names_are_heeded_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UNBROKEN_STOP_SIGNALS", "SIGUSR2,SIGTERM,NONSENSE")
     assert stop_signals() == (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)

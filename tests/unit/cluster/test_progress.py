@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, accept, address, listen
 from unbroken.cluster.progress import MAX_LAUNCH_FILE_BYTES, Progress, ProgressMonitor, _progress, last_told
 from unbroken.core.messages import Committed, Error, Hello, Message, Note, Status, StatusReply, Welcome
@@ -98,18 +98,11 @@ def monitor(tmp_path: Path) -> Iterator[ProgressMonitor]:
 Serve = Callable[[Callable[[Message], list[Message]]], Agent]
 
 
-def wait_for(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.005)
-
-
 def test_progress_and_notes_reach_the_agent(serve: Serve, monitor: ProgressMonitor, tmp_path: Path) -> None:
     agent = serve(answers)
     assert monitor.progress() == Progress(run=f"{tmp_path}@main", generation=2, base=10, applied=17, committed=15)
     monitor.note("recovery", {"detect": 1.0, "respawn": 1.5}, {"rank": 1})
-    wait_for(lambda: len(agent.heard) == 3)
+    wait_until(lambda: len(agent.heard) == 3, "the monitor and the agent have spoken")
     assert agent.heard[0] == Hello(role="launcher", pid=os.getpid())
     assert agent.heard[2] == Note(name="recovery", at={"detect": 1.0, "respawn": 1.5}, facts={"rank": 1})
 
@@ -117,7 +110,7 @@ def test_progress_and_notes_reach_the_agent(serve: Serve, monitor: ProgressMonit
 def test_looking_connects_once_and_empties_the_line(serve: Serve, monitor: ProgressMonitor) -> None:
     agent = serve(answers)
     monitor.look()
-    wait_for(lambda: agent.channels)
+    wait_until(lambda: agent.channels, "the monitor and the agent have spoken")
     for _ in range(40):
         agent.channels[0].send(COMMITTED)
     monitor.look()
@@ -195,7 +188,7 @@ def test_the_run_opened_last_is_asked_and_the_agent_of_the_one_before_let_go(
         with open(tmp_path / "launch.jsonl", "ab") as file:
             file.write(msgspec.json.encode({"directory": str(tmp_path / "second")}) + b"\n")
         assert monitor.progress() == Progress(run=f"{tmp_path}/second@main")
-        wait_for(lambda: not first.channels)
+        wait_until(lambda: not first.channels, "the monitor and the agent have spoken")
     finally:
         second.close()
 

@@ -1,4 +1,4 @@
-"""A launcher and its workers' links during a replacement. Whole jobs are in tests/e2e/test_survivors.py."""
+"""A launcher and its workers' links during a replacement. Whole jobs are in tests/e2e/launcher/test_survivors.py."""
 
 import os
 import subprocess
@@ -11,6 +11,9 @@ from unbroken.cluster.control import LauncherLink, Notice, Report, WorkerLinks
 from unbroken.cluster.replacement import Attempt, WorkerReplacer
 from unbroken.core.limits import STAY_S
 from unbroken.core.os import pidfd
+
+pytestmark = pytest.mark.long
+
 
 LOST = Notice(attempt=1, lost=(12,), store=("a", 1))
 STARTED = Notice(attempt=1, lost=(12,), store=("a", 1), env={"MASTER_PORT": "2"})

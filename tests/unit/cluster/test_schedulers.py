@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.rigs.nodes import free_port
-from tests.rigs.torture_runs import finish, wait_until
+from tests.rigs.ports import reserve_port
+from tests.rigs.torture_runs import finish
+from tests.rigs.waiting import wait_until
 from tests.rigs.warm import unbroken_run
 from unbroken.cluster.command import UsageError, parse
 from unbroken.cluster.rendezvous import Rendezvous
@@ -149,24 +150,25 @@ def test_kubeflows_variables_place_a_pod_that_leaves_on_a_signal(parsed, variabl
     assert endpoint.leaves_on_signal and not parsed(env, "--rdzv-conf on_signal=stop").endpoint.leaves_on_signal
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("conf", "code"), [("", 0), ("on_signal=leave", 143)])
 def test_a_single_node_can_report_that_it_is_unfinished(conf, code):
     script = "trap 'exit 0' TERM; echo ready; sleep 600 & wait"
     launcher = unbroken_run("--preload=", "--no-python", "sh", "-c", script, env={"PET_RDZV_CONF": conf})
-    wait_until(launcher.output, 120, "the worker runs")
+    wait_until(launcher.output, "the worker runs", 120)
     launcher.send_signal(15)
     assert finish(launcher)[0] == code
 
 
 def test_followers_learn_that_the_leader_left_although_no_connection_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", "3600")
-    flags = f"--nnodes 3 --master-port {free_port()} -m train".split()
+    flags = f"--nnodes 3 --master-port {reserve_port()} -m train".split()
     commands = [parse([f"--node-rank={index}", *flags], str(tmp_path)) for index in range(2)]
     leader, follower = (Rendezvous(command.endpoint, command.options, SystemClock()) for command in commands)
     leader.open()
     follower.open()
     with leader._alive, follower._alive, contextlib.closing(follower):
-        wait_until(follower.job, 60, "contact")
+        wait_until(follower.job, "contact", 60)
         leader.publish(signal=15, is_leaving=True)
         leader.close()  # its store stays open in this process
-        wait_until(lambda: follower.job() is None, 60, "the follower knows")
+        wait_until(lambda: follower.job() is None, "the follower knows", 60)

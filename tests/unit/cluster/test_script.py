@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 PROBE = """
 import json, sys, __main__
 print(json.dumps({

@@ -24,6 +24,7 @@ print(wait_any([inbox.fd], 600.0) == [inbox.fd])
 """
 
 
+@pytest.mark.long
 def test_signals_wake_a_wait_and_are_taken_once() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.splitlines() == ["[] []", "True ['SIGTERM', 'SIGUSR1'] [] []", "True"]

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.cluster import task_vote
 from unbroken.cluster.slurm import Step
 from unbroken.cluster.task_vote import TaskVote
@@ -38,7 +38,7 @@ def ask_for(vote, run):
 
 
 def refused(*votes):
-    return wait_until(lambda: next((vote for vote in votes if vote._refusal.exists()), None), 60, "a refusal")
+    return wait_until(lambda: next((vote for vote in votes if vote._refusal.exists()), None), "a refusal", 60)
 
 
 @pytest.fixture
@@ -66,11 +66,11 @@ def wait_for_store(vote):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", vote._step.port(1))) == 0
 
-    wait_until(is_listening, 60, "the store")
+    wait_until(is_listening, "the store", 60)
 
 
 def results(*votes):
-    wait_until(lambda: all(vote.is_one_job or not vote._gate.exists() for vote in votes), 60, "a result")
+    wait_until(lambda: all(vote.is_one_job or not vote._gate.exists() for vote in votes), "a result", 60)
     assert all(vote.is_one_job == vote._gate.exists() for vote in votes), "workers of one job wait until they are killed"
     return [vote.is_one_job for vote in votes]
 
@@ -136,7 +136,7 @@ def test_a_task_that_ends_before_it_has_connected_tries_once_more(tasks, tmp_pat
 
     monkeypatch.setattr(socket, "create_connection", refuse_once)
     first, others = tasks(0, (tmp_path, "main")), [tasks(1), tasks(2)]
-    wait_until(lambda: len(refused) == 2, 60, "the first attempts")
+    wait_until(lambda: len(refused) == 2, "the first attempts", 60)
     wait_for_store(first)
     for vote in others:
         vote.close()
@@ -154,7 +154,7 @@ def test_a_worker_names_its_run_and_waits_for_the_result(tmp_path, monkeypatch):
     (gate := tmp_path / f"launch{UNDECIDED_SUFFIX}").touch()
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(attempts.wait_for_other_tasks, "/runs/a", "main", SystemClock())
-        assert wait_until(gate.read_bytes, 60, "the name") == b"/runs/a\0main\0\0" and not worker.done()
+        assert wait_until(gate.read_bytes, "the name", 60) == b"/runs/a\0main\0\0" and not worker.done()
         (tmp_path / f"launch{REFUSED_SUFFIX}").write_bytes(b"/runs/c\0main\0\0")
         assert attempts.wait_for_other_tasks("/runs/c", "main", SystemClock())
         gate.unlink()

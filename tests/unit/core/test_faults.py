@@ -93,6 +93,7 @@ def test_no_plan_arms_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pass_all(1) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("action", "sign"), [("kill", signal.SIGKILL), ("stop", signal.SIGSTOP), ("preempt", signal.SIGTERM)])
 def test_kill_stop_and_preempt_act_on_the_process_after_the_log_line(action: str, sign: int, tmp_path: Path) -> None:
     log = tmp_path / "faults.jsonl"
@@ -118,6 +119,7 @@ def test_kill_stop_and_preempt_act_on_the_process_after_the_log_line(action: str
     child.returncode = 0
 
 
+@pytest.mark.long
 def test_preempt_asks_the_launcher_to_end_and_the_rank_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     launcher = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     monkeypatch.setenv("UNBROKEN_LAUNCHER_PID", str(launcher.pid))

@@ -7,8 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.rigs.torture_runs import wait_until
+import pytest
+
+from tests.rigs.waiting import wait_until
 from unbroken.core.os import orphans
+
+pytestmark = pytest.mark.long
 
 
 def test_a_helper_is_an_orphan_once_whom_it_helps_has_ended(tmp_path: Path) -> None:
@@ -17,7 +21,7 @@ def test_a_helper_is_an_orphan_once_whom_it_helps_has_ended(tmp_path: Path) -> N
     owner = subprocess.Popen(["sleep", "60"])
     ours = subprocess.Popen([str(helper), "-c", "import time; time.sleep(60)", "--pid", str(owner.pid)])
     try:
-        wait_until(lambda: b"helper-of-tests" in Path(f"/proc/{ours.pid}/cmdline").read_bytes(), 20, "start of the helper")
+        wait_until(lambda: b"helper-of-tests" in Path(f"/proc/{ours.pid}/cmdline").read_bytes(), "start of the helper", 20)
         assert orphans("helper-of-tests") == []
         owner.kill()
         owner.wait()

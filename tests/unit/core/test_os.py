@@ -12,8 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.core.os import DUMP_SIGNAL, HANG_EXIT_CODE, process_facts, say_for
+
+pytestmark = pytest.mark.long
+
 
 SCRIPT = """
 import ctypes, os, sys, time
@@ -52,7 +55,7 @@ def test_B37_stacks_are_written_and_the_process_ends_although_it_never_gives_the
     with process(tmp_path, "stuck") as one:
         assert process_facts(one.pid).catches(DUMP_SIGNAL)
         os.kill(one.pid, DUMP_SIGNAL)
-        wait_until(lambda: "in stuck_in_c" in (tmp_path / "stacks").read_text(), 30, "the stack")
+        wait_until(lambda: "in stuck_in_c" in (tmp_path / "stacks").read_text(), "the stack", 30)
         assert one.poll() is None
         say_for([one.pid, one.pid], "some words\n")
         os.kill(one.pid, HANG_EXIT_CODE)
@@ -63,7 +66,7 @@ def test_B37_stacks_are_written_and_the_process_ends_although_it_never_gives_the
 def test_a_process_that_is_stopped_is_seen_and_handles_what_is_pending_first_when_it_goes_on(tmp_path: Path) -> None:
     with process(tmp_path, "stuck") as one:
         os.kill(one.pid, signal.SIGSTOP)
-        wait_until(lambda: process_facts(one.pid).state == "T", 30, "it is stopped")
+        wait_until(lambda: process_facts(one.pid).state == "T", "it is stopped", 30)
         os.kill(one.pid, HANG_EXIT_CODE)
         assert one.poll() is None
         os.kill(one.pid, signal.SIGCONT)

@@ -35,6 +35,7 @@ def like_conda(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delattr(module, name, raising=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refusal", [0, errno.ENOSYS, errno.EPERM])
 def test_a_process_is_watched_and_killed(refusal: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if refusal:

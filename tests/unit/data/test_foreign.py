@@ -54,6 +54,7 @@ def rows(source: Source, num_batches: int) -> list[list[int]]:
     return [unit.data["i"].tolist() for unit in islice(source.units(), num_batches)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [direct, loader(0), loader(2)], ids=["direct", "loader", "workers"])
 def test_B28_a_stream_of_hugging_faces_is_whole_in_every_pass(make: Callable[[], Any]) -> None:
     source = opened(make())

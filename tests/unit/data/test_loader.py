@@ -72,6 +72,7 @@ def test_I7_B31_units_are_the_same_at_any_world_size(make: Callable[[], Any]) ->
         assert all_ranks(make, world_size) == alone
 
 
+@pytest.mark.long
 def test_B31_workers_from_two_to_none_change_nothing() -> None:
     assert all_ranks(lambda: batches(num_workers=2), 1) == all_ranks(batches, 1) == all_ranks(lambda: sampled(num_workers=1), 1)
 
@@ -83,6 +84,7 @@ def test_I7_samples_do_not_depend_on_the_number_of_units() -> None:
     assert samples(1) == samples(3) == samples(8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_B24_loading_leaves_the_processs_own_streams_alone(make: Callable[..., Any], num_workers: int) -> None:
@@ -118,6 +120,7 @@ class MaskingCollate:
         return [torch.tensor([s[0] for s in samples]), torch.rand(len(samples)), torch.tensor([random.random(), np.random.random()])]
 
 
+@pytest.mark.long
 def test_I7_collation_may_draw_too() -> None:
     drawn = [
         all_ranks(lambda n=n: batches(collate_fn=MaskingCollate(), num_workers=n), w, num_steps=4) for w, n in ((1, 0), (1, 2), (3, 0))
@@ -156,6 +159,7 @@ class BentSampler(Sampler):
                 yield sample
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bend", ["none", "repeat", "swap", "drop"])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(bend: str, num_workers: int) -> None:
@@ -186,6 +190,7 @@ def test_a_rank_without_units_yields_nothing_but_knows_the_steps() -> None:
     assert source.num_steps() == 13
 
 
+@pytest.mark.long
 def test_seek_repeats_a_step_and_ends_earlier_iterators() -> None:
     for data in (batches(), batches(num_workers=2), sampled()):
         source = bound(data)
@@ -208,6 +213,7 @@ def test_B28_iterating_outside_a_run_gives_whole_epochs_that_differ() -> None:
     assert [i for batch in loader for i in batch[0].tolist()] == epochs[1]
 
 
+@pytest.mark.long
 def test_a_run_and_a_bare_loop_augment_alike() -> None:
     before = streams()
     bare = [[part.tolist() for part in batch[:4]] for batch in sampled()][:48]
@@ -242,6 +248,7 @@ class Faulty(Augmented):
         return super().__getitem__(index)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_an_error_of_the_data_set_keeps_its_type_and_names_the_sample(num_workers: int) -> None:
     before = streams()
@@ -387,6 +394,7 @@ class Foreign:
         return DataLoader(dataset, batch_size=2, sampler=DistributedSampler(dataset, world_size, rank, seed=3), **options)
 
 
+@pytest.mark.long
 def test_a_distributed_sampler_resumes_exactly_at_equal_world_size() -> None:
     for rank in range(2):
         whole = plain(take(bound(Foreign.make(rank, 2), 4, rank, 2), 30))

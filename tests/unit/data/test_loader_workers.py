@@ -17,12 +17,12 @@ import psutil
 import pytest
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from tests.rigs.launched import wait_until
 from tests.rigs.loader_lives import Augmented
+from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.data.loader import Batches, as_source
 from unbroken.data.source import Source
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")]
 ROOT = Path(__file__).resolve().parents[3]
 
 HANGING_TRAINER = """
@@ -85,11 +85,10 @@ def test_the_trainer_itself_can_end_a_worker() -> None:
     next(source.units())
     workers = workers_of(os.getpid())
     os.kill(workers[0].pid, signal.SIGTERM)
-    wait_until(lambda: not workers[0].is_running() or workers[0].status() == psutil.STATUS_ZOMBIE, "the worker's end", 30)
+    wait_for_exit(workers[0].pid, timeout_s=30)
     source.close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
 def test_workers_end_at_once_when_their_trainer_is_killed(kind: str) -> None:
     script = HANGING_TRAINER.replace("{kind}", kind)
@@ -102,7 +101,7 @@ def test_workers_end_at_once_when_their_trainer_is_killed(kind: str) -> None:
     finally:
         trainer.kill()
         trainer.wait(30)  # not communicate(): the workers hold the pipe too
-    wait_until(lambda: not any(w.is_running() and w.status() != psutil.STATUS_ZOMBIE for w in workers), "the workers' end", 30)
+    wait_for_exit(*(worker.pid for worker in workers), timeout_s=30)
     trainer.stdout.close()
 
 

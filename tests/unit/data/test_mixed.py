@@ -37,6 +37,7 @@ def two(**options: Any) -> Batches:
     return Batches(datasets, **({"weights": {"web": 0.7, "code": 0.3}, "global_batch": 10, "seed": 7} | options))
 
 
+@pytest.mark.long
 def test_I7_B31_a_mixture_is_the_same_at_any_world_size_and_number_of_workers() -> None:
     alone = all_ranks(two, 1)
     for world_size in (2, 3, 4):

@@ -114,6 +114,7 @@ def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_samp
     assert loader.batch_sampler is before
 
 
+@pytest.mark.long
 def test_batches_of_workers_are_left_out_by_number_for_one_pass() -> None:
     loader = DataLoader(range(2 * BATCHES), batch_size=2, num_workers=1)
     placed = PositionedLoader(loader, 0, 0)
@@ -123,6 +124,7 @@ def test_batches_of_workers_are_left_out_by_number_for_one_pass() -> None:
     assert not PositionedLoader(DataLoader(Flow()), 0, 0).can_skip
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's call
 def test_an_order_that_is_drawn_as_soon_as_a_pass_begins_is_the_loaders_own() -> None:
     def fresh() -> StatefulDataLoader[int]:

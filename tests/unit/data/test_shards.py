@@ -51,6 +51,7 @@ def loader(num_workers: int) -> Callable[[IterableDataset], Any]:
     return lambda rows: StatefulDataLoader(rows.with_format("torch"), batch_size=SIZE, num_workers=num_workers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "write", "batches"),
     [("json", write_json, plain), ("parquet", write_parquet, loader(0)), ("webdataset", write_tar, loader(1))],

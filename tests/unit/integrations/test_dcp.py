@@ -258,6 +258,7 @@ def test_a_step_that_is_saved_once_more_replaces_the_first_one(tmp_path: Path) -
     assert (found["value"], steps) == (2, [(10, False), (20, True)])
 
 
+@pytest.mark.long
 def test_B12_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path) -> None:
     save(tmp_path, 10)
     dcp_folder.shared(str(tmp_path)).leave()

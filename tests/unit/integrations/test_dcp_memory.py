@@ -13,8 +13,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import unbroken
-from tests.rigs.launched import wait_until
 from tests.rigs.tiny_run import commits, flip, place_of
+from tests.rigs.waiting import kill, wait_until
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint, Refused, SaveFailed
 from unbroken.core.messages import Status, StatusReply
 from unbroken.integrations import dcp_memory, dcp_session
@@ -68,6 +68,7 @@ def agent_pid(folder: Path) -> int:
     return dcp_session.session_of(folder, "main")._link.ask(Status(), StatusReply)[0].facts["pid"]
 
 
+@pytest.mark.long
 def test_a_save_does_not_wait_for_the_agent_and_the_plain_reader_loads_it(tmp_path: Path) -> None:
     assert (dcp_memory.latest(tmp_path), load(tmp_path)) == (None, (None, -1))
     save(tmp_path, 0)
@@ -131,9 +132,10 @@ def test_a_plain_save_between_snapshots_is_durable(tmp_path: Path) -> None:
     assert steps(tmp_path) == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_a_dead_agent_is_replaced(tmp_path: Path) -> None:
     save(tmp_path, 1)
-    os.kill(agent_pid(tmp_path), signal.SIGKILL)
+    kill(agent_pid(tmp_path))
     link = dcp_session.session_of(tmp_path, "main")._link
     wait_until(lambda: link.poll() or link.lost, "the end of the agent")
     save(tmp_path, 2)

@@ -1,4 +1,4 @@
-"""What of TRL's trainers is state, without the library: tests/e2e/test_trl.py trains with it."""
+"""What of TRL's trainers is state, without the library: tests/e2e/trainers/test_trl.py trains with it."""
 
 from __future__ import annotations
 

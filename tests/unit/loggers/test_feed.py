@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.synthetic_run import SyntheticRun, interrupted
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.core.errors import NoCheckpoint
 from unbroken.loggers.choose import Target
 from unbroken.loggers.feed import Feed, complete
@@ -75,10 +75,10 @@ def end(feed: Feed) -> str:
 def test_I8_a_sink_gets_what_is_committed_and_nothing_else(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
     feed = feed_of(tmp_path, sink)
     feed.wake()
-    wait_until(lambda: sink.steps == [1, 2, 3], 20, "the committed steps")
+    wait_until(lambda: sink.steps == [1, 2, 3], "the committed steps", 20)
     run.save()
     feed.wake()
-    wait_until(lambda: sink.steps == [1, 2, 3, 4, 5], 20, "the next ones")
+    wait_until(lambda: sink.steps == [1, 2, 3, 4, 5], "the next ones", 20)
     assert end(feed) == ""
     assert (sink.opened, sink.num_closed) == ([RunInfo("run", str(tmp_path), 3)], 1)
 
@@ -99,13 +99,13 @@ def test_I9_a_sink_that_fails_is_tried_again_at_the_next_commit_and_catches_up(
     sink.fail = fail
     feed = feed_of(tmp_path, sink)
     feed.wake()
-    wait_until(lambda: feed.failure, 20, "the failure")
+    wait_until(lambda: feed.failure, "the failure", 20)
     assert feed.failure.startswith("RuntimeError: ")
     assert (sink.steps, sink.num_closed) == (so_far, 1)
     sink.fail = ""
     run.save()
     feed.wake()
-    wait_until(lambda: sink.steps == [1, 2, 3, 4, 5], 20, "what it lacked")
+    wait_until(lambda: sink.steps == [1, 2, 3, 4, 5], "what it lacked", 20)
     assert end(feed) == ""
     assert len(sink.opened) == 2
 

@@ -298,6 +298,7 @@ def test_a_library_that_is_not_installed_is_named_with_the_line_that_installs_it
         targets(f"{kind}:x")
 
 
+@pytest.mark.long
 def test_choosing_sinks_imports_none_of_their_libraries() -> None:
     import subprocess
 

@@ -158,6 +158,7 @@ def test_I9_a_file_that_holds_rows_of_another_run_or_branch_or_of_nobody_known_i
     sink.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nth", [1, 2, 3])
 def test_I8_killed_after_a_batch_of_rows_the_file_goes_on_without_a_gap_or_a_row_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nth: int

@@ -48,6 +48,7 @@ def lbfgs() -> Script:
     return made
 
 
+@pytest.mark.matrix(quick=7)
 @pytest.mark.parametrize("name", subclasses(torch.optim, torch.optim.Optimizer))
 def test_torch_optimizer(name: str) -> None:
     kind = getattr(torch.optim, name)
@@ -67,6 +68,7 @@ ARGUMENTS = {
 SCHEDULERS = subclasses(lr_scheduler, lr_scheduler.LRScheduler) | {"SWALR": swa_utils.SWALR}
 
 
+@pytest.mark.matrix(quick=8)
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_torch_scheduler(name: str) -> None:
     kind = SCHEDULERS[name]

@@ -352,6 +352,7 @@ def test_a_way_back_cut_off_anywhere_is_no_run_and_is_repeated(point: str) -> No
     assert Repository.open(empty).verify().ok
 
 
+@pytest.mark.long
 def test_on_the_way_back_several_objects_are_read_at_once_and_the_manifests_come_after_the_packs() -> None:
     local, there, empty = MemoryTier(), MemoryTier(), Counting()
     trainer = start(local, encoding=Encoding())

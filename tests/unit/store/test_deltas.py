@@ -227,6 +227,7 @@ def test_I3_whichever_of_a_chain_is_damaged_is_named(which: int) -> None:
         tier._objects[chain[which].pack] = raw
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slow", ["reads", "sums"])
 def test_differences_are_read_while_others_are_added_up(monkeypatch: pytest.MonkeyPatch, slow: str) -> None:
     """Two threads, of which either may be the slower one: what is read does not overwrite what waits."""

@@ -46,7 +46,9 @@ def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(tmp
     real_fsync, real_link = os.fsync, os.link
 
     def fsync(fd: int) -> None:
-        order.append(f"fsync {os.readlink(f'/proc/self/fd/{fd}').rsplit('/', 1)[-1][:5]}")
+        path = Path(os.readlink(f"/proc/self/fd/{fd}"))
+        if path.is_relative_to(tmp_path):  # stores of earlier tests may still renew their leases
+            order.append(f"fsync {path.name[:5]}")
         real_fsync(fd)
 
     def link(*args: object, **kwargs: object) -> None:
@@ -59,6 +61,7 @@ def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(tmp
     assert order == [f"fsync {tmp_path.name[:5]}", "fsync root", "fsync .obje", "link", "fsync packs"]
 
 
+@pytest.mark.long
 def test_B01_d_a_killed_create_leaves_a_temporary_that_is_never_seen_and_is_swept(tmp_path: Path) -> None:
     tier = DiskTier(str(tmp_path))
 

@@ -185,6 +185,7 @@ def test_a_line_without_end_is_refused_in_bounded_memory(newline: bytes) -> None
         read(endless)
 
 
+@pytest.mark.long
 def test_a_long_journal_is_read_in_memory_that_does_not_depend_on_its_length() -> None:
     tier = MemoryTier()
     writer = JournalWriter(tier, "main", 2, NONCE)

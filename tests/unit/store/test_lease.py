@@ -37,6 +37,7 @@ def try_in_child(root: str) -> list[str]:
     return in_child(act)[0]
 
 
+@pytest.mark.long
 def test_B12_a_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     (said,) = try_in_child(str(tmp_path))
@@ -45,6 +46,7 @@ def test_B12_a_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: 
     assert try_in_child(str(tmp_path)) == ["got None"]
 
 
+@pytest.mark.long
 def test_B12_d_the_lease_of_a_dead_process_is_taken_over_and_said_so(tmp_path: Path) -> None:
     def die_holding(say: Callable[[str], None]) -> None:
         WriterLease.acquire(str(tmp_path), me(pid=os.getpid()))
@@ -131,6 +133,7 @@ def test_I16_a_frozen_writer_is_displaced_and_cannot_touch_its_successors_lease(
     lease.release()
 
 
+@pytest.mark.long
 def test_a_file_system_without_locks_still_has_one_writer(tmp_path, monkeypatch):
     def unsupported(fd, operation):
         raise OSError(errno.ENOSYS, "Function not implemented")
@@ -142,6 +145,7 @@ def test_a_file_system_without_locks_still_has_one_writer(tmp_path, monkeypatch)
     assert try_in_child(str(tmp_path)) == ["got None"]
 
 
+@pytest.mark.long
 def test_a_process_takes_over_its_own_lease(tmp_path: Path) -> None:
     first = WriterLease.acquire(str(tmp_path), me())
     second = WriterLease.acquire(str(tmp_path), me())
@@ -166,6 +170,7 @@ def test_the_folder_is_made_and_the_file_stays_after_release(tmp_path: Path) -> 
     assert (tmp_path / "new/run/writer.json").read_bytes() == b""
 
 
+@pytest.mark.long
 def test_removing_the_file_of_a_living_writer_gives_the_next_one_a_file_of_its_own(tmp_path: Path) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     (tmp_path / "writer.json").unlink()
@@ -173,6 +178,7 @@ def test_removing_the_file_of_a_living_writer_gives_the_next_one_a_file_of_its_o
     lease.release()
 
 
+@pytest.mark.long
 def test_a_child_that_inherited_the_lock_does_not_release_its_parents(tmp_path: Path) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     in_child(lambda say: None)
@@ -180,6 +186,7 @@ def test_a_child_that_inherited_the_lock_does_not_release_its_parents(tmp_path: 
     lease.release()
 
 
+@pytest.mark.long
 def test_a_forked_child_does_not_keep_a_released_lease(tmp_path: Path) -> None:
     """A DataLoader worker has copies of our descriptors; what we release must be free all the same."""
     first = WriterLease.acquire(str(tmp_path), me())
@@ -230,6 +237,7 @@ def test_B12_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_throu
     assert not (tmp_path / "nothing.txt").exists()
 
 
+@pytest.mark.long
 def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(fd: int, length: int) -> None:
         raise OSError(5, "Input/output error")
@@ -242,6 +250,7 @@ def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(tmp_path:
     assert try_in_child(str(tmp_path)) == [f"got process {os.getpid()} on {hostname()} (since 2026-01-01T00:00:00.000Z)"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("start", "wins"), [("j/1/6", True), ("j/2/0", True), ("j/1/5", False), ("j/0/9", False), ("k/9/9", False), ("", False)]
 )

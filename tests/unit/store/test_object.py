@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import random
-import socket
 import subprocess
 import sys
 import traceback
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.lossy_proxy import LossyProxy, lossy_proxy
+from tests.rigs.ports import reserve_port
 from unbroken.core.errors import MissingExtra, Permanent, StoreError, Transient
 from unbroken.core.ports import SystemNonces
 
@@ -63,6 +63,7 @@ def whole_text(error: BaseException | None) -> str:
 # -- answers that are lost ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_create_whose_answer_is_lost_is_found_to_be_ours(url: str, proxy: LossyProxy) -> None:
     tier = ObjectTier(url)
     proxy.lose = 1
@@ -71,6 +72,7 @@ def test_a_create_whose_answer_is_lost_is_found_to_be_ours(url: str, proxy: Loss
     assert tier.read("log/1") == b"mine"
 
 
+@pytest.mark.long
 def test_B12_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_ours(s3: S3Server, url: str, proxy: LossyProxy) -> None:
     ObjectTier(url, endpoint=s3.endpoint).create("log/1", [b"equal"])
     proxy.lose = 1
@@ -79,6 +81,7 @@ def test_B12_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_our
     assert len(proxy.lost) == 1
 
 
+@pytest.mark.long
 def test_an_append_whose_answer_is_lost_is_there_once(url: str, proxy: LossyProxy) -> None:
     tier = ObjectTier(url)
     tier.append("j", b"one\n")
@@ -89,6 +92,7 @@ def test_an_append_whose_answer_is_lost_is_there_once(url: str, proxy: LossyProx
     assert tier.read("j") == b"one\ntwo\nthree\n"
 
 
+@pytest.mark.long
 def test_an_append_that_was_given_up_and_arrived_later_is_not_there_twice(url: str, proxy: LossyProxy) -> None:
     tier = ObjectTier(url, timeout_s=3)
     tier.append("j", b"one\n")
@@ -105,6 +109,7 @@ def test_an_append_that_was_given_up_and_arrived_later_is_not_there_twice(url: s
     assert ObjectTier(url).read("j") == b"one\ntwo\n"
 
 
+@pytest.mark.long
 def test_a_large_upload_whose_last_answer_is_lost_is_found_to_be_ours(url: str, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_tier, "CONDITIONAL_BYTES", 1 << 20)
     data = random.Random(1).randbytes(20 << 20)
@@ -151,8 +156,7 @@ def test_I11_a_server_that_says_nothing_is_transient_in_bounded_time(s3: S3Serve
 
 @pytest.mark.long
 def test_I11_a_server_that_is_not_there_is_transient_in_bounded_time(url: str) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = reserve_port()
     tier = ObjectTier(url, endpoint=f"http://127.0.0.1:{port}", timeout_s=3)
     for call in (lambda: tier.create("b", [b"x"]), lambda: tier.read("a"), lambda: tier.append("j", b"x")):
         with pytest.raises(Transient):
@@ -194,6 +198,7 @@ def test_a_large_object_is_streamed_in_bounded_memory_and_whole(url: str, tmp_pa
     assert int(grown_mb) < 110, f"{grown_mb} MB more for an upload of {int(size) >> 20} MB"
 
 
+@pytest.mark.long
 def test_a_large_object_is_not_put_over_one_that_is_there(url: str) -> None:
     tier = ObjectTier(url)
     tier.create("packs/a", [b"first"])
@@ -202,6 +207,7 @@ def test_a_large_object_is_not_put_over_one_that_is_there(url: str) -> None:
     assert tier.read("packs/a") == b"first"
 
 
+@pytest.mark.long
 def test_I1_a_large_create_that_fails_on_the_way_leaves_nothing(url: str) -> None:
     def parts() -> Iterator[bytes]:
         for _ in range(30):
@@ -214,6 +220,7 @@ def test_I1_a_large_create_that_fails_on_the_way_leaves_nothing(url: str) -> Non
     assert tier.list("") == []
 
 
+@pytest.mark.long
 def test_more_objects_than_a_page_are_listed(url: str) -> None:
     tier = ObjectTier(url)
     paths = [f"p/{i % 7}/{i:05d}" for i in range(1100)]
@@ -226,6 +233,7 @@ def test_more_objects_than_a_page_are_listed(url: str) -> None:
 # -- appended objects ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_parts_that_a_lagging_listing_does_not_name_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     tier = in_memory()
     for i in range(10):
@@ -334,6 +342,7 @@ def refusals(tier: ObjectTier) -> list[StoreError]:
     return found
 
 
+@pytest.mark.long
 def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ObjectTier(url).create("there", [b"x"])
     for name, value in s3.environment(reader=True).items():
@@ -345,6 +354,7 @@ def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(s3: S3Server, 
     assert all("the credentials may not do this: allow" in str(error) for error in found)
 
 
+@pytest.mark.long
 def test_wrong_keys_are_permanent_and_no_secret_is_told(
     s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -420,12 +430,14 @@ def test_no_context_of_an_error_holds_what_the_client_said(monkeypatch: pytest.M
         assert SECRET not in whole_text(error)
 
 
+@pytest.mark.long
 def test_a_bucket_that_is_not_there_is_said_so(s3: S3Server, url: str) -> None:
     tier = ObjectTier("s3://no-such-bucket-here/run", endpoint=s3.endpoint)
     with pytest.raises(Permanent, match="the bucket does not exist: make it"):
         tier.list("runs")
 
 
+@pytest.mark.long
 def test_http_is_used_only_where_the_endpoint_says_so(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert place_of(url).endpoint == s3.endpoint
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
@@ -462,6 +474,7 @@ def without_keys(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
+@pytest.mark.long
 def test_a_provider_is_asked_again_before_its_credentials_expire(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     without_keys(monkeypatch)
     asked: list[float] = []
@@ -486,6 +499,7 @@ def test_a_provider_is_asked_again_before_its_credentials_expire(s3: S3Server, u
     assert len(asked) == 4
 
 
+@pytest.mark.long
 def test_a_provider_that_fails_is_named_without_its_words(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     without_keys(monkeypatch)
 
@@ -499,6 +513,7 @@ def test_a_provider_that_fails_is_named_without_its_words(url: str, monkeypatch:
     assert "KeyError" in str(caught.value)
 
 
+@pytest.mark.long
 def test_what_a_provider_gave_is_not_told_either(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     without_keys(monkeypatch)
     tier = ObjectTier(url, credentials=lambda: {"access_key_id": "AKIAOFPROVIDER", "secret_access_key": SECRET, "token": "tok-of-provider"})
@@ -512,6 +527,7 @@ def test_what_a_provider_gave_is_not_told_either(url: str, monkeypatch: pytest.M
 # -- the rest -----------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_without_obstore_the_extra_is_named() -> None:
     code = "import sys; sys.modules['obstore'] = None; sys.modules['obstore.store'] = None\nimport unbroken.store.tiers.object"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT, check=False)

@@ -72,6 +72,7 @@ def test_no_chunks_make_no_pack() -> None:
     assert (refs, tier.snapshot()) == ({}, ())
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("mask", [0x01, 0x80])
 def test_I3_every_changed_byte_of_a_pack_is_found(mask: int) -> None:
     tier, _ = one_pack(os.urandom(300), b"x" * 5000)
@@ -188,6 +189,7 @@ class Slow(MemoryTier):
         return super().read(path, offset, length)
 
 
+@pytest.mark.long
 def test_a_whole_pack_is_read_in_few_reads_several_at_once_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packs, "BLOCK_BYTES", 64 << 10)
     datas = [bytes([number]) * 5000 for number in range(100)] + [b"large" * 40_000]

@@ -22,6 +22,7 @@ def test_the_same_items_in_the_same_order(num: int) -> None:
     assert threads() == []
 
 
+@pytest.mark.long
 def test_I11_at_most_so_many_are_made_too_early() -> None:
     made: list[int] = []
 
@@ -64,6 +65,7 @@ def test_it_is_another_thread() -> None:
     assert list(ahead(items())) == ["ahead"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num", [1, 2, 7])
 def test_what_is_made_side_by_side_comes_in_order_and_never_more_than_so_many_at_once(num: int) -> None:
     lock, now, most, made = threading.Lock(), 0, 0, 0

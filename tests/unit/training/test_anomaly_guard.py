@@ -1,4 +1,4 @@
-"""What the guard says about a step whose loss is bad; what it does is in tests/e2e/test_anomalies.py."""
+"""What the guard says about a step whose loss is bad; what it does is in tests/e2e/run/test_anomalies.py."""
 
 from __future__ import annotations
 

@@ -123,6 +123,7 @@ def size(message):
     return len(msgspec.msgpack.encode(message))
 
 
+@pytest.mark.matrix(quick=1)
 def test_memory_per_device_and_per_host(job):
     world_size = job.nodes * PER_NODE
     if job.shards > 1:
@@ -146,6 +147,7 @@ def test_memory_per_device_and_per_host(job):
     assert plan.device_bytes <= job.device_gb * GB and plan.disk_bytes == 0
 
 
+@pytest.mark.matrix(quick=1)
 def test_each_node_writes_its_share_and_the_coordinator_gets_no_tensors(job):
     holdings = job.per_node(holdings_of)
     placement = place(holdings)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ import unbroken
 from tests.rigs import anomalous_run
 from tests.rigs.anomalous_run import Case
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
+from tests.rigs.waiting import kill
 from unbroken.agent.channel import connect
 from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.certificate.replay import Proof, prove, recorded
@@ -157,6 +157,7 @@ def test_I8_other_samples_are_found_where_they_begin(directory: Path, monkeypatc
 RULE: dict[str, Any] = {"threshold": 100.0, "window": 6, "warmup": 4, "back": 1, "ahead": 0}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "fields",
     [
@@ -256,6 +257,7 @@ def test_ls_tells_what_can_be_made_again(directory: Path) -> None:
     assert [row["kind"] for row in rows] == ["full", "full", "replayable"]
 
 
+@pytest.mark.long
 def test_I9_an_agent_that_dies_meanwhile_is_replaced_and_the_step_is_made(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     averaged(directory, 7)
     again = Again(directory, 6, monkeypatch)
@@ -281,5 +283,5 @@ def kill_agent(directory: Path) -> None:
     """That of the lineage `again`, like a power switch."""
     channel = connect(str(directory), False, "again")
     channel.send(Hello(role="observer", pid=os.getpid()))
-    os.kill(channel.peer()[0], signal.SIGKILL)
+    kill(channel.peer()[0])
     channel.close()

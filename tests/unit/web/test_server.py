@@ -14,7 +14,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from tests.rigs.large_job import large_job
-from tests.rigs.launched import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
 from unbroken.core.hosts import dashboard_token
 from unbroken.core.ports import SystemClock

@@ -12,6 +12,9 @@ import pytest
 from tests.rigs.synthetic_run import SyntheticRun
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).resolve().parents[4]
 
 MEASURE = """
@@ -37,7 +40,6 @@ def measure(folder: Path, num_steps: int) -> int:
     return peak_bytes
 
 
-@pytest.mark.long
 def test_memory_does_not_grow_with_the_journal(tmp_path: Path) -> None:
     small = measure(tmp_path / "small", 2_000)
     large = measure(tmp_path / "large", 40_000)

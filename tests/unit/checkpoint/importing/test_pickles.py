@@ -48,6 +48,7 @@ def test_B39_a_hostile_pickle_is_described_and_not_run(kind: str, tmp_path: Path
     assert not marker.exists()
 
 
+@pytest.mark.long
 def test_B39_the_hostile_pickles_of_these_tests_do_strike_when_they_are_run(tmp_path: Path) -> None:
     for kind in ("eval", "stack global", "inst"):
         marker = tmp_path / kind.replace(" ", "-")

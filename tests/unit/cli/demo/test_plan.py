@@ -43,6 +43,7 @@ def test_the_trace_turns_only_the_chosen_node_suspect_and_then_failing():
         assert set(verdicts("good")) == {"healthy"}
 
 
+@pytest.mark.long
 def test_a_node_does_not_see_the_users_settings_and_its_failure_is_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("UNBROKEN_HEALTH_CORDON", "slurm")
     monkeypatch.setattr(jobs, "_DIE_WITH_DEMO", "import os; print(*(n for n in os.environ if 'UNBROKEN' in n)); exit(7)")
@@ -53,6 +54,7 @@ def test_a_node_does_not_see_the_users_settings_and_its_failure_is_reported(tmp_
     assert "UNBROKEN_CONFIG" in job.output.read_text() and "CORDON" not in job.output.read_text()
 
 
+@pytest.mark.long
 def test_killing_a_node_ends_its_detached_processes_and_spares_other_nodes(tmp_path, monkeypatch):
     # Both processes sleep until the test kills them.
     detach = "import os, time\nif not os.fork():\n os.setsid(); os.fork() and os._exit(0); print(os.getpid(), flush=True)\ntime.sleep(600)"

@@ -92,6 +92,7 @@ def test_numbers_like_those_of_a_training_are_within_the_bound(
     assert_kept(tensor.tobytes(), dtype, scheme, domain, base.tobytes())
 
 
+@pytest.mark.matrix(quick=46)
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("dtype", sorted(DTYPES))
 @pytest.mark.parametrize("count", [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 5])

@@ -88,6 +88,7 @@ def test_an_order_of_a_newer_version_is_refused() -> None:
         parse(changed(order=ORDER_VERSION + 1))
 
 
+@pytest.mark.long
 @given(
     st.recursive(
         st.none() | st.booleans() | st.integers() | st.text(max_size=5), lambda x: st.lists(x) | st.dictionaries(st.text(max_size=8), x)

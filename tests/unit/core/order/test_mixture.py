@@ -127,6 +127,7 @@ print(num, int(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["one", "two"])
 def test_B32_a_trillion_samples_cost_no_memory(kind: str) -> None:
     done = subprocess.run([sys.executable, "-c", FAR, kind], capture_output=True, text=True, check=True, timeout=60)

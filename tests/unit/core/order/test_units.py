@@ -100,6 +100,7 @@ def test_B32_steps_of_many_samples_are_exact_too() -> None:
     assert order.unit_ids(700_001, 0)[0] == 393550
 
 
+@pytest.mark.long
 @given(steps=st.lists(st.tuples(st.integers(1, 60), st.integers(0, 3)), min_size=1, max_size=20))
 def test_I7_looking_ahead_never_changes_a_unit(steps: list[tuple[int, int]]) -> None:
     used = SampleOrder(37, 8, 4, seed=5)

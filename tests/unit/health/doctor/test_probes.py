@@ -17,6 +17,7 @@ from unbroken.health.doctor import probes
 GIB = 1 << 30
 
 
+@pytest.mark.long
 def test_versions_are_read_without_an_import() -> None:
     code = "import sys; from unbroken.health.doctor.examine import probes; assert probes.versions()['torch']; print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
@@ -75,6 +76,7 @@ def test_the_file_system_is_that_of_the_nearest_mount() -> None:
     assert probes.file_system(str(Path.cwd()))
 
 
+@pytest.mark.long
 def test_the_fork_server_is_tried_with_modules_that_spoil_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "threaded_module.py").write_text("import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n")
     (tmp_path / "deadly_module.py").write_text("import os; os._exit(7)\n")

@@ -77,6 +77,7 @@ def test_an_exit_code_survives_the_way_to_the_other_ranks() -> None:
     assert all_ranks(2, rank) == [77, 77]
 
 
+@pytest.mark.long
 def test_in_turn_nobody_waits_in_a_collective_while_another_works(monkeypatch: pytest.MonkeyPatch) -> None:
     """A turn may last longer than any collective: reading a source of 100 GB does."""
     monkeypatch.setattr(thread_exchange, "WAIT_S", 1.0)

@@ -23,6 +23,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="tunes glibc")
 def test_a_later_step_takes_few_page_faults():
     faults = int(subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, check=True, timeout=120).stdout)

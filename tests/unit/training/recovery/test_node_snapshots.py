@@ -13,7 +13,7 @@ from msgspec import structs
 
 from tests.rigs.agent_end import AgentEnd, HandClock, flip_bit
 from tests.rigs.step_rank import raw
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.agent import allocator
 from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
 from unbroken.core.messages import NeedSlots
@@ -183,4 +183,4 @@ def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background
     assert [bool(slot.unallocated_bytes) for slot in slots] == [False, True]
     snapshots.close()
     proceed.set()
-    wait_until(lambda: not slots[1].unallocated_bytes, 60, "the second slot")
+    wait_until(lambda: not slots[1].unallocated_bytes, "the second slot", 60)

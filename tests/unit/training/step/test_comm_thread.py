@@ -2,9 +2,12 @@
 
 import time
 
+import pytest
 import torch
 
 from unbroken.training.step.comm_thread import CommThread
+
+pytestmark = pytest.mark.long
 
 
 def test_finished_work_is_freed_before_abandon_returns():

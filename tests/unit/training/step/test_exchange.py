@@ -23,22 +23,26 @@ def told() -> list[dict[str, Any]]:
     return [json.loads(out.splitlines()[-1]) for out in run_ranks(["-m", "tests.rigs.exchange_ranks"], 3, timeout_s=60)]
 
 
+@pytest.mark.long
 def test_I14_three_processes_get_the_bits_of_one(told: list[dict[str, Any]]) -> None:
     alone = exchange_ranks.reduced(Exchange(CPU))
     assert [rank["reduced"] for rank in told] == [alone] * 3
     assert all(rank["same"] for rank in told), "and again, in a group built later"
 
 
+@pytest.mark.long
 def test_shares_of_different_lengths_arrive_whole_and_in_rank_order(told: list[dict[str, Any]]) -> None:
     expected = [{"rank": r, "text": "ü" * 10 ** (2 * r)} for r in range(3)]
     assert all(rank["shared"] == expected for rank in told)
 
 
+@pytest.mark.long
 def test_I8_what_ranks_tell_each_other_does_not_meet_gradients_that_are_still_on_their_way(told: list[dict[str, Any]]) -> None:
     """A loop that was left with buckets under way begins again, and asks all ranks something first."""
     assert [rank["beside"] for rank in told] == [[[0, 7, 14], True]] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("collective", [0, 1])
 def test_I11_a_rank_that_abandons_the_group_is_seen_by_the_others_at_once(told: list[dict[str, Any]], collective: int) -> None:
     for number, rank in enumerate(told):
@@ -47,14 +51,17 @@ def test_I11_a_rank_that_abandons_the_group_is_seen_by_the_others_at_once(told: 
     assert told[1]["failed"][collective] == "the ranks are not connected"
 
 
+@pytest.mark.long
 def test_the_next_group_works_and_its_name_may_come_twice(told: list[dict[str, Any]]) -> None:
     assert all(rank["after0"] == rank["after1"] == [0, 11, 22] for rank in told)
 
 
+@pytest.mark.long
 def test_nothing_can_be_exchanged_before_the_ranks_are_connected(told: list[dict[str, Any]]) -> None:
     assert {rank["unconnected"] for rank in told} == {"the ranks are not connected"}
 
 
+@pytest.mark.long
 def test_alone_every_collective_is_a_copy() -> None:
     exchange = Exchange(CPU)
     exchange.connect("x")

@@ -227,6 +227,7 @@ def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_a
         assert same_bits(state, alone)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("world_size", [3, 5, 7])
 def test_I14_parameters_have_buckets_only_while_they_are_trained(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only unit 1 unfreezes the layer, inside its forward pass, so most ranks never see `requires_grad` change."""

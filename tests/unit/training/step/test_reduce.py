@@ -99,6 +99,7 @@ def present_of(reduced: Reduced) -> list[int]:
     return reduced.facts.present.tolist()
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(
     num_units=st.integers(1, 9),
@@ -154,6 +155,7 @@ def _shifted_sum(left: tuple[int, torch.Tensor], right: tuple[int, torch.Tensor]
     return shift, scaled[0] + scaled[1]
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None)
 @given(
     num_units=st.integers(1, 9),

@@ -4,9 +4,12 @@ import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from torch.distributed import TCPStore
 
 from unbroken.training.step.rounds import agree
+
+pytestmark = pytest.mark.long
 
 
 def test_each_launch_gets_one_new_name_whichever_rank_comes_first():

@@ -1,4 +1,4 @@
-"""Sharded models in a step: who computes what, what is refused and how it is said. The sums are proven by tests/e2e/test_sharded.py."""
+"""Sharded models in a step: who computes what, what is refused and how it is said. The sums are proven in tests/e2e/sharded."""
 
 from __future__ import annotations
 

@@ -1,0 +1,125 @@
+"""`unbroken run --standby N`: a process that has already built the model takes a lost worker's place, and the bits are the same."""
+
+import pytest
+
+import unbroken
+from tests.e2e.cluster.test_elastic import start_in_order
+from tests.e2e.cluster.test_nodes import assert_exact, fault, halted, job, whole  # noqa: F401
+from tests.rigs.launched import WARM
+from tests.rigs.waiting import wait_until
+from tests.rigs.warm import unbroken_run
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+
+SCRIPT = """
+import os, signal, sys, time, torch, unbroken
+from pathlib import Path
+folder, mode = Path(sys.argv[1]), sys.argv[2]
+def log(name):
+    with open(folder / "log", "a") as file:
+        print(name, os.getpid(), file=file)
+log("start")
+print("hello from", os.getpid())
+if mode == "bound":
+    os.environ["LOCAL_RANK"]
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(96, 96), torch.nn.Dropout(), torch.nn.Linear(96, 96))
+optimizer, points = torch.optim.AdamW(model.parameters()), torch.utils.data.TensorDataset(torch.randn(96, 96))
+
+def maybe_die(step):
+    if step == 7 and os.environ.get("RANK") == "0" and not (folder / "killed").exists():
+        while not (folder / "go").exists():
+            time.sleep(0.05)
+        (folder / "killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+if mode == "follow":
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    loader = torch.utils.data.DataLoader(points, batch_size=2)
+    run = unbroken.follow(folder / "run", model=model, optimizer=optimizer, loader=loader, lose_at_most="3 steps")
+    for (x,) in run.batches():
+        maybe_die(run.completed + 1)
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.step()
+    run.close()
+else:
+    data = unbroken.Batches(points, global_batch=6, seed=1)
+    run = unbroken.Run(folder / "run", model=model, optimizer=optimizer, data=data, units=3, lose_at_most="3 steps", total_steps=12)
+    for batch in run:
+        maybe_die(batch.step)
+        if mode == "dirty" and batch.step == 7 and not (folder / "killed").exists():
+            model[0].weight.data.add_(1)
+        for micro in batch:
+            micro.backward(model(micro.x).square().mean())
+        run.step()
+log("end")
+"""
+
+
+def train(folder, mode, ranks, *flags, until=""):
+    """Run the script, and let rank 0 die once the launcher has printed `until`. Returns its stderr and the pids by event."""
+    folder.mkdir()
+    (folder / "train.py").write_text(SCRIPT)
+    if not until:
+        (folder / "killed").touch()
+    process = unbroken_run("--nproc-per-node", str(ranks), *WARM, *flags, folder / "train.py", folder, mode, env={}, folder=folder)
+    try:
+        wait_until(lambda: until in (folder / "err").read_text() or process.poll() is not None, until, 240)
+        if until:
+            wait_until(lambda: unbroken.open(folder / "run").steps()[-1].step == 6, "the checkpoint", 240)
+            early = (folder / "log").read_text().split()[1::2]
+        (folder / "go").touch()
+        out, err = process.communicate(240)
+    finally:
+        process.kill()
+    assert process.returncode == 0, err
+    ended = [line.split()[1] for line in (folder / "log").read_text().splitlines() if line.startswith("end")]
+    assert all(out.count(f"hello from {pid}\n") == 1 for pid in ended), "a standby's early output appears when it is promoted"
+    return err, [pid for pid in ended if until and pid not in early]
+
+
+def assert_same(folder, reference):
+    certificate = unbroken.open(folder / "run").certify(reference / "run")
+    assert (certificate.certified, certificate.state_root_equal) == (True, True), certificate.problems
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    train(folder := tmp_path_factory.mktemp("standby") / "whole", "any", 1)
+    return folder
+
+
+@pytest.mark.parametrize(("mode", "rank", "cold"), [("dirty", "any rank", 0), ("bound", "LOCAL_RANK=2", 1)])
+def test_I13_a_standby_replaces_a_worker_unless_the_script_has_read_another_rank(tmp_path, reference, mode, rank, cold):
+    """With "dirty", the survivors are at the snapshot's step but no longer hold its weights."""
+    err, late = train(tmp_path / "job", mode, 3, "--standby", "1", until=f"a hot standby for {rank} waits with the state")
+    assert "rank 0 started again" in err and "MB of host memory" in err and len(late) == cold
+    assert_same(tmp_path / "job", reference)
+
+
+def test_standbys_of_a_script_with_its_own_process_group_wait_before_it(tmp_path):
+    train(tmp_path / "whole", "follow", 2)
+    err, late = train(tmp_path / "job", "follow", 2, "--standby", "2", until="for RANK=0 waits at the script's lookup of MASTER_ADDR")
+    assert "workers started again" in err and not late
+    assert_same(tmp_path / "job", tmp_path / "whole")
+
+
+@pytest.mark.real
+def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole):  # noqa: F811
+    with job(tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1) as cluster:
+        nodes = start_in_order(cluster, 3, "2:2", "--standby", "1")
+        halted(cluster, tmp_path, 1)
+        cluster.until(lambda: "a hot standby for" in nodes[2].stderr, "the spare's standby")
+        standby = next(one for one in nodes[2].processes() if "hot standby" in " ".join(one.cmdline()))
+        (agent,) = nodes[2].agents()
+        nodes[1].kill()
+        cluster.until(lambda: "torture.py" in " ".join(standby.cmdline()), "the promotion")
+        worker = halted(cluster, tmp_path, 2)
+        assert nodes[2].agents() == [agent], "the spare had started its agent ahead of time"
+        worker.resume()
+        assert [nodes[0].wait(), nodes[2].wait()] == [0, 0]
+    assert "rank 1 started again" in nodes[0].stderr
+    assert_exact(tmp_path, whole)

@@ -1,0 +1,39 @@
+"""The launcher with scripts that know nothing of unbroken."""
+
+import pytest
+
+from tests.rigs.warm import unbroken_run
+
+pytestmark = pytest.mark.long
+
+
+def launch(tmp_path, code, *flags, **env):
+    (tmp_path / "script.py").write_text(code)
+    process = unbroken_run(*flags, tmp_path / "script.py", env=env)
+    return process.communicate()
+
+
+@pytest.mark.parametrize(("variable", "printed", "is_cold"), [("MODE", "fast", True), ("UNRELATED", "None", False)])
+def test_a_variable_set_before_a_preloaded_import_takes_effect(tmp_path, variable, printed, is_cold):
+    code = f"import os\nos.environ['{variable}'] = 'fast'\nfrom tests.rigs.reads_environment import MODE\nprint(MODE)"
+    out, err = launch(tmp_path, code, "--preload", "tests.rigs.reads_environment")
+    assert (out.strip(), "without the warm fork server" in err) == (printed, is_cold)
+
+
+def test_restarting_a_script_without_a_run_warns_once(tmp_path):
+    _, err = launch(tmp_path, "raise RuntimeError", "--max-restarts", "2")
+    assert err.count("may overwrite that checkpoint. Pass --max-restarts 0") == 1
+
+
+def test_a_restart_skips_the_libraries_that_the_script_imported(tmp_path):
+    code = """
+import os, sys, time
+print("mailbox" in sys.modules)
+import mailbox, psutil
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    server = min(psutil.Process().parent().children(), key=psutil.Process.create_time)
+    server.wait(60)  # until its successor takes over
+    os.kill(os.getpid(), 9)
+"""
+    out, err = launch(tmp_path, code)
+    assert out.split() == ["False", "True"], err

@@ -1,0 +1,70 @@
+"""The example manifests on a real API server and Job controller. Their pods run as local processes, with one worker each."""
+
+import json
+
+import pytest
+import yaml
+
+from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, whole  # noqa: F401
+from tests.rigs.kubernetes import Kubelet, kubernetes_cluster
+from tests.rigs.torture_runs import ROOT, SCRIPT, journal
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with kubernetes_cluster(tmp_path_factory.mktemp("kubernetes")) as started:
+        yield started
+
+
+def manifest(name):
+    return list(yaml.safe_load_all((ROOT / "examples/kubernetes" / name).read_text()))
+
+
+def job_of(jobset):
+    """Return the Job that the JobSet controller would create."""
+    (group,) = jobset["spec"]["replicatedJobs"]
+    group["template"]["spec"]["template"]["spec"]["subdomain"] = jobset["spec"]["network"]["subdomain"]
+    name = f"{jobset['metadata']['name']}-{group['name']}-0"
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, **group["template"]}
+
+
+@pytest.mark.parametrize(("name", "index"), [("job.yaml", 0), ("jobset.yaml", 1)])
+def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, whole, name, index):  # noqa: F811
+    job, *others = manifest(name)
+    job = job_of(job) if job["kind"] == "JobSet" else job
+    cluster.kubectl("delete", "networkpolicies", "--all")
+    cluster.create(job, *others)
+    size, log = job["spec"]["completions"], tmp_path / "faults"
+    (tmp_path / "run").symlink_to("train")
+    (tmp_path / "train.py").write_text(f"import runpy, sys\nsys.argv += ['{STEPS}']\nrunpy.run_path('{ROOT / SCRIPT}', None, '__main__')")
+    faults = json.dumps([fault("stop", 0, 5, 0), fault("stop", 0, 12, 1)])
+    env = {"PET_NPROC_PER_NODE": "1", "UNBROKEN_FAULTS": faults, "UNBROKEN_FAULT_LOG": str(log), "UNBROKEN_HANG_TIMEOUT": "1h"}
+    kubelet = Kubelet(cluster, {"/runs": tmp_path}, tmp_path, env)
+
+    def halt(count, pods):
+        kubelet.until(lambda: log.exists() and log.read_text().count("\n") == count, f"halt {count}")
+        kubelet.until(lambda: sum(": ranks " in pod.output or "as a spare" in pod.output for pod in kubelet.pods.values()) == pods, "pods")
+
+    def resume():
+        for pod in kubelet.pods.values():
+            pod.resume()
+
+    def status():
+        return cluster.get("job", job["metadata"]["name"])["status"]
+
+    halt(1, size)
+    kubelet.until(lambda: list(tmp_path.glob("run/leaders/*/0*")), "the leader's lease")
+    victim = sorted(kubelet.pods)[index]
+    cluster.post(victim, "Eviction", "policy/v1")
+    kubelet.until(lambda: "SIGTERM: workers finish" in kubelet.pods[victim].output, "the signal")
+    resume()
+    halt(2, size + 1)
+    assert kubelet.pods[victim].process.poll() == 143
+    assert not status().keys() & {"succeeded", "failed"}
+    resume()
+    kubelet.until(lambda: "completionTime" in status(), "the Job is complete")
+    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(range(1, STEPS + 1))
+    assert not any("Traceback" in pod.output for pod in kubelet.pods.values())
+    assert_exact(tmp_path, whole)

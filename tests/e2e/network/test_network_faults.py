@@ -1,0 +1,160 @@
+"""Real launchers under network faults, skewed clocks and strangers at their ports. Each run must end in the bits of one process."""
+
+import contextlib
+import os
+import random
+import signal
+import socket
+import subprocess
+import time
+
+import psutil
+import pytest
+
+import unbroken
+from tests.contract.test_register import etcd  # noqa: F401
+from tests.e2e.cluster.test_elastic import cut_off_the_leader, frozen, start_in_order
+from tests.e2e.cluster.test_nodes import assert_exact, events, fault, halted, job, starts, whole  # noqa: F401
+from tests.rigs.certificates import tls_folder
+from tests.rigs.hosts import require
+from tests.rigs.nodes import Cluster, namespaces
+from tests.rigs.torture_runs import ROOT, SCRIPT, reference
+from tests.rigs.warm import search_path
+from unbroken.cluster.endpoint import lease_at
+from unbroken.core.hosts import Timeouts
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+
+@contextlib.contextmanager
+def lost_packets(spaces, pairs):
+    """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a network card that does not exist."""
+
+    def neighbours(action, *more):
+        for source, target in pairs:
+            subprocess.run(["ip", "-n", spaces[source], "neigh", action, f"10.77.0.{target + 1}", "dev", "wire", *more], check=True)
+
+    neighbours("replace", "lladdr", "02:00:00:00:00:ff")
+    yield
+    neighbours("delete")
+
+
+@contextlib.contextmanager
+def unplugged(space):
+    """Take a node's link down at the switch."""
+    switch, _, number = space.rpartition("-")
+    subprocess.run(["ip", "-n", f"{switch}-0", "link", "set", f"port{number}", "down"], check=True)
+    yield
+    subprocess.run(["ip", "-n", f"{switch}-0", "link", "set", f"port{number}", "up"], check=True)
+
+
+def skewed(folder, days, monotonic_s):
+    """Return a command prefix that shifts the package's wall clock, and the kernel's monotonic clock."""
+    folder.mkdir()
+    now = f"lambda zone: datetime.now(zone) + timedelta({days})"
+    imports = "from datetime import datetime, timedelta\nfrom unbroken.core import ports"
+    (folder / "sitecustomize.py").write_text(f"{imports}\nports.datetime = type('Skewed', (), {{'now': {now}}})\n")
+    return ["unshare", "--fork", "--time", f"--monotonic={monotonic_s}", "env", f"PYTHONPATH={folder}:{search_path()}"]
+
+
+@pytest.mark.slow
+def test_twenty_short_outages_restart_nothing(tmp_path):
+    require()
+    run, dice = tmp_path / "run", random.Random(0)
+
+    def committed():
+        time.sleep(0.1)
+        return max((one.step for one in unbroken.open(run).steps()), default=0) if (run / "run.json").exists() else 0
+
+    with (
+        namespaces() as spaces,
+        Cluster(tmp_path, [ROOT / SCRIPT, run, 10**6], workers=1, spaces=spaces, env={"TORTURE_SLEEP": "0.1"}) as job,
+    ):
+        nodes = [job.start(0), job.start(1)]
+        job.until(committed, "a checkpoint")
+        for number in range(20):
+            node = dice.randrange(2)
+            outages = [unplugged(spaces[node]), lost_packets(spaces, [(0, 1), (1, 0)]), lost_packets(spaces, [(node, 1 - node)])]
+            with outages[number % 3]:
+                time.sleep(0.5 + 4.5 * number / 19)
+                before = committed()
+            job.until(lambda before=before: committed() > before + 3, f"training after outage {number}")
+        nodes[0].process.send_signal(signal.SIGTERM)
+        assert [node.wait() for node in nodes] == [0, 0]
+    assert starts(tmp_path) == [("fresh", 2)] and not any("started again" in node.stderr for node in nodes)
+    reference(tmp_path / "whole", committed())
+    assert unbroken.open(run).certify(tmp_path / "whole").grade == "exact"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["partition", "leader unheard", "leader deaf", "frozen"])
+def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(tmp_path, whole, kind):  # noqa: F811
+    """The old leader keeps its access to the run folder. The wall clocks are days apart, and the monotonic clocks hours."""
+    require()
+    clocks = [skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index) for index, days in enumerate((3, -3, 0))]
+    outgoing, incoming = [(0, 1), (0, 2)], [(1, 0), (2, 0)]
+    pairs = {"partition": outgoing + incoming, "leader unheard": outgoing, "leader deaf": incoming}
+    with namespaces(3) as spaces:
+        outage = frozen if kind == "frozen" else lambda _: lost_packets(spaces, pairs[kind])
+        cut_off_the_leader(tmp_path, whole, outage, clocks, spaces=spaces)
+
+
+def test_I16_with_the_lease_in_etcd_and_tls_a_spare_replaces_the_leader(tmp_path, whole, etcd):  # noqa: F811
+    location = f"etcd://{etcd}/jobs"
+    env = {"UNBROKEN_PEER_TLS": os.path.relpath(tls_folder(tmp_path / "tls"), ROOT)}
+    with job(tmp_path, fault("stop", 1, 5, 0), workers=1, env=env) as cluster:
+        nodes = start_in_order(cluster, 3, "2:2", f"--rdzv-conf=lease={location}")
+        halted(cluster, tmp_path, 1)
+        lease = lease_at(location, f"none@127.0.0.1:{cluster.port}", Timeouts(300))
+        assert lease.read().value
+        nodes[0].kill()
+        assert [node.wait() for node in nodes[1:]] == [0, 0]
+    assert "now leads the job" in nodes[1].stderr + nodes[2].stderr
+    assert not lease.read().value and not (tmp_path / "run/leaders").exists()
+    assert events(tmp_path, "restored")[-1]["facts"]["peer_bytes"]
+    assert_exact(tmp_path, whole)
+
+
+BAD_REQUESTS = (
+    b"",
+    random.Random(0).randbytes(10_000),
+    b"\xff" * (32 << 20),
+    b"GET / HTTP/1.1\r\n\r\n",
+    b"POST / HTTP/1.1\r\nContent-Length: 1\r\nX-Checksum: 0\r\nX-Signature: wrong\r\n\r\n0",
+)
+MAX_GREETING_BYTES = 200
+
+
+def answer_to(address, request):
+    """Return what a listener sends until it closes the connection or stays silent."""
+    answer = b""
+    with socket.create_connection(address, timeout=60) as client, contextlib.suppress(OSError):
+        client.settimeout(0.2)
+        client.sendall(request)
+        while len(answer) <= MAX_GREETING_BYTES and (more := client.recv(4096)):
+            answer += more
+    return answer
+
+
+def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_training_continues(tmp_path, whole):  # noqa: F811
+    with job(tmp_path, fault("stop", 0, 5, 0), workers=1, env={"UNBROKEN_HANG_TIMEOUT": "1h", "UNBROKEN_HEALTH": "true"}) as cluster:
+        nodes = [cluster.start(0), cluster.start(1)]
+        worker = halted(cluster, tmp_path, 1)
+
+        def ports():
+            """Those of the workers belong to Gloo."""
+            with contextlib.suppress(psutil.NoSuchProcess):
+                ours = {one for node in nodes for one in node.processes() if SCRIPT not in str(one.cmdline())}
+                ours |= {psutil.Process(node.process.pid) for node in nodes}
+                return {found.laddr for one in ours for found in one.net_connections("tcp") if found.status == psutil.CONN_LISTEN}
+            return set()
+
+        cluster.until(lambda: len(ports()) >= 9, "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node")
+        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, "docs/nodes.md lists every port"
+        for address in ports():
+            for request in BAD_REQUESTS:
+                assert len(answer := answer_to(address, request)) <= MAX_GREETING_BYTES and b" 200 " not in answer, (address, answer)
+        worker.resume()
+        assert [node.wait() for node in nodes] == [0, 0]
+    assert starts(tmp_path) == [("fresh", 2)]
+    assert_exact(tmp_path, whole)

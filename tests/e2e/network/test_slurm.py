@@ -1,0 +1,176 @@
+"""`srun unbroken run` and the sbatch example on a real Slurm cluster of four nodes."""
+
+import json
+import os
+import shlex
+
+import pytest
+
+import unbroken
+from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, starts, whole  # noqa: F401
+from tests.rigs.slurm import slurm_cluster
+from tests.rigs.torture_runs import ROOT, SCRIPT, journal
+from tests.rigs.warm import run_python
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+SHOW = ["--preload=", "--no-python", "sh", "-c", "echo rank $RANK/$WORLD_SIZE local $LOCAL_RANK $(hostname) gpus $CUDA_VISIBLE_DEVICES"]
+
+
+@pytest.fixture
+def slurm():
+    with slurm_cluster() as cluster:
+        yield cluster
+
+
+def test_I13_the_example_survives_a_dead_node_a_requeue_and_the_time_limit(slurm, tmp_path, whole):  # noqa: F811
+    run, log = tmp_path / "run", tmp_path / "faults"
+    faults = [fault("stop", 0, 5, 0), fault("stop", 0, 11, 1), fault("stop", 0, 17, 2)]
+    env = {"UNBROKEN_FAULTS": json.dumps(faults), "UNBROKEN_FAULT_LOG": log, "UNBROKEN_HANG_TIMEOUT": "1h", "TORTURE_SLEEP": 0.2}
+    job = slurm.submit("--gpus-per-node=1", ROOT / "examples/slurm/train.sbatch", "--nnodes=3", SCRIPT, run, str(STEPS), env=env)
+
+    def halt(count):
+        slurm.until(lambda: log.exists() and log.read_text().count("\n") == count and unbroken.open(run).steps(), f"halt {count}", job)
+
+    def resume_after(name):
+        slurm.until(lambda: slurm.output(job).count(f"{name}: workers finish their step") == 3, name, job)
+        slurm.nodes["n1"].resume()
+
+    halt(1)
+    slurm.until(lambda: "waits as a spare" in slurm.output(job), "a spare", job)
+    victim = next(name for name in ("n2", "n3") if slurm.nodes[name].run("find", "/run", "-name", "*.sock"))  # a spare has no agent
+    slurm.kill(victim)
+    halt(2)
+    assert slurm.show("job", job)["Restarts"] == "0" and "the loss of its node" in slurm.output(job)
+
+    slurm.boot(victim)
+    slurm.run("scontrol", "requeue", job)  # sends SIGCONT and SIGTERM, as preemption does
+    halt(3)
+    assert slurm.show("job", job)["NumNodes"] == "4"
+
+    slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3")
+    resume_after("SIGUSR1")
+    slurm.until(lambda: slurm.show("job", job)["Restarts"] == "2", "the script requeues its job", job)
+    slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+
+    assert slurm.wait(job)["JobState"] == "COMPLETED"
+    assert [size for _, size in starts(tmp_path)] == [3, 3, 3, 3]
+    steps = [record["step"] for record in journal(run) if "units" in record]
+    assert [step for step in steps if step > 5] == list(range(6, STEPS + 1)), "a signal repeats no step"
+    assert_exact(tmp_path, whole)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["n1", "n2"], ids=["the batch host", "too few nodes"])
+def test_I13_the_example_is_requeued_if_it_cannot_do_without_a_node(slurm, tmp_path, whole, victim):  # noqa: F811
+    run, log = tmp_path / "run", tmp_path / "faults"
+    env = {"UNBROKEN_FAULTS": json.dumps([fault("stop", 0, 5, 0)]), "UNBROKEN_FAULT_LOG": log}
+    script = [ROOT / "examples/slurm/train.sbatch", "--rdzv-conf=on_signal=leave,join_timeout=15", SCRIPT, run, str(STEPS)]
+    job = slurm.submit("--nodes=2", "--gpus-per-node=1", *script, env=env)
+    slurm.until(lambda: log.exists() and unbroken.open(run).steps(), "a checkpoint", job)
+    slurm.kill(victim)
+    ended = slurm.wait(job)
+    assert (ended["JobState"], ended["Restarts"], ended["NumNodes"]) == ("COMPLETED", "1", "2")
+    assert_exact(tmp_path, whole)
+
+
+def test_one_task_per_gpu_shares_a_launcher(slurm):
+    shown = slurm.run("srun", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-node=2", "unbroken", "run", "--nnodes=2", *SHOW)
+    assert sorted(shown.splitlines()) == [f"rank {rank}/4 local {rank % 2} n{1 + rank // 2} gpus 0,1" for rank in range(4)]
+
+
+SWEEP = """
+import os, sys, torch, unbroken
+task = int(os.environ["SLURM_PROCID"])
+model = torch.nn.Linear(2, 2)
+data = unbroken.Batches(torch.utils.data.TensorDataset(torch.ones(8, 2)), global_batch=2, seed=0)
+run = unbroken.Run(sys.argv[1].format(task), model=model, optimizer=torch.optim.SGD(model.parameters()), data=data, total_steps=2)
+for batch in run:
+    for micro in batch:
+        micro.backward(model(micro.data[0]).sum())
+    run.step()
+print(task, os.environ["RANK"], os.environ["WORLD_SIZE"], run.completed)
+"""
+
+
+@pytest.mark.parametrize("folder", ["{tmp_path}/run{{}}", "/run/own-disk"])
+def test_tasks_with_folders_of_their_own_are_a_sweep(slurm, tmp_path, folder):
+    (tmp_path / "sweep.py").write_text(SWEEP)
+    sweep = ["unbroken", "run", "--preload=", "--max-restarts=0", tmp_path / "sweep.py", folder.format(tmp_path=tmp_path)]
+    assert sorted(slurm.run("srun", "--nodes=2", "--gpus-per-node=2", *sweep).splitlines()) == ["0 0 1 2", "1 0 1 2"]
+
+
+COMPETING = """
+import os, sys, time, pathlib, torch, unbroken
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 2)
+data = unbroken.Batches(torch.utils.data.TensorDataset(torch.ones(8, 2)), global_batch=2, seed=0)
+for folder in map(pathlib.Path, sys.argv[1:]):
+    try:
+        run = unbroken.Run(folder, model=model, optimizer=torch.optim.SGD(model.parameters()), data=data, total_steps=2)
+        break
+    except unbroken.Fenced:
+        if str(folder) == sys.argv[-1]:
+            raise
+if os.environ["RANK"] == "0":
+    print(folder.name, os.environ["WORLD_SIZE"])
+folder.with_suffix(".taken").touch()
+while len(list(folder.parent.glob("*.taken"))) < 2 and os.environ["GROUP_WORLD_SIZE"] == "1":
+    time.sleep(0.1)
+run.close()
+"""
+
+
+@pytest.mark.parametrize("task", ["exec {run} a b", "{run} a || {run} b"], ids=["in the script", "in the shell"])
+def test_tasks_that_take_the_next_folder_when_refused_are_a_sweep(slurm, tmp_path, task):
+    (tmp_path / "sweep.py").write_text(COMPETING)
+    task = task.format(run="unbroken run --preload= --max-restarts=0 --nproc-per-node=2 sweep.py")
+    assert sorted(slurm.run("srun", "--nodes=2", f"--chdir={tmp_path}", "sh", "-c", task).splitlines()) == ["a 2", "b 2"]
+
+
+def test_tasks_that_open_no_run_are_jobs_with_their_own_exit_codes(slurm):
+    task = "unbroken run --preload= --max-restarts=0 --no-python sh -c 'echo -n $RANK/$WORLD_SIZE; exit $((3 * SLURM_PROCID))'; echo =$?"
+    task = f"unset SLURM_TASK_PID; {task}"  # the launchers vote as if no shell had started them
+    shown = slurm.run("srun", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "sh", "-c", task)
+    assert sorted(shown.splitlines()) == ["0/1=0", "0/1=3"]
+
+
+def test_I13_tasks_of_one_node_that_open_the_same_run_train_together(slurm, tmp_path, whole):  # noqa: F811
+    slurm.run("srun", "--nodes=1", "--ntasks=2", "unbroken", "run", "--max-restarts=0", SCRIPT, tmp_path / "run", str(STEPS))
+    assert starts(tmp_path) == [("fresh", 2)] and os.listdir(tmp_path) == ["run"]
+    assert_exact(tmp_path, whole)
+
+
+def test_I13_tasks_with_a_bound_gpu_each_train_together(slurm, tmp_path, whole):  # noqa: F811
+    slurm.run(
+        "srun", "--nodes=2", "--ntasks=3", "--gpus-per-task=1", "unbroken", "run", "--max-restarts=0", SCRIPT, tmp_path / "run", str(STEPS)
+    )
+    assert starts(tmp_path) == [("fresh", 3)]
+    assert_exact(tmp_path, whole)
+
+
+def test_a_batch_script_runs_alone_even_if_it_inherits_the_variables_of_a_step(slurm, tmp_path):
+    sbatch = ["sbatch", "--parsable", "--nodes=2", "--ntasks=2", "--gpus-per-node=2", f"--output={tmp_path}/out"]
+    job = slurm.run("srun", *sbatch, "--wrap", shlex.join(["unbroken", "run", *SHOW]))
+    assert slurm.wait(job)["JobState"] == "COMPLETED"
+    assert (tmp_path / "out").read_text().count("rank 0/1 ") == 1
+
+
+def test_an_interactive_shell_runs_alone(slurm):
+    typed = f"[ $SLURM_PROCID = 1 ] || unbroken run {shlex.join(SHOW)}"  # only the first task has the terminal
+    command = shlex.join(["srun", "--pty", "--nodes=1", "--ntasks=2", "--gpus-per-node=2", "sh", "-c", typed])
+    assert "rank 0/1 " in slurm.run("script", "--quiet", "--command", command, "/dev/null")
+
+
+def test_the_controller_follows_the_commands_of_plan(slurm, tmp_path):
+    slurm.run("scontrol", "update", "PartitionName=main", "State=DOWN")
+    last, named, first = (slurm.submit(*flags, "--wrap=true") for flags in (["-N3"], ["-N1", "--job-name=a b; $c"], ["-N2"]))
+    (tmp_path / "jobs.csv").write_text(f"job,nodes,value,hours\n{last},3,1,1\na b; $c,1,10,1\n{first},2,100,1\n")
+    (tmp_path / "nodes.csv").write_text("node,risk\nn1,0.9\nn2,0.02\nn3,0.1\nn4,0.01\n")
+    plan = run_python("-m", "unbroken", "plan", "--jobs", tmp_path / "jobs.csv", "--node-risks", tmp_path / "nodes.csv")
+    commands = [line for line in plan.stdout.splitlines() if line.strip().startswith("scontrol")]
+    assert len(commands) == 3, plan
+    slurm.run("sh", "-ec", "\n".join(commands))
+    assert slurm.run("squeue", "-h", "--sort=-p", "-o", "%i").split() == [first, named, last]
+    slurm.run("scontrol", "update", "PartitionName=main", "State=UP")
+    assert [slurm.wait(job)["NodeList"] for job in (first, named, last)] == ["n[2,4]", "n3", "n[2-4]"]

@@ -1,0 +1,69 @@
+"""Run the code and commands of the README and the getting-started page in an empty folder."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+import unbroken
+from tests.rigs.warm import CHECKOUT, run_python
+
+pytestmark = pytest.mark.long
+
+
+ROOT = Path(CHECKOUT)
+PROGRAMS = {"python": [], "unbroken": ["-m", "unbroken"]}
+
+
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(encoding="utf-8"), re.S | re.M)
+
+
+def commands(page: str) -> list[list[str]]:
+    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite, and `--attach`: see test_attach.py."""
+    lines = [shlex.split(line, comments=True) for block in blocks(page, "sh") for line in block.splitlines()]
+    return [line for line in lines if line[0] not in ("pip", "make") and "--attach" not in line]
+
+
+def execute(command: list[str], folder: Path) -> str:
+    """Run a command and return its output. Under `unbroken run`, the worker is killed once."""
+    fault = {"at": "step.backward", "step": 300, "rank": 0, "generation": 0}
+    env = {"UNBROKEN_FAULTS": json.dumps([fault])} if command[:2] == ["unbroken", "run"] else {}
+    done = run_python(*PROGRAMS[command[0]], *command[1:], env=env, cwd=folder)
+    assert done.returncode == 0, f"{shlex.join(command)}\n{done.stdout}\n{done.stderr}"
+    return done.stdout
+
+
+@pytest.mark.real
+def test_the_readme_example_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
+    (code,) = blocks("README.md", "python")
+    plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))
+    assert "unbroken" not in plain
+    (tmp_path / "train.py").write_text(code)
+    (tmp_path / "plain.py").write_text(plain)
+
+    printed = {command[1]: execute(command, tmp_path) for command in commands("README.md")}
+
+    assert set(printed["run"].splitlines()) == set(execute(["python", "plain.py"], tmp_path).splitlines())
+    certificate = unbroken.open(tmp_path / "runs/sine").certify()
+    assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 2, 320)
+
+
+def test_the_tutorial_ends_with_an_exact_certificate_and_usable_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = "docs/getting-started.md"
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    printed = {}
+    for command in commands(page):
+        fewer_epochs = ["2"] if "examples/train_follow.py" in command else []
+        printed[command[1]] = execute(command + fewer_epochs, tmp_path)
+
+    assert "certified, grade exact" in printed["certify"]
+    assert unbroken.open(tmp_path / "runs/killed").certify().generations == 2
+    monkeypatch.chdir(tmp_path)
+    variables: dict = {}
+    exec("".join(blocks(page, "python")), variables)
+    assert variables["weights"]["0.weight"].shape == (256, 2)

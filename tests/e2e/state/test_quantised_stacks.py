@@ -1,0 +1,56 @@
+"""Real torchao and bitsandbytes: a killed and resumed job ends in the bits of plain PyTorch, on every rank."""
+
+import pytest
+
+import unbroken
+from tests.rigs.forked_ranks import Jobs, starts
+
+pytestmark = pytest.mark.long
+
+
+KILL = (0, 4, "step.applied")
+
+
+@pytest.fixture(scope="module")
+def jobs():
+    found = Jobs("quantised_stacks", "torchao")
+    yield found
+    found.close()
+
+
+def resumed(jobs, folder, ranks, **options):
+    assert jobs.run(folder, ranks, KILL, **options) is None
+    end = jobs.run(folder, ranks, seed=1, **options)  # other initial weights, of which nothing may remain
+    assert [step for step, _ in starts(folder)] == [0, 3]
+    return end
+
+
+@pytest.mark.parametrize(
+    ("weights", "optimizer", "parallel"),
+    [
+        ("float8", "AdamW", ""),
+        ("float8", "AdamW", "fsdp"),
+        ("float8", "torchao 8-bit", "fsdp"),
+        ("int8", "torchao 8-bit", ""),
+        ("nf4", "torchao 4-bit", ""),
+        ("plain", "torchao float8", "ddp"),
+        ("plain", "torchao 8-bit", "fsdp"),
+        ("nf4", "torchao 4-bit", "fsdp"),
+        ("plain", "torchao float8", "fsdp"),
+        ("bitsandbytes", "bitsandbytes 8-bit", ""),
+        ("bitsandbytes", "bitsandbytes 8-bit", "ddp"),
+        ("bitsandbytes", "AdamW", "fsdp"),  # its own optimizers do not accept DTensors
+    ],
+)
+def test_a_followed_job_ends_in_the_bits_of_plain_pytorch(jobs, tmp_path, weights, optimizer, parallel):
+    options, ranks = {"weights": weights, "optimizer": optimizer, "parallel": parallel}, 3 if parallel else 1
+    expected = jobs.run(tmp_path, ranks, driver="plain", **options)
+    assert expected and resumed(jobs, tmp_path / "run", ranks, driver="follow", **options) == expected
+
+
+def test_run_resumes_float8_weights_with_quantized_moments(jobs, tmp_path):
+    options = {"driver": "Run", "weights": "float8", "optimizer": "torchao 8-bit", "parallel": "fsdp"}
+    expected = jobs.run(tmp_path / "whole", 3, **options)
+    assert expected and resumed(jobs, tmp_path / "run", 3, **options) == expected
+    exported = unbroken.open(tmp_path / "run").export(tmp_path / "weights.pt", format="torch")
+    assert any("the optimizer's state is left out" in note for note in exported.notes)

@@ -1,0 +1,32 @@
+"""Three replicas that share the staging resume exactly, with slots in memory or on disk."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.rigs.ranks import run_ranks, start_ranks
+from tests.rigs.tiny_run import commits, end_agent
+
+pytestmark = pytest.mark.long
+
+
+SCRIPT = ["-m", "tests.rigs.teacher_run"]
+
+
+@pytest.mark.parametrize("free_bytes", [(), ("1000",)], ids=["memory", "disk"])
+def test_I13_a_frozen_tensor_that_changes_resumes_exactly(tmp_path: Path, free_bytes: tuple[str, ...]) -> None:
+    run_ranks([*SCRIPT, str(tmp_path / "whole")], 1)
+    kill = {"at": "capture.copied", "step": 4, "rank": 1, "generation": 0, "action": "kill"}
+    env = {"UNBROKEN_FAULTS": json.dumps([kill]), "UNBROKEN_KEEPER_PID": str(os.getpid())}
+    try:
+        for _ in range(2):
+            logs = [rank.communicate(timeout=120)[1] for rank in start_ranks([*SCRIPT, str(tmp_path / "run"), *free_bytes], 3, env)]
+    finally:
+        end_agent(tmp_path / "run")
+    assert "step 3 from memory" in logs[0]
+    assert ("0 of 2 slots stay in memory" in logs[0]) == bool(free_bytes)
+    assert commits(tmp_path / "run")[-1].state_root == commits(tmp_path / "whole")[-1].state_root

@@ -1,0 +1,81 @@
+"""A loop on Accelerate, with the real library: killed, it ends in the same bits, and each sample has come once in each pass."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from accelerate import DistributedType
+
+import unbroken
+from tests.e2e.follow.test_own_loop import units_of
+from tests.rigs.accelerate_run import EPOCHS, NUM, train
+from tests.rigs.struck import kills, launch
+from unbroken.integrations.accelerate import follow
+
+RANKS = 2
+STEPS = 9
+"""Updates of 3 passes over 22 samples, two at a time, two batches to an update, on two ranks."""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with a run on two ranks that was left alone, and one that was killed at three places chosen by a seed."""
+    folder = tmp_path_factory.mktemp("accelerate")
+    launch(RANKS, kills(RANKS, STEPS, seed=3), "-m", "tests.rigs.accelerate_run", str(folder), preload="accelerate")
+    return folder
+
+
+@pytest.mark.real
+def test_I13_a_killed_loop_ends_in_the_same_bits(folder: Path) -> None:
+    certificate = unbroken.open(folder / "hit").certify(folder / "whole")
+    assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
+    assert (certificate.final_step, certificate.world_sizes) == (STEPS, [RANKS] * 4)
+    assert units_of(folder / "hit") == units_of(folder / "whole"), "the same samples in the same noise"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("after", [1, 5, 6, 17])
+def test_I8_each_sample_comes_once_in_each_pass_wherever_a_loop_is_left(tmp_path: Path, after: int) -> None:
+    whole, expected = train(tmp_path / "whole")
+    with pytest.raises(ArithmeticError):
+        train(tmp_path / "hit", fail_after=after)
+    again, rest = train(tmp_path / "hit")
+    first = rest[0][0]
+    assert first <= after, "what was done since the newest snapshot is done again"
+    assert rest == [one for one in expected if one[0] >= first], "nothing else, and in the same order"
+    assert Counter(number for _, number in expected) == dict.fromkeys(range(NUM), EPOCHS)
+    assert (again.completed, again.loss) == (whole.completed, whole.loss)
+    assert unbroken.open(tmp_path / "hit").certify(tmp_path / "whole").grade == "exact"
+
+
+def test_a_loop_that_is_done_is_not_done_again(tmp_path: Path) -> None:
+    train(tmp_path / "run")
+    run, seen = train(tmp_path / "run")
+    assert (run.completed, seen) == (18, [])
+
+
+def test_a_loop_that_is_made_longer_goes_on_as_if_it_had_been_so_long(tmp_path: Path) -> None:
+    train(tmp_path / "whole")
+    train(tmp_path / "longer", epochs=1, lose_at_most="1h")
+    _, seen = train(tmp_path / "longer")
+    assert seen[0][0] == 7, "a pass has 6 updates"
+    assert unbroken.open(tmp_path / "longer").certify(tmp_path / "whole").grade == "exact"
+
+
+def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, expected = train(tmp_path / "whole", epochs=1)
+    with pytest.raises(ArithmeticError):
+        train(tmp_path / "run", fail_after=3)
+    monkeypatch.setenv("ACCELERATE_GRADIENT_ACCUMULATION_STEPS", "1")
+    with pytest.warns(unbroken.EnvironmentChanged, match="accumulation 2 -> 1"):
+        _, rest = train(tmp_path / "run", epochs=1)
+    assert [sample for _, sample in rest] == [sample for step, sample in expected if step >= rest[0][0]]
+
+
+def test_deepspeed_is_refused_by_name(tmp_path: Path) -> None:
+    accelerator = SimpleNamespace(distributed_type=DistributedType.DEEPSPEED)
+    with pytest.raises(unbroken.Refused, match="DEEPSPEED is not supported"):
+        follow(tmp_path / "run", accelerator, model=None, optimizer=None, loader=None)

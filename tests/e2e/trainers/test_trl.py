@@ -1,0 +1,37 @@
+"""TRL's trainers with a LoRA of peft, kept by the callback for Hugging Face's Trainer, with the real libraries."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+import unbroken
+from tests.e2e.trainers.test_huggingface import logged
+from tests.rigs.forked_ranks import engine
+from tests.rigs.struck import launch
+
+pytestmark = pytest.mark.long
+
+RANKS = 2
+KINDS = ("sft", "dpo", "grpo")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    found = tmp_path_factory.mktemp("trl")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", engine("trl"))
+        launch(RANKS, [], "-m", "tests.rigs.trl_run", str(found), preload="transformers.trainer", own_faults=len(KINDS))
+    return found
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: str) -> None:
+    """GRPO is killed, too, while it trains on completions that it has made steps before."""
+    certificate = unbroken.open(folder / kind / "hit").certify(folder / kind / "whole")
+    assert (certificate.grade, certificate.losses_equal) == ("exact", True), certificate.problems
+    assert certificate.generations > 1
+    hit, whole = (logged(json.loads((folder / kind / f"{name}.json").read_text())) for name in ("hit", "whole"))
+    assert hit == whole

@@ -1,0 +1,69 @@
+"""How tests order events without sleeping: wait for a condition, wait for a process's exit, or hold a process at a failpoint."""
+
+import contextlib
+import os
+import select
+import signal
+import time
+from pathlib import Path
+
+TIMEOUT_S = 60.0
+"""Only a failing test waits this long, so it is generous enough for a saturated machine."""
+
+
+def wait_until(condition, what, timeout_s=TIMEOUT_S, *, every_s=0.005):
+    """Return the first true value of `condition`, or fail with `what` did not happen."""
+    deadline = time.monotonic() + timeout_s
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
+        select.select([], [], [], every_s)  # time.sleep is refused in the in-process tier
+    return value
+
+
+def wait_for_exit(*pids, timeout_s=TIMEOUT_S):
+    """Wait until these processes have exited, and so have closed their sockets and released their locks.
+
+    The state in /proc is not enough: it shows a zombie as soon as the main thread has ended, while other threads still hold the files.
+    """
+    deadline = time.monotonic() + timeout_s
+    for pid in pids:
+        try:
+            descriptor = os.pidfd_open(pid)
+        except ProcessLookupError:
+            continue
+        try:
+            exits = select.poll()
+            exits.register(descriptor, select.POLLIN)
+            assert exits.poll(max(deadline - time.monotonic(), 0) * 1000), f"process {pid} has not exited within {timeout_s:g} s"
+        finally:
+            os.close(descriptor)
+
+
+def kill(pid, number=signal.SIGKILL):
+    """Send a signal that ends a process, and wait for its exit."""
+    assert pid != os.getpid(), "an in-process test kills its agent, which is a thread: avoid that, or mark the test `long`"
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+    wait_for_exit(pid)
+
+
+class Gate:
+    """Holds another process at a failpoint until the test releases it. The gate then stays open."""
+
+    def __init__(self, folder):
+        self._folder = Path(folder)
+
+    def arming(self, failpoint):
+        """Return the source code that puts this gate at a failpoint of the process that runs it."""
+        imports = "from tests.rigs.waiting import Gate; from unbroken.core.ports import arm"
+        return f"{imports}; arm({failpoint!r}, Gate({str(self._folder)!r}).hold)"
+
+    def hold(self):
+        (self._folder / "gate.reached").touch()
+        wait_until((self._folder / "gate.released").exists, "the test releases the gate")
+
+    def wait_until_reached(self):
+        wait_until((self._folder / "gate.reached").exists, "the process reaches the gate")
+
+    def release(self):
+        (self._folder / "gate.released").touch()
