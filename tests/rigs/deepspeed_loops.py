@@ -23,6 +23,7 @@ from unbroken.state import freeze
 from unbroken.training.own_loop import content_digest
 
 deepspeed.ops.__compatible_ops__ = {}  # or the shared-memory collectives would be compiled
+deepspeed.get_accelerator().is_fp16_supported = lambda: True  # torch emulates it on any CPU
 
 NUM, EPOCHS, ACCUMULATION = 42, 2, 2
 """Three ranks with two samples each have seven batches, so an epoch ends inside an update."""
@@ -142,7 +143,7 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, **options):
 def serve_loops(**loops):
     for name in ("unbroken.training.follow", "safetensors.torch"):  # once, not in every rank
         __import__(name)
-    gc.disable()  # a collection would copy the whole heap in each forked rank
+    gc.freeze()  # DeepSpeed collects garbage, which would copy the whole heap in each forked rank
     serve(lambda folder, **given: job(loops, folder, **given))
 
 

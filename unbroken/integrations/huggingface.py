@@ -63,7 +63,7 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `train()`, for DeepSpeed, `auto_find_batch_size` and hyperparameter searches.
+        Refused: From `train()`, for XLA, `auto_find_batch_size` and hyperparameter searches.
     """
 
     _loop: TrainerLoop | None = None
@@ -413,9 +413,8 @@ def _refuse(trainer: Any) -> None:
     if lacks:
         lowest, below = (".".join(map(str, version)) for version in VERSIONS)
         raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports transformers>={lowest},<{below}")
-    for name, what in (("is_deepspeed_enabled", "DeepSpeed"), ("is_fsdp_xla_enabled", "XLA")):
-        if getattr(trainer, name, False):
-            raise Refused(f"UnbrokenCallback does not support {what}: use DDP or FSDP, or see docs/engines.md")
+    if getattr(trainer, "is_fsdp_xla_enabled", False):
+        raise Refused("UnbrokenCallback does not support XLA: use DDP, FSDP or DeepSpeed")
     if trainer.args.auto_find_batch_size:
         raise Refused("auto_find_batch_size=True changes the batch size in mid-run: set per_device_train_batch_size")
     if trainer.state.is_hyper_param_search:

@@ -24,6 +24,7 @@ from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, must_resume
 from unbroken.integrations.versions import require
+from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, keyed_parts
@@ -44,7 +45,7 @@ __all__ = ["UnbrokenCallback"]
 
 _START_HOOKS = ("on_train_start", "on_train_epoch_start")
 
-_STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
+_STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy"}
 
 _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
 """Callbacks that train on the side."""
@@ -65,7 +66,7 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `fit()`, for DeepSpeed, spawned processes, several training loaders and unsupported callbacks.
+        Refused: From `fit()`, for XLA, spawned processes, several training loaders and unsupported callbacks.
     """
 
     _loop: FittedLoop | None = None
@@ -165,9 +166,10 @@ class FittedLoop:
     def computed(self, outputs: Any) -> None:
         """Record the end of a batch, and of the step if an optimizer was called."""
         self.own_loop.unit(self._digest, self._samples, outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
-        if self._trainer.global_step != self._calls:
-            before, self._calls, self._scale = self._scale, self._trainer.global_step, _scale(self._trainer)
-            self.own_loop.step(skipped=self._scale < before)
+        if _updates(self._trainer) != self._calls:
+            before, self._calls, self._scale = self._scale, _updates(self._trainer), _scale(self._trainer)
+            has_overflowed = is_engine(self._trainer.model) and not self._trainer.model.was_step_applied()
+            self.own_loop.step(skipped=self._scale < before or has_overflowed)
             self._is_inside = False
 
     def save(self, *, milestone: bool) -> None:
@@ -236,7 +238,7 @@ class FittedLoop:
                 "and no metric sums, so an unseeded sample order and this epoch's metrics may differ."
             )
         self._streams_then = self.own_loop.streams.read()
-        self._calls, self._scale = trainer.global_step, _scale(trainer)
+        self._calls, self._scale = _updates(trainer), _scale(trainer)
 
     def _rank_state(self) -> dict[str, Any]:
         reloads = self._trainer.reload_dataloaders_every_n_epochs
@@ -430,6 +432,11 @@ def _read_up_to(fetcher: Any, num: int) -> None:
     fetcher._start_profiler, fetcher._stop_profiler = profilers
 
 
+def _updates(trainer: Any) -> int:
+    """Count the updates. DeepSpeed carries the gradients of an epoch's last batches over to the next, although Lightning counts a step."""
+    return int(trainer.model.global_steps if is_engine(trainer.model) else trainer.global_step)
+
+
 def _scale(trainer: Any) -> float:
     """Return the loss scale. It shrinks when an update is skipped."""
     scaler = getattr(trainer.precision_plugin, "scaler", None)
@@ -442,7 +449,7 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
         lowest, below = (".".join(map(str, version)) for version in VERSIONS)
         raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports lightning>={lowest},<{below}")
     strategy, launcher = _classes(trainer.strategy), _classes(trainer.strategy.launcher)
-    if not strategy & _STRATEGIES or strategy & {"DeepSpeedStrategy", "SingleDeviceXLAStrategy"}:
+    if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__
         raise Refused(f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}")
     if "_MultiProcessingLauncher" in launcher:

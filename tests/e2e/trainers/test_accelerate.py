@@ -75,7 +75,7 @@ def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monke
     assert [sample for _, sample in rest] == [sample for step, sample in expected if step >= rest[0][0]]
 
 
-def test_deepspeed_is_refused_by_name(tmp_path: Path) -> None:
-    accelerator = SimpleNamespace(distributed_type=DistributedType.DEEPSPEED)
-    with pytest.raises(unbroken.Refused, match="DEEPSPEED is not supported"):
+def test_megatron_is_refused_by_name(tmp_path: Path) -> None:
+    accelerator = SimpleNamespace(distributed_type=DistributedType.MEGATRON_LM)
+    with pytest.raises(unbroken.Refused, match="MEGATRON_LM is not supported"):
         follow(tmp_path / "run", accelerator, model=None, optimizer=None, loader=None)

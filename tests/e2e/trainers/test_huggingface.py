@@ -241,9 +241,7 @@ def test_arguments_that_cannot_be_kept_are_refused(tmp_path: Path, argument: str
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize(
-    ("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("is_deepspeed_enabled", "DeepSpeed"), ("_run_epoch", "no _run_epoch")]
-)
+@pytest.mark.parametrize(("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("_run_epoch", "no _run_epoch")])
 def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
     trainer = SimpleNamespace(**dict.fromkeys(NEEDED))
     if name == "_run_epoch":

@@ -358,10 +358,9 @@ def test_what_cannot_be_kept_is_refused_by_name(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize("name", ["XLAStrategy", "DeepSpeedStrategy", ""])
+@pytest.mark.parametrize("name", ["XLAStrategy", ""])
 def test_other_engines_and_strange_trainers_are_refused_by_name(name: str) -> None:
-    base = type("DDPStrategy", (), {"launcher": None})
-    trainer = SimpleNamespace(strategy=type(name, (base,) if name.startswith("Deep") else (), {"launcher": None})())
+    trainer = SimpleNamespace(strategy=type(name, (), {"launcher": None})())
     with pytest.raises(unbroken.Refused, match=f"does not support {name}" if name else "has no on_run_start: unbroken supports"):
         lightning._refuse(trainer, [] if name else ["on_run_start"])
 
