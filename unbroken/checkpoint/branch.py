@@ -103,6 +103,7 @@ def make_branch(
     base = reader.commit_of(source, step)
     manifests = reader.checked_manifests(source, base)
     changed = change_settings(_settings(StoredState(tier, base, manifests=manifests)), settings) if settings else Changed({}, ())
+    _require_shared(changed, manifests)
     _require_free(Log.open(tier, name), name)
     writer = own_writer(clock)
     lease = WriterLease.acquire(tier.root, writer, name)
@@ -132,6 +133,13 @@ def make_branch(
         root=commit.state_root,
         changes=list(changed.told),
     )
+
+
+def _require_shared(changed: Changed, manifests: Sequence[Manifest]) -> None:
+    """Raise Refused if a change would reach only the first rank."""
+    own = {stored.piece.pointer for manifest in manifests for stored in manifest.pieces if stored.rank is not None}
+    if pointers := sorted(own & changed.pieces.keys()):
+        raise Refused(f"{pointers[0]} is saved per rank, so a branch cannot change it: branch without it, and set it in the script's loop")
 
 
 def _require_free(log: Log, name: str) -> None:

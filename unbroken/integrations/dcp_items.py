@@ -18,7 +18,7 @@ from unbroken.checkpoint.protocol import Holdings
 from unbroken.core.boxes import Box
 from unbroken.core.limits import MAX_POINTER_CHARS
 from unbroken.core.records import Piece
-from unbroken.state import tensors
+from unbroken.state import tensors, wrappers
 from unbroken.state.tensors import host_bytes
 from unbroken.state.tree import Item, flatten, view
 from unbroken.store.packs.parts import AnyPart, LatePart
@@ -81,6 +81,10 @@ def _tensor_item(item: WriteItem, value: Any) -> Item:
     name, about = item.index.fqn, item.tensor_data
     if not isinstance(value, torch.Tensor) or about is None or about.chunk is None:
         raise TypeError(f"{name}: the planner returned {type(value).__qualname__}, expected a tensor with chunk metadata")
+    value = wrappers.values_of(value)
+    if wrappers.is_wrapper(value):
+        remedy = "save it with unbroken.follow, a trainer callback or a Store, which keep its inner tensors"
+        raise TypeError(f"{name}: cannot store a {type(value).__qualname__} as a box of plain values: {remedy}")
     if reason := tensors.refusal(value):
         raise TypeError(f"{name}: cannot store {reason}")
     piece = _piece_of(item)

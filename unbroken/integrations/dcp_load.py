@@ -14,7 +14,7 @@ from unbroken.core.errors import Damaged
 from unbroken.core.ports import Buffer
 from unbroken.core.records import TensorEntry
 from unbroken.integrations.dcp_select import region_of
-from unbroken.state import tensors
+from unbroken.state import tensors, wrappers
 from unbroken.state.tree import rebuild
 
 
@@ -27,7 +27,9 @@ def fill(source: DcpSource, plan: LoadPlan, planner: LoadPlanner, *, cast: bool)
     values = [item for item in plan.items if item.type == LoadItemType.BYTE_IO]
     if values:
         _require_default(planner)
-    targets = [(item, planner.resolve_tensor(item).detach()) for item in plan.items if item.type != LoadItemType.BYTE_IO]
+    targets = [
+        (item, wrappers.values_of(planner.resolve_tensor(item)).detach()) for item in plan.items if item.type != LoadItemType.BYTE_IO
+    ]
     entries = [_require_fit(source, item, target, cast) for item, target in targets]
     for i, box, data in source.read_regions([(item.storage_index.fqn, region_of(item)) for item, _ in targets]):
         _copy(data, box, entries[i], *targets[i])

@@ -42,7 +42,7 @@ class Fit:
         self._wrong += [
             f"{p}: stored {_form(stored[p])}, live {_form(live[p])}"
             for p in sorted(live.keys() & stored.keys())
-            if _form(stored[p]) != _form(live[p]) and "alias" not in (stored[p].dtype, live[p].dtype)
+            if not _fits(stored[p], live[p])
         ]
 
     def fillable(self, place: str, live: Any) -> None:
@@ -129,6 +129,14 @@ class Fit:
 
 def _tail(key: str) -> str:
     return f"/{key}" if key else ""
+
+
+def _fits(stored: Piece, live: Piece) -> bool:
+    if "alias" in (stored.dtype, live.dtype):
+        return True
+    if stored.scope == "rank":  # a rank's own shard is stored without its place in the whole tensor
+        return (stored.dtype, stored.shape) == (live.dtype, live.shape)
+    return _form(stored) == _form(live)
 
 
 def _form(piece: Piece) -> str:

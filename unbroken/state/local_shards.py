@@ -38,7 +38,10 @@ def boxes(stored: Iterable[Piece], items: Iterable[Item], optimized: Mapping[str
 
 def placed(parameter: torch.Tensor, value: torch.Tensor, piece: Piece) -> torch.Tensor:
     """Return restored optimizer state, read as `piece`, in the placement that the optimizer expects for this parameter."""
-    is_like = piece.offsets is not UNSET if sharded.box_of(parameter) is not None else value.shape == parameter.shape and value.dim() > 0
+    if sharded.box_of(parameter) is not None and piece.scope == "logical":
+        is_like = piece.offsets is not UNSET
+    else:
+        is_like = value.shape == sharded.local(parameter).shape and value.dim() > 0
     return sharded.alike(parameter, value) if is_like else value
 
 

@@ -271,7 +271,7 @@ class ModelState:
 
     def _rank_tree(self) -> dict[str, torch.Tensor]:
         """Return the inner tensors of quantized shards. Their names include the box, so that they fit no other mesh."""
-        found = {}
+        found: dict[str, torch.Tensor] = {}
         for name, tensor in self._quantized_shards().items():
             found |= wrappers.leaves(sharded.local(tensor), f"{name} ({unportable.box_name(tensor)})")
         return found

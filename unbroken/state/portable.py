@@ -27,7 +27,7 @@ import torch
 
 from unbroken.core.errors import MissingExtra
 from unbroken.core.records import StoredPiece
-from unbroken.state import generators, pointers, structured, tensors, wrappers
+from unbroken.state import generators, per_rank, pointers, structured, tensors, wrappers
 from unbroken.state.rebuild import Pieces
 from unbroken.state.select import assemble
 
@@ -49,8 +49,8 @@ class Exported(NamedTuple):
 
 
 def is_needed(stored: StoredPiece) -> bool:
-    """Return True for the pieces that `state_dicts` uses: the shared state, and `NAMES`."""
-    return (stored.rank is None and stored.piece.role == "restored") or stored.piece.pointer.endswith(NAMES)
+    """Return True for the pieces that `state_dicts` uses: the shared state, `NAMES`, and the first rank's /per_rank."""
+    return (stored.rank is None and stored.piece.role == "restored") or stored.piece.pointer.endswith((*NAMES, per_rank.POINTER))
 
 
 def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None) -> tuple[dict[str, Any], list[str]]:
@@ -66,6 +66,8 @@ def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None)
     notes = [] if naming else ["written before names were recorded: buffers that state_dict leaves out are among the weights"]
     model, optimizer = whole.pop("model"), whole.pop("optimizer")
     notes += _left_out(model, optimizer)
+    if (record := per_rank.read_record(pieces.values())) and record.trained:
+        notes.append(f"each rank has trained state of its own, such as {record.trained[0]}: this is the first rank's")
     several = _is_several(model["parameters"])
     _unflatten(model["parameters"] if several else {"": model["parameters"]}, optimizer, naming.get("shapes", {}))
     keys = list(optimizer["groups"]) if isinstance(optimizer["groups"], dict) else [""]

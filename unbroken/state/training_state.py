@@ -34,9 +34,10 @@ from unbroken.state.compatibility import Fit
 from unbroken.state.deepspeed.engine import Engine
 from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState, flat_shapes
 from unbroken.state.flat_shards import FlatShards
-from unbroken.state.flatten import has_state
+from unbroken.state.flatten import DICTS, OBJECT, has_state
 from unbroken.state.model_state import ModelState, Option, folded
 from unbroken.state.optimizer_state import OptimizerState, members
+from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for
 from unbroken.state.rng import Streams
 from unbroken.state.stages import Stages
@@ -123,6 +124,7 @@ class TrainingState:
         notes: What the user should be told at start-up.
         is_staged: The ranks hold different pieces, as with pipeline stages, ZeroRedundancyOptimizer or FSDP1. The state is their union.
         is_sharded: No single rank holds the whole state.
+        vacant: Pointers of the extras that the last restore has left None, because they are objects that only the first rank has.
     """
 
     def __init__(self, parts: Parts, streams: Streams) -> None:
@@ -141,6 +143,7 @@ class TrainingState:
         self.is_sharded = self.is_staged or sharded.is_sharded(parts.models) or bool(self._flat)
         self._elsewhere = self._held_elsewhere()
         self._aliases = AliasCheck()
+        self.vacant: tuple[str, ...] = ()
         self._unreadable: Exception | None = None
         try:
             self._script = _Origin(capture=2, layouts=self._layouts(), settings=self._settings())
@@ -278,6 +281,9 @@ class TrainingState:
         origin = naming.origin
         sharded.reshard(parts.models)
         self.models.extended = origin.capture > 1
+        vacant = {} if own_streams else _vacant(pieces, parts.extras, "/extras")
+        if vacant:  # this new rank builds other extras than the first one, whose checkpoint it gets
+            origin = msgspec.structs.replace(origin, layouts=origin.layouts | _of_extras(self._script.layouts))
         unedited = {name for name, layout in self._script.layouts.items() if origin.layouts.get(name) == layout}
         has_own_extras = own_streams and "/rank_extras" in pieces
         unedited |= _resizable_rank_extras(pieces, parts.rank_extras) if has_own_extras else set()
@@ -298,6 +304,9 @@ class TrainingState:
             load_into(pieces, parts.rank_extras, pointer="/rank_extras", resizable=unedited, device=self.streams.device)
         if "/extras" in pieces:
             load_into(pieces, parts.extras, pointer="/extras", resizable=unedited, device=self.streams.device)
+        for entries, key in vacant.values():
+            entries[key] = None
+        self.vacant = tuple(vacant)
         for optimizer in optimizers.values():  # a scheduler's load code may have set the learning rate
             optimizer.restore_options(pieces)
         if own_streams:
@@ -325,9 +334,13 @@ class TrainingState:
     def _held_elsewhere(self) -> set[str]:
         return {pointer for optimizer in self._optimizers().values() for pointer in optimizer.held_elsewhere()}
 
+    def optimizer_owners(self) -> dict[str, torch.Tensor]:
+        """Return the parameters by the pointer of their optimizer state."""
+        return {pointer: p for optimizer in self._optimizers().values() for pointer, p in optimizer.owners().items()}
+
     def _owners(self) -> dict[str, torch.Tensor]:
         """Return the parameters by the pointer of their optimizer state and, under FSDP1, also by their own."""
-        owners = {pointer: p for optimizer in self._optimizers().values() for pointer, p in optimizer.owners().items()}
+        owners = self.optimizer_owners()
         items = self.models.tensor_items() if self._flat else []
         return owners | {item.piece.pointer: item.data for item in items if isinstance(item.data, torch.Tensor)}
 
@@ -410,6 +423,22 @@ class TrainingState:
         for optimizer in self._optimizers().values():
             fit.differs(optimizer.misfit(pieces))
         fit.require()
+
+
+def _vacant(pieces: Pieces, entries: dict[Any, Any], top: str) -> dict[str, tuple[dict[Any, Any], Any]]:
+    """Find the entries that are None or absent where the checkpoint has an object, which cannot be built. Returns dicts and keys."""
+    found = {}
+    for key in Builder(pieces).keys(top) if top in pieces and pieces[top][0].dtype == DICTS[dict] else ():
+        pointer, value = f"{top}/{pointers.token(key)}", entries.get(key)
+        if value is None and pointer in pieces and pieces[pointer][0].dtype == OBJECT:
+            found[pointer] = entries, key
+        elif type(value) is dict:
+            found |= _vacant(pieces, value, pointer)
+    return found
+
+
+def _of_extras(layouts: Mapping[str, str]) -> dict[str, str]:
+    return {name: layout for name, layout in layouts.items() if name.startswith("/extras")}
 
 
 def _resizable_rank_extras(pieces: Pieces, live: Mapping[str, Any]) -> set[str]:

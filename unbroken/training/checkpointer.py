@@ -252,6 +252,10 @@ class Checkpointer:
         milestone = self._startup.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
         is_lost = any(rank.agent_lost for rank in told)
+        self._pace.due |= self.integrity.take_snapshot_request()
+        if stop or last or self.must_wait:  # the ranks meet at this boundary anyway
+            with contextlib.suppress(ExchangeFailed):
+                self.integrity.compare_at_boundary()
         if (urgent or self._pace.due) and is_lost:
             self._reattach()
         if self._wanted is not None:
@@ -419,7 +423,7 @@ class Checkpointer:
         self.reporter.send(self._journal, self._counters.step, wait=True)
         began_s = self._clock.monotonic()
         try:
-            pieces = self._pieces()
+            pieces = self._pieces(cautious=not overlap and not self.integrity.is_compared)
         except TypeError as error:  # something unstorable has come into the state since the start; save() lets it pass
             if explicit:
                 raise
@@ -519,5 +523,6 @@ class Checkpointer:
         self._snapshots.move(self._startup.link, self._plan.generation)
         position[1] = self._plan.generation
 
-    def _pieces(self) -> list[Item]:
-        return [*self._startup.pieces(self._counters), *self._startup.facts()]
+    def _pieces(self, *, cautious: bool = False) -> list[Item]:
+        items = [*self._startup.pieces(self._counters), *self._startup.facts()]
+        return self._startup.differences.as_stored(items, cautious=cautious)

@@ -132,6 +132,9 @@ class OwnLoopStartup(Startup):
             self.split_change = SplitChange(before, now, resplit(start.loader_state, SplitChange(before, now)) if resplit else None)
             start.differences += (str(self.split_change),)
 
+    def _ddp_wrappers(self) -> tuple[Any, ...]:
+        return self.wrapped
+
     def _roles(self) -> Roles:
         return Roles(self.exchange.rank, self.exchange.world_size)  # the loop divides the work, so any mesh will do
 

@@ -22,7 +22,7 @@ MAX_REASON_CHARS = 1000
 UNSTORABLE = "Replace that value by tensors or plain values, or give its owner state_dict() and load_state_dict()"
 NO_MEMORY = "Check the job's memory limit and the free space of the run folder"
 STORAGE = "Check that the run folder exists, is writable on all nodes and has free space"
-DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update. Pass state that differs on purpose in rank_extras"
+DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update"
 
 
 class Protection:
@@ -80,5 +80,6 @@ class Protection:
         if step == heard_at and not last:
             return
         self._unconfirmed = None
-        if not (failure.poisoned or failure.fenced or link.has_committed(failure.step, False)):
+        is_settled = failure not in link.failures or link.has_committed(failure.step, False)  # retaken, or followed by a commit
+        if not (failure.poisoned or failure.fenced or is_settled):
             self.reject(failure.step, failure.text, DIVERGED if failure.diverged else STORAGE)

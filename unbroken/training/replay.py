@@ -50,7 +50,9 @@ class ReplayChecker:
         """Raise Refused if this step has a recorded state root and the live state differs from it."""
         root = None
         if self._check.wants_root(counters.step):
-            root = global_root(self._startup.exchange, ((item.piece, item.data, "") for item in self._startup.pieces(counters)))
+            self._startup.differences.compare_live(items := self._startup.pieces(counters))
+            stored = self._startup.differences.as_stored(items)
+            root = global_root(self._startup.exchange, ((item.piece, item.data, "") for item in stored))
         if not self._check.boundary(counters.step, root):
             self._part()
 

@@ -34,6 +34,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
+from unbroken.training.differences.comparison import Differences
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import attempt, tell_launcher
 from unbroken.training.recovery.collective import together
@@ -72,6 +73,7 @@ class Startup:
     exchange: Exchange = field(init=False)
     start: Restorer = field(init=False)
     watchdog: WatchdogClient = field(init=False)
+    differences: Differences = field(init=False)
     num_units: int = 0
     clip_version: int = TORCH_NORM
     lr_factor: float = 1.0
@@ -90,6 +92,7 @@ class Startup:
             self.directory = self.config.trial.directory
         self.exchange = Exchange(self.device, self.config.collective_timeout)
         self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock)
+        self.differences = Differences(self.stack)
 
     @cached_property
     def launcher(self) -> LauncherLink:
@@ -220,10 +223,21 @@ class Startup:
             self.room = self._look_around()
             self.start.notes += facts.nondeterminism(self.device, self.stack.parts.models.values())
         pieces = together(self.exchange, lambda: [*self.pieces(self.start.counters), *self.facts()])
-        self.start.open(self.link, plan, pieces)
+        self._find_differences(pieces)
+        self.start.open(self.link, plan, self.differences.as_stored(pieces) if plan.source == "fresh" else pieces)
         self.watchdog.start(self.link)
         self.moments["rollback"] = self.clock.monotonic()
         return plan
+
+    def _find_differences(self, pieces: list[Item]) -> None:
+        """Find the state that each rank must save for itself."""
+        if self.exchange.world_size > 1:
+            self.differences.begin(self.exchange, self._ddp_wrappers(), self.start.distrust)
+            self.differences.compare_live(pieces)
+
+    def _ddp_wrappers(self) -> tuple[Any, ...] | None:
+        """Return the wrappers that reduce gradients, or None if this driver reduces all of them."""
+        return None
 
     def _scale_batch(self, plan: Plan) -> None:
         """Follow the run's `batch_scaling` rule, if it has one. The data continues at the first unused sample."""

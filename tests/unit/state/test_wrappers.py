@@ -5,6 +5,7 @@ import pickle
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
@@ -14,6 +15,7 @@ from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU, raw
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import LayoutMismatch
+from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.state import portable, tensors
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
@@ -170,6 +172,16 @@ def test_a_wrapper_in_any_state_is_filled_in_place():
     live = {"w": target}
     load_into(as_pieces(flatten({"w": saved})), live)
     assert live["w"] is target and torch.equal(target + 0, saved + 0)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_dcp_stores_the_values_of_transparent_wrappers_and_names_a_way_for_others(tmp_path):
+    saved, live = ({name: transparent((3,)) for name in "ab"} for _ in range(2))
+    dcp.save(saved, storage_writer=StorageWriter(tmp_path, step=1))
+    dcp.load(live, storage_reader=StorageReader(tmp_path))
+    assert all(torch.equal(live[name].plain, saved[name].plain) for name in "ab")
+    with pytest.raises(dcp.CheckpointException, match="a trainer callback or a Store"):
+        dcp.save({"a": quantized((3,))}, storage_writer=StorageWriter(tmp_path, step=2))
 
 
 def test_an_alias_with_other_values_is_refused_when_it_first_appears(monkeypatch):

@@ -518,7 +518,7 @@ def test_a_missed_snapshot_is_taken_as_soon_as_there_is_room() -> None:
 def test_auto_lengthens_the_interval_and_journals_why(half: Callable[..., Half], monkeypatch: pytest.MonkeyPatch) -> None:
     one = half(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
     pieces = one.checkpointer._pieces
-    monkeypatch.setattr(one.checkpointer, "_pieces", lambda: one.clock.sleep(0.01) or pieces())
+    monkeypatch.setattr(one.checkpointer, "_pieces", lambda **_: one.clock.sleep(0.01) or pieces())
     taken = []
     for _ in range(40):
         flags = one.checkpointer.flags(False)

@@ -15,6 +15,9 @@ from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer
 from unbroken.core.records import OPAQUE, Piece
 
+MODULUS = (1 << 40) - 87
+"""A prime for hashes that ranks add up. An int64 can hold the sum of 2**23 terms below it."""
+
 _TREE = b"unbroken.tree.1\0"
 _STATE = b"unbroken.state-root.1\0"
 _RANK = b"unbroken.rank-root.1\0"

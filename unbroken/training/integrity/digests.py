@@ -7,12 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 from xxhash import xxh3_64_intdigest
 
+from unbroken.core.codec.digest import MODULUS
 from unbroken.core.records import Piece
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import fingerprints
-
-MODULUS = (1 << 40) - 87
-"""A prime. An int64 can add up 2**23 terms below it."""
 
 NUM_PARTS = 4
 _PART_OF_KIND = {"parameter": 0, "frozen": 0, "optimizer_state": 2}

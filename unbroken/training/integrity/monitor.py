@@ -12,6 +12,7 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
 from unbroken.core.hosts import own_node_name
@@ -23,8 +24,8 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import fingerprints
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.integrity.digests import MODULUS, balanced_term, is_compared
-from unbroken.training.integrity.replicas import Dispute, ReplicaComparison
+from unbroken.training.integrity.digests import balanced_term, is_compared
+from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.startup import Startup
@@ -69,7 +70,11 @@ class IntegrityMonitor:
         self._path = job_directory(local_folder(absolute(startup.directory), plan.run_id), startup.config.lineage) / RECORD_FILE
         self._replicas = ReplicaComparison(startup.exchange)
         self._is_comparing = startup.exchange.world_size > 1 and startup.config.verify is not None
-        self._agreed_step = plan.step
+        self._differences = startup.differences
+        self._agreed_step = self._compared_step = plan.step
+        self._checked_step = -1
+        self._awaits_first_step = bool(getattr(startup.source, "is_followed", False))
+        self._wants_snapshot = False
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
@@ -83,28 +88,51 @@ class IntegrityMonitor:
 
     def terms(self, snapshot: tuple[int, Mapping[Piece, bytes]]) -> tuple[int, int]:
         """Return `Flags.snapshot_sum` and `Flags.replica_sum`, given the step and the fingerprints of this rank's newest snapshot."""
-        if not self._is_comparing:
+        if not (self._is_comparing or self._differences.is_active):
             return 0, 0
         if snapshot[0] != self._snapshot[0]:
             self._snapshot = snapshot
             self._terms = (
                 balanced_term(snapshot[0], self._exchange.rank, range(self._exchange.world_size)),
-                self._replicas.term(snapshot[1]),
+                self._term(),
             )
         return self._terms
 
     def check(self, flags: Flags) -> bool:
         """Evaluate the combined flags of a step. Returns True if a rollback is needed. Raises ExchangeFailed if a collective fails."""
-        if self.corruption is not None or not self._is_comparing:
+        if self.corruption is not None or not (self._is_comparing or self._differences.is_active):
             return self.corruption is not None
         self._settle_dispute()
         step, found = self._snapshot
-        if flags.snapshot_sum % MODULUS or step <= self._agreed_step:  # a rank has skipped this snapshot, or is still copying it
-            return False
-        if flags.replica_sum % MODULUS and self._examine(step, found):
-            return True
-        self._agreed_step = step
+        is_complete = flags.snapshot_sum % MODULUS == 0  # else a rank has skipped this snapshot, or is still copying it
+        if is_complete and step > self._checked_step:
+            if flags.replica_sum % MODULUS and self._explain(step, found):
+                return True
+            self._checked_step, self._agreed_step = step, max(step, self._agreed_step)
+        if self._awaits_first_step:  # experts that start equal differ from now on
+            self._awaits_first_step = False
+            self._compare_live()
         return False
+
+    @property
+    def is_compared(self) -> bool:
+        """True if the ranks have compared their state at this boundary."""
+        return self._compared_step == self._counters.step
+
+    def compare_at_boundary(self) -> None:
+        """Find the state that differs on purpose, right before a snapshot. Call on all ranks."""
+        self._compare_live()
+        self._compared_step = self._counters.step
+
+    def expect_differences(self) -> None:
+        """From now on, also after a restart, take no weight or optimizer state for replicated. Call on all ranks."""
+        if self._differences.distrust("all"):
+            self._compare_live()
+
+    def take_snapshot_request(self) -> bool:
+        """Return True, once and on all ranks, if the newest snapshot was unusable because it held a new difference."""
+        is_wanted, self._wants_snapshot = self._wants_snapshot, False
+        return is_wanted
 
     def inspect(self) -> bool:
         """Compare the live state now, at the cost of a pass over it. Otherwise like `check`."""
@@ -167,15 +195,63 @@ class IntegrityMonitor:
     def _items(self) -> list[Item]:
         """Return the compared pieces. Call on all ranks: if a user's `state_dict` raises on one, all get its error."""
         items = together(self._exchange, lambda: self._startup.pieces(self._counters))
+        self._differences.watch(items)
         return [item for item in items if is_compared(item.piece)]
 
+    def _compare_live(self) -> None:
+        if not self._differences.is_active:
+            return
+        try:
+            items = [*self._startup.stack.collect({}, {}, {}), *self._startup.facts()]
+        except Exception:  # noqa: BLE001  the other ranks are waiting, and the next snapshot raises or reports it
+            items = None
+        self._differences.compare_live(items)
+
+    def _term(self) -> int:
+        found = self._snapshot[1]
+        replicated = self._replicas.term(_only(found, self._differences.is_replicated)) if self._is_comparing else 0
+        return (replicated + self._differences.term(found)) % MODULUS
+
+    def _explain(self, step: int, found: Mapping[Piece, bytes]) -> bool:
+        """Find out why the terms of a snapshot do not cancel. Returns True for a corruption."""
+        if self._is_comparing and step > self._agreed_step and self._examine(step, found):
+            return True
+        had_agreed = self._has_equal_weights()
+        if self._differences.compare(found):
+            self._wants_snapshot = True
+            self._startup.link.retake(step)
+        if had_agreed and not self._has_equal_weights():
+            outlook = "Each rank saves its own from now on. If they should be equal, pass their DDP wrapper, so that this counts as a fault"
+            self.irreproducible(step, f"weights that were equal on all ranks now differ. {outlook}")
+        return False
+
+    def _has_equal_weights(self) -> bool:
+        """Return True if the script has been seen to reduce its own gradients."""
+        return not self._awaits_first_step and self._differences.is_reduced_by_script
+
+    def _find_mismatch(self, found: Mapping[Piece, bytes]) -> Mismatch | None:
+        if self._has_equal_weights():  # that is weaker evidence than a wrapper, so it takes a majority to call a rank wrong
+            mismatch = self._replicas.examine(_only(found, self._differences.is_shared))
+            if mismatch is not None and mismatch.ranks:
+                return mismatch
+        return self._replicas.examine(_only(found, self._differences.is_replicated))
+
+    def _stop_trusting(self, mismatch: Mismatch) -> bool:
+        """Have each rank save its own copy of state that has never agreed. Returns False if that is not possible."""
+        if all("/optimizer/" in pointer for pointer in mismatch.pointers):
+            return self._differences.distrust("optimizer")
+        return getattr(self._startup.source, "is_followed", False) and self._differences.distrust("all")
+
     def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
-        mismatch = self._replicas.examine(found)
+        mismatch = self._find_mismatch(found)
         if mismatch is None:
-            self._terms = self._terms[0], self._replicas.term(self._snapshot[1])  # the groups may have changed
+            self._terms = self._terms[0], self._term()  # the groups may have changed
             return False
         reason = f"replicas differ in {', '.join(mismatch.pointers)}"
         if not mismatch.ranks and (mismatch.is_widespread or mismatch.num_replicas > 2) and not self._agreed_step:
+            if self._stop_trusting(mismatch):
+                self.irreproducible(step, f"{reason}, and have never agreed. No device is blamed, and each rank saves its own")
+                return self._examine(step, found)
             self._is_comparing = False
             cause = "Gradients are not reduced, or the optimizer is nondeterministic. No device is blamed, but such a state is not saved"
             self.irreproducible(step, f"{reason}, and have never agreed. {cause}")
@@ -221,3 +297,7 @@ class IntegrityMonitor:
             with contextlib.suppress(OSError):  # without it a recurring fault is left to the launcher's restart limit
                 self._path.parent.mkdir(parents=True, exist_ok=True)
                 write_json(self._path, self.record)
+
+
+def _only(found: Mapping[Piece, bytes], is_wanted: Callable[[Piece], bool]) -> dict[Piece, bytes]:
+    return {piece: fingerprint for piece, fingerprint in found.items() if is_wanted(piece)}

@@ -13,10 +13,10 @@ from typing import NamedTuple
 import torch
 from msgspec import Struct
 
+from unbroken.core.codec.digest import MODULUS
 from unbroken.core.records import Piece
 from unbroken.state.flatten import Item
 from unbroken.training.integrity.digests import (
-    MODULUS,
     NUM_PARTS,
     balanced_term,
     combined,

@@ -20,6 +20,7 @@ from unbroken.core.once import check_key
 from unbroken.core.os import boot_id
 from unbroken.core.ports import Clock, position
 from unbroken.core.records import EventRecord, StepRecord
+from unbroken.state.flatten import Item
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.recovery.attempts import tell_launcher
@@ -143,6 +144,9 @@ class GroupStartup(Startup):
         self._sheet, self._flattened = self._fact_sheet(plan) if self._sheet else {}, None
         tell_launcher(self.directory, self.config.lineage, self.start.nodes.first_rank)
         return plan
+
+    def _find_differences(self, pieces: list[Item]) -> None:
+        """Do nothing: a replacement gets another rank's state, so all of it must be equal."""
 
     def _wait_for_checkpoint(self) -> None:
         deadline_s = self.clock.monotonic() + PERSIST_WAIT_S

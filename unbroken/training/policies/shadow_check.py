@@ -12,9 +12,9 @@ import math
 import torch
 from xxhash import xxh3_64_intdigest
 
+from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import Corruption
 from unbroken.core.order.deal import Deal
-from unbroken.training.integrity.digests import MODULUS
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.integrity.tap import GradientTap
 from unbroken.training.integrity.verdicts import judge_replay

@@ -126,6 +126,7 @@ class AgentClient:
         self.committed: Committed | None = None
         self.failures: list[Failed] = []
         self.superseded: list[Failed] = []
+        self._retaken_step = -1
         self.poison, self.poisoned_step = "", 0
         self._newest: dict[bool, int] = {}
         self._refusal = ""
@@ -260,6 +261,14 @@ class AgentClient:
                 continue
             self._note(message)
 
+    def retake(self, step: int) -> None:
+        """Do not report a failure of this step's snapshot, because a new snapshot replaces it."""
+        self._retaken_step = step
+        self.failures = [failure for failure in self.failures if not self._is_retaken(failure)]
+
+    def _is_retaken(self, failure: Failed) -> bool:
+        return failure.step == self._retaken_step and not (failure.milestone or failure.poisoned or failure.fenced)
+
     def refused(self, error: Exception) -> None:
         """The agent has refused what this rank sent."""
         self._refusal = errors.describe(error)
@@ -276,7 +285,7 @@ class AgentClient:
     def knows_outcome(self, step: int, milestone: bool) -> bool:
         """Return True if this snapshot was committed, has failed or was superseded."""
         failed = ((one.step, one.milestone) for one in (*self.failures, *self.superseded))
-        return self.has_committed(step, milestone) or (step, milestone) in failed
+        return self.has_committed(step, milestone) or (step, milestone) in failed or (step == self._retaken_step and not milestone)
 
     def settle(self, last: tuple[int, bool] | None, timeout_s: float, *, aloud: bool) -> None:
         """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not saved.
@@ -324,6 +333,8 @@ class AgentClient:
         elif isinstance(message, Failed) and message.superseded:
             self.superseded.append(message)
         elif isinstance(message, Failed):
+            if self._is_retaken(message):
+                return
             self.failures.append(message)
             if message.fenced:  # the session raises it
                 self.fenced = message.text.removeprefix("Fenced: ")

@@ -21,6 +21,7 @@ from unbroken.core.records import CommitEntry, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.freeze import LARGE_BYTES
+from unbroken.state.per_rank import read_record
 from unbroken.state.rebuild import raw
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
@@ -87,6 +88,9 @@ class Resident:
             if self._has_loaded(plan):
                 rest = replace(reader, wants=lambda piece: piece.pointer not in self._loaded)
                 loaded = rest.read(structs.replace(plan, source="disk"), InMemory())  # whose digests vouch for the root
+                if read_record(loaded.pieces.values()) is not None:  # a standby has loaded the first rank's values, not this rank's
+                    self._loaded = {}
+                    return reader.read(plan, memory)
                 loaded.root = plan.state_root
                 for pointer, (piece, _, hashes) in self._loaded.items():
                     loaded.pieces[pointer], loaded.hashes[pointer] = (piece, tensors.host_bytes(self.tensors[pointer])), hashes

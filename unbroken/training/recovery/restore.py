@@ -22,6 +22,7 @@ from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import MAIN_LINEAGE, OPAQUE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import view
+from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
 from unbroken.state.rewind import RestoreSource
 from unbroken.state.training_state import Pieces, TrainingState
 from unbroken.state.tree import Item, flatten, rebuild
@@ -110,6 +111,7 @@ class Restorer:
     stored: Mapping[str, tuple[Piece, bytes]] = field(default_factory=dict)
     root: str = ""
     origin: dict[str, Any] = field(default_factory=dict)
+    distrust: Distrust = ""
     _hashes: dict[str, Hashes] = field(default_factory=dict)
     _verified: set[str] = field(default_factory=set)
     _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
@@ -273,6 +275,9 @@ class Restorer:
 
         def put_back() -> _Found:
             adopt(plan)
+            record = read_record(loaded.pieces.values())
+            require_same_ranks(record, plan.stored_world_size, self.exchange.world_size)
+            self.distrust = "" if record is None else record.distrust
             resident, self.resident = self.resident, None
             if (kept := resident.restore(self.stack, plan, loaded) if resident else None) is None:
                 self.stack.restore(loaded.pieces, own_streams=loaded.own)
@@ -318,8 +323,8 @@ class Restorer:
         changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
-            volatile = self._volatile(items)
-            wrong = [pointer for pointer in wrong if pointer not in volatile]
+            volatile, vacant = self._volatile(items), tuple(f"{pointer}/" for pointer in self.stack.vacant)
+            wrong = [pointer for pointer in wrong if pointer not in volatile and not f"{pointer}/".startswith(vacant)]
         if wrong:
             raise CheckFailed(
                 f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object changed its state while being loaded "
@@ -344,7 +349,7 @@ class Restorer:
 
 
 def _names(items: list[Item]) -> str:
-    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical"))
+    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical" and not item.is_partial))
 
 
 def _faults(found: list[_Found]) -> list[_Found]:

@@ -21,6 +21,7 @@ from unbroken.core.ports import Buffer, Tier
 from unbroken.core.records import MAIN_LINEAGE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.core.snapshot import NodeSnapshot, Staged
+from unbroken.state.per_rank import shares_with_first
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
@@ -103,11 +104,12 @@ def read_state(reader: SnapshotReader, rank: int, shares: Shares = lambda _: {},
     Raises:
         Damaged: No source has a valid copy of a piece.
     """
-    wanted = list(filter(wants, reader.pieces.values()))
-    boxes = shares(wanted)
     loaded = Loaded({}, own=rank < reader.world_size, bytes_from=reader.bytes_from)
     own = reader.read_rank(rank) if loaded.own else reader.read_rank(0, lambda piece: piece.role == "compared")
     own = [(piece, data) for piece, data in own if wants is None or wants(piece)]
+    is_shared, replaced = shares_with_first(own), {piece.pointer for piece, _ in own}
+    wanted = [piece for piece in filter(wants, reader.pieces.values()) if is_shared(piece) and piece.pointer not in replaced]
+    boxes = shares(wanted)
     for piece, data in itertools.chain(reader.read({piece.pointer: boxes.get(piece.pointer) for piece in wanted}), own):
         loaded.pieces[piece.pointer] = piece, data
         if piece.role == "restored":

@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 import torch
 
+from unbroken.core.codec.digest import MODULUS
 from unbroken.data.source import Unit
 from unbroken.training.config import resolve
-from unbroken.training.integrity.digests import MODULUS, balanced_term, combined, tensor_fingerprints
+from unbroken.training.integrity.digests import balanced_term, combined, tensor_fingerprints
 from unbroken.training.integrity.unit_codec import decode_unit, encode_unit
 from unbroken.training.integrity.verdicts import farther_from, judge_replay, outliers
 from unbroken.training.integrity.verifier import NUM_REPLAYS, check_rounds

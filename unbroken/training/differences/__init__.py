@@ -1,0 +1,1 @@
+"""Find the state that differs between ranks on purpose."""

@@ -1,0 +1,201 @@
+"""Find the state that differs between ranks on purpose, so that each rank saves its own. See `state.per_rank` for the stored form.
+
+State that nothing is known to keep equal is saved once for as long as it is equal. The ranks compare it at the start, after the first step
+of an external loop, and before a snapshot that they wait for. The fingerprints of other snapshots are compared one step later, with the
+replicas', and a snapshot in which a group differs for the first time is taken again.
+
+No collective is added to an ordinary boundary, because one rank may evaluate there for longer than any timeout.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+import msgspec
+import torch
+from msgspec import UNSET
+from msgspec.structs import replace
+from torch.nn.parallel import DistributedDataParallel
+from xxhash import xxh3_64_intdigest
+
+from unbroken.core.codec.digest import MODULUS
+from unbroken.core.log import logger
+from unbroken.core.records import Piece
+from unbroken.state.flatten import Item
+from unbroken.state.freeze import fingerprints
+from unbroken.state.per_rank import Distrust, record_items
+from unbroken.state.training_state import TrainingState
+from unbroken.training.differences.groups import Member, members_of, reduced_by
+from unbroken.training.step.exchange import Exchange
+
+_MAX_NAMED = 3
+_LEVELS: tuple[Distrust, ...] = ("", "optimizer", "all")
+
+
+class Differences:
+    """The groups of state that this rank saves for itself. Until `begin` is called, there are none and nothing is compared.
+
+    Attributes:
+        separate: The groups that have been seen to differ. The set only grows within a generation.
+    """
+
+    def __init__(self, stack: TrainingState) -> None:
+        self.separate: set[str] = set()
+        self._stack = stack
+        self._members: dict[str, Member] = {}
+        self._distrust: Distrust = ""
+        self._reduced: list[torch.Tensor] | None = None
+        self._ranks: Sequence[int] = ()
+        self._has_told = False
+
+    @property
+    def is_active(self) -> bool:
+        """True if this job can save state per rank."""
+        return bool(self._ranks)
+
+    @property
+    def is_reduced_by_script(self) -> bool:
+        """True if all weights are equal so far, although no wrapper or mesh is known to keep any of them equal."""
+        weights = [member for member in self._members.values() if member.content == "weights"]
+        is_explained = any(member.is_replicated or member.group in self.separate for member in weights)
+        return bool(weights) and not is_explained and not self._distrust
+
+    def begin(self, exchange: Exchange, wrappers: Iterable[DistributedDataParallel] | None, distrust: Distrust = "") -> None:
+        """Begin a generation. Call on all ranks, and `compare_live` next.
+
+        Args:
+            exchange: All ranks.
+            wrappers: The DDP wrappers of an external loop, or None under `Run`.
+            distrust: What this rank's restored record says.
+        """
+        stages = self._stack.parts.stages
+        self.separate, self._members, self._ranks = set(), {}, range(exchange.world_size)
+        if stages is not None:  # only the ranks of one stage are compared
+            self._ranks = [rank for rank, prefix in enumerate(exchange.share(stages.prefix, str)) if prefix == stages.prefix]
+        self._all, self._peers = exchange, exchange if stages is None else exchange.part(list(self._ranks))
+        self._reduced = None if wrappers is None else reduced_by(wrappers, len(self._ranks))
+        self._distrust = _LEVELS[max(exchange.share(_LEVELS.index(distrust), int))]
+
+    def distrust(self, level: Distrust) -> bool:
+        """Stop taking this state for replicated. Call on all ranks. Returns False if that changes nothing."""
+        is_new = self.is_active and _LEVELS.index(level) > _LEVELS.index(self._distrust)
+        if is_new:
+            self._distrust = level
+        return is_new
+
+    def watch(self, items: Sequence[Item]) -> None:
+        """Learn the groups of this rank's current state, which the other methods then apply to its fingerprints."""
+        if self.is_active:
+            self._members = members_of(items, self._stack, self._reduced, len(self._ranks))
+
+    def as_stored(self, items: list[Item], *, cautious: bool = False) -> list[Item]:
+        """Return the items as a snapshot holds them. Uses no collective.
+
+        With `cautious`, small pieces that scripts change are also saved per rank. That is for a snapshot which could not be repeated.
+        """
+        self.watch(items)
+        if not (self.separate or self._distrust or cautious) or len(self._ranks) < 2:
+            return items
+        stored = []
+        for item in items:
+            member = self._members.get(item.piece.pointer)
+            is_own = member is not None and (member.group in self.separate or (cautious and member.is_minor))
+            stored.append(self._as_own(item, member) if member is not None and is_own else item)
+        return stored + self._stack.as_stored(record_items(stored, self._trained_names(), self._distrust))
+
+    def is_replicated(self, piece: Piece) -> bool:
+        """Return True if a difference in this piece would be a fault."""
+        member = self._members.get(piece.pointer)
+        return member is None or (self._is_trusted(member) and member.group not in self.separate)
+
+    def is_shared(self, piece: Piece) -> bool:
+        """Return True unless this piece has been seen to differ."""
+        member = self._members.get(piece.pointer)
+        return member is None or member.group not in self.separate
+
+    def term(self, found: Mapping[Piece, bytes]) -> int:
+        """Return this rank's term of a sum that is 0 modulo `MODULUS` unless a further group differs in these fingerprints."""
+        return sum(self._terms(found).values()) % MODULUS
+
+    def compare_live(self, items: Sequence[Item] | None) -> bool:
+        """Like `compare`, for the live state. A rank whose state cannot be stored passes None, and nothing is compared then."""
+        if not self.is_active:
+            return False
+        self.watch(items or ())
+        watched = [(item, member) for item in items or () if (member := self._members.get(item.piece.pointer))]
+        found = dict.fromkeys((item.piece for item, _ in watched), b"")
+        found |= fingerprints([item for item, member in watched if not self._is_trusted(member) and member.group not in self.separate])
+        total, num_failed = _add(self._all, [self.term(found), items is None])
+        return not num_failed and total % MODULUS != 0 and self.compare(found)
+
+    def compare(self, found: Mapping[Piece, bytes]) -> bool:
+        """Add the groups whose fingerprints differ to `separate`. Call on all ranks. Returns True if any rank has added one."""
+        if not self.is_active:
+            return False
+        terms = self._terms(found)
+        groups = _from_first(self._peers, sorted(terms))
+        # A group that only some ranks have separated, as after an interrupted comparison, does not cancel either.
+        sums = _add(self._peers, [terms.pop(group, 0) for group in groups])
+        new = {group for group, total in zip(groups, sums, strict=True) if total % MODULUS} | terms.keys()
+        self.separate |= new
+        self._tell()
+        return bool(_add(self._all, [bool(new)])[0])
+
+    def _is_trusted(self, member: Member) -> bool:
+        return member.is_replicated and self._distrust not in ("all", member.content)
+
+    def _terms(self, found: Mapping[Piece, bytes]) -> dict[str, int]:
+        """Return a term for each group. The first copy of a piece counts against all others, so equal copies cancel."""
+        terms: dict[str, int] = defaultdict(int)
+        for piece, fingerprint in found.items():
+            member = self._members.get(piece.pointer)
+            if member is None or member.group in self.separate or (member.content == "weights" and self._is_trusted(member)):
+                continue
+            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
+            value = b"" if self._is_trusted(member) else fingerprint
+            digest = xxh3_64_intdigest(f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode() + value)
+            copies = len(self._ranks) // max(len(member.mesh), 1)
+            terms[member.group] += digest * (1 - copies if self._is_in_first_copy(member) else 1)
+        return {group: term % MODULUS for group, term in terms.items()}
+
+    def _is_in_first_copy(self, member: Member) -> bool:
+        return self._ranks[0] in (member.mesh or [self._all.rank])
+
+    def _as_own(self, item: Item, member: Member) -> Item:
+        if self._is_in_first_copy(member):
+            return Item(item.piece, item.data, is_partial=True)
+        return Item(replace(item.piece, scope="rank", offsets=UNSET, global_shape=UNSET), item.data)
+
+    def _trained_names(self) -> tuple[str, ...]:
+        groups = {member.group for member in self._members.values() if member.content != "other"} & self.separate
+        return tuple(sorted(groups)[:_MAX_NAMED])
+
+    def _tell(self) -> None:
+        names = self._trained_names()
+        if self._has_told or not names or self._peers.rank != 0:
+            return
+        self._has_told = True
+        weights = {member.group for member in self._members.values() if member.content == "weights"}
+        if weights and weights <= self.separate:
+            logger.warning(
+                "WARNING: all weights differ between the ranks, so each rank saves its own. If they should be equal, "
+                "seed all ranks alike before building the model, and reduce the gradients"
+            )
+        else:
+            logger.info(f"each rank saves its own {', '.join(names)} and any other state that differs between the ranks")
+
+
+def _add(exchange: Exchange, values: Sequence[int]) -> list[int]:
+    sums = torch.tensor([*values, 0], dtype=torch.int64, device=exchange.device)  # never empty
+    exchange.all_reduce(sums, torch.distributed.ReduceOp.SUM)
+    exchange.confirm()
+    return sums.tolist()[:-1]
+
+
+def _from_first(exchange: Exchange, names: list[str]) -> list[str]:
+    """Return the first rank's list. A gather would grow with the number of ranks times the number of groups."""
+    data = msgspec.msgpack.encode(names) if exchange.rank == 0 else b""
+    (size,) = _add(exchange, [len(data)])
+    received = exchange.broadcast(torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8).to(exchange.device))
+    return msgspec.msgpack.decode(received.cpu().numpy().tobytes(), type=list[str])
