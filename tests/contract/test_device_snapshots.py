@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 import unbroken
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs.agent_end import WAIT_S, AgentEnd
-from tests.rigs.torture_runs import wait_until
+from tests.rigs.waiting import wait_until
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
 from unbroken.core.snapshot import NodeSnapshot
@@ -127,7 +127,7 @@ def test_slots_are_pinned_before_their_snapshots_and_not_by_the_training_thread(
     with closing(worker.agent), closing(worker.snapshots):
         worker.snapshots.reserve(1 << 20, wait=False)
         worker.snapshots.pin_for(worker.items)
-        wait_until(lambda: len(registrations.threads) == 2, WAIT_S, "both slots are pinned")
+        wait_until(lambda: len(registrations.threads) == 2, "both slots are pinned")
         for step in range(3):
             worker.take(step, overlap=False)
         assert worker.newest() == (2, [[1.0], [1.0]])
