@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import sys
+import weakref
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from unbroken.state.environment import kernel_settings, versions
 from unbroken.state.finite import fault_of
 from unbroken.state.rng import Streams
 from unbroken.state.tensors import DTYPES
+from unbroken.store.packs import loading
 from unbroken.training.step.live_buffers import tensor_bytes
 from unbroken.training.step.metrics import Metrics
 
@@ -192,6 +194,34 @@ def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_di
     whole = trained(directory / "whole", stop_at=2)
     assert commits(directory / "copy")[-1].step == 2
     assert torch.equal(trained(directory / "copy"), whole)
+
+
+@pytest.mark.parametrize("has_load_code", [False, True])
+def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
+    device: torch.device, directory: Path, has_load_code: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def halve(module: nn.Module, _: Any) -> None:
+        module[1].weight.mul_(0.5)
+
+    def build() -> nn.Module:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 300), *(nn.Linear(300, 300).requires_grad_(False) for _ in range(12)), nn.Linear(300, 2))
+        if has_load_code:
+            model.register_load_state_dict_post_hook(halve)
+        return model.to(device)
+
+    def watched(size: int) -> Any:
+        held.add(pages := fresh(size))
+        most_held.append(len(held))
+        return pages
+
+    train(directory / "first", device, 2, trained := build())
+    shutil.copytree(directory / "first", directory / "copy", ignore=shutil.ignore_patterns(".*", "writer.json"))
+    held, most_held, fresh = weakref.WeakSet(), [], loading.fresh
+    monkeypatch.setattr(loading, "fresh", watched)
+    open_run(directory / "copy", model=(resumed := build())).close()
+    assert len(most_held) >= 12 and max(most_held) <= 3
+    assert all(map(torch.equal, resumed.parameters(), trained.parameters()))
 
 
 def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, directory: Path) -> None:

@@ -77,10 +77,9 @@ class Rewind:
         return {item.piece: item.data.detach() for item in same if isinstance(item.data, torch.Tensor)}
 
     def _restore(self, intact: Mapping[Piece, torch.Tensor]) -> None:
-        unread = memoryview(bytes(max((tensor.nbytes for tensor in intact.values()), default=0)))  # its pages are never touched
         pieces: dict[str, tuple[Piece, Buffer]] = dict(self._copies)
         for piece, tensor in intact.items():
-            pieces[piece.pointer] = piece, Placed.of(unread[: tensor.nbytes], tensor)
+            pieces[piece.pointer] = piece, Placed.only(tensor)
         changed = {piece.pointer: piece for piece in self._in_source if piece not in intact}
         source = self._source if changed else _NO_SOURCE
         with source.read(changed.keys()) as stored:

@@ -120,6 +120,11 @@ class Placed(np.ndarray[Any, Any]):
         placed.tensor = tensor
         return placed.data
 
+    @classmethod
+    def only(cls, tensor: torch.Tensor) -> memoryview:
+        """Return such a view for a non-empty tensor whose bytes are nowhere else. It takes address space, but no memory."""
+        return cls.of(memoryview(mmap.mmap(-1, tensor.nbytes, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ)), tensor)
+
 
 def empty_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     """Return an uninitialized CPU tensor, in huge pages if the kernel offers them. Page faults dominate the first write otherwise."""

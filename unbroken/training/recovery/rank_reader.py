@@ -15,7 +15,7 @@ from unbroken.core.records import MAIN_LINEAGE, Piece
 from unbroken.core.snapshot import NodeSnapshot
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.memory import from_own_slot, loaders_in, open_snapshot
-from unbroken.training.recovery.sources import InMemory, Loaded, Shares, open_reader, read_loaders, read_state, stored_state
+from unbroken.training.recovery.sources import InMemory, Loaded, Shares, Substitute, open_reader, read_loaders, read_state, stored_state
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,6 +25,7 @@ class RankReader:
     Attributes:
         shares: Its boxes of sharded tensors.
         wants: Selects its logical pieces if the ranks hold different ones, as pipeline stages do.
+        substitute: See `read_state`.
     """
 
     link: AgentClient
@@ -34,6 +35,7 @@ class RankReader:
     lineage: str = MAIN_LINEAGE
     shares: Shares = lambda _: {}
     wants: Callable[[Piece], bool] | None = None
+    substitute: Substitute | None = None
 
     def read(self, plan: Plan, memory: InMemory) -> Loaded:
         """Return this rank's state. Only a plan that names a checkpoint reads storage.
@@ -56,7 +58,7 @@ class RankReader:
     @contextlib.contextmanager
     def read_again(self, plan: Plan, memory: InMemory, pointers: Set[str]) -> Iterator[Mapping[str, tuple[Piece, Buffer]]]:
         """Yield some pieces of a plan that was read before. The agents keep its snapshot until a newer one is taken."""
-        reader = dataclasses.replace(self, wants=lambda piece: piece.pointer in pointers)
+        reader = dataclasses.replace(self, wants=lambda piece: piece.pointer in pointers, substitute=None)
         try:
             loaded = reader.read(plan, memory)
         except UnbrokenError:  # the agent or a peer has gone, but may have committed the step first
@@ -80,7 +82,7 @@ class RankReader:
     def _from_anywhere(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded:
         stored = stored_state(self.tier, plan, self.lineage) if plan.source == "disk" else None
         with open_reader(plan, snapshot, memory, stored) as reader:
-            loaded = read_state(reader, self.rank, self.shares, self.wants)
+            loaded = read_state(reader, self.rank, self.shares, self.wants, self.substitute)
             if _has_stripes(plan):
                 loaded.loaders = read_loaders(reader)
             return loaded

@@ -33,6 +33,7 @@ from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.once import Once
+from unbroken.training.recovery.pretrained import PretrainedWeights
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders
@@ -116,6 +117,7 @@ class Restorer:
     _verified: set[str] = field(default_factory=set)
     _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
     _own: bool = False
+    _pretrained: PretrainedWeights | None = None
     _source: tuple[int, RestoreSource] | None = None
 
     def __post_init__(self) -> None:
@@ -256,8 +258,10 @@ class Restorer:
         """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
         rank, stack, loaded = self.exchange.rank, self.stack, None
         wants = stack.wants if stack.is_staged else None
+        self._pretrained = None if self.resident else PretrainedWeights(stack)
+        substitute = self._pretrained.substitute if self._pretrained else None
         try:
-            reader = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants)
+            reader = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants, substitute)
             loaded = self.resident.read(reader, plan, memory) if self.resident else reader.read(plan, memory)
             if not self.rules.allow_nonfinite:
                 require_sound(loaded, plan, rank)
@@ -280,7 +284,7 @@ class Restorer:
             self.distrust = "" if record is None else record.distrust
             resident, self.resident = self.resident, None
             if (kept := resident.restore(self.stack, plan, loaded) if resident else None) is None:
-                self.stack.restore(loaded.pieces, own_streams=loaded.own)
+                self._restore_objects(loaded)
             loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in (kept or ())}
             self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
             found = loaded.loaders or [loaded.pieces] * loaded.own
@@ -309,6 +313,13 @@ class Restorer:
         if not all(self.exchange.share(loaded.own, bool)):
             self.notes += (f"ranks beyond the {plan.stored_world_size} of the checkpoint start random streams of their own",)
         return []
+
+    def _restore_objects(self, loaded: Loaded) -> None:
+        self.stack.restore(loaded.pieces, own_streams=loaded.own)
+        pretrained, source = self._pretrained, self._source
+        if pretrained and source and (overwritten := pretrained.overwritten(loaded.hashes)):
+            with source[1].read(overwritten) as pieces:
+                self.stack.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
 
     def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
         if self.exchange.rank == 0:

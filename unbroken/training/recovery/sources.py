@@ -28,6 +28,9 @@ from unbroken.store.repository import Repository
 Shares = Callable[[Iterable[Piece]], Mapping[str, Box]]
 """Given descriptions of full tensors, returns this rank's box of each one that is sharded here."""
 
+Substitute = Callable[[Piece, Buffer, dict[str, Hashes]], Buffer]
+"""Given a piece that was just read and the hashes so far, returns the buffer to keep for it."""
+
 
 @dataclass
 class Loaded:
@@ -92,7 +95,13 @@ def open_reader(plan: Plan, local: NodeSnapshot | None, memory: InMemory, stored
         yield SnapshotReader(sources, stored)
 
 
-def read_state(reader: SnapshotReader, rank: int, shares: Shares = lambda _: {}, wants: Callable[[Piece], bool] | None = None) -> Loaded:
+def read_state(
+    reader: SnapshotReader,
+    rank: int,
+    shares: Shares = lambda _: {},
+    wants: Callable[[Piece], bool] | None = None,
+    substitute: Substitute | None = None,
+) -> Loaded:
     """Read and verify one rank's state.
 
     Args:
@@ -100,6 +109,7 @@ def read_state(reader: SnapshotReader, rank: int, shares: Shares = lambda _: {},
         rank: This rank. If the step was saved by fewer ranks, it gets only rank 0's environment, to compare its own with.
         shares: The boxes that this rank needs.
         wants: Selects the pieces, such as those of one pipeline stage.
+        substitute: Decides what to keep of each restored piece.
 
     Raises:
         Damaged: No source has a valid copy of a piece.
@@ -114,6 +124,8 @@ def read_state(reader: SnapshotReader, rank: int, shares: Shares = lambda _: {},
         loaded.pieces[piece.pointer] = piece, data
         if piece.role == "restored":
             loaded.hashes[piece.pointer] = Hashes(found := checksum(data), found)
+            if substitute is not None:
+                loaded.pieces[piece.pointer] = piece, substitute(piece, data, loaded.hashes)
     if not boxes and len(wanted) == len(reader.pieces):
         loaded.root = reader.verified_root
     return loaded

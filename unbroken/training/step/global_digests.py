@@ -30,7 +30,7 @@ from unbroken.core.ownership import (
 )
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.state.tensors import host_bytes
+from unbroken.state.tensors import Placed, host_bytes
 from unbroken.training.step.exchange import Exchange
 
 Data = torch.Tensor | Buffer
@@ -129,6 +129,8 @@ def _rounds(shards: ShardMap, rank: int) -> list[list[_Span]]:
 
 
 def _slice(data: Data, start: int, end: int | None) -> memoryview:
+    if isinstance(data, memoryview) and isinstance(data.obj, Placed):
+        data = data.obj.tensor
     if not isinstance(data, torch.Tensor):
         return memoryview(data)[start:end]
     flat = data.detach().resolve_conj().resolve_neg().contiguous().as_strided((data.numel(),), (1,))
