@@ -158,7 +158,8 @@ def spares_for(scenario: Scenario, trace: Trace | None = None) -> int:
 
 def job_down_shares(scenario: Scenario) -> NDArray[np.float64]:
     """Return the `down_shares` of a job that starts on good nodes, from a long stretch of synthetic faults that is cut into such jobs."""
-    if not scenario.node_faults_per_s:
+    has_repairs = scenario.repair_s > 0 or scenario.switch_share * scenario.switch_repair_s > 0
+    if not scenario.node_faults_per_s or not has_repairs:
         return np.ones(1)
     enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)  # for 30 jobs, if that is not too slow
     span_s = float(enough_faults) / scenario.node_faults_per_s

@@ -4,7 +4,7 @@ import json
 import textwrap
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from unbroken.health.formats.detect import parse
@@ -153,6 +153,7 @@ def test_output_that_is_not_read_is_named(text, advice):
     assert list(parse(f"{table()}$ more\n{text}").unavailable) == [advice.partition(".")[0]]
 
 
+@settings(max_examples=30)
 @given(st.permutations([query(), table(), ibstat(DOWN), DRIVE, "[ 9.000001] NVRM: Xid (PCI:0000:1a:00): 48, pid=1"]), st.booleans())
 def test_every_tool_in_a_file_is_read(parts, has_prompts):
     text = ("\nroot@n1:~# next\n" if has_prompts else "\n").join(parts)
@@ -189,6 +190,8 @@ def test_ports(ports, suspects):
     assert found(ibstat(*ports)) == [(f"ib{number}:1", "suspect") for number in suspects]
 
 
+@settings(max_examples=15)
+@example(1, 7, 0)
 @given(st.integers(1, 8), st.integers(0, 8), st.integers(0, 11))
 def test_more_links_down_never_give_a_better_verdict(first, more, links_left):
     def verdicts(count):

@@ -48,6 +48,7 @@ def test_the_simulator_agrees_with_the_closed_form_on_independent_failures(polic
     assert result.ci95[0] < result.ettr < result.ci95[1]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("policy", "spares"), [("barrier", 0), ("barrier", 2), ("async", 0)])
 def test_the_simulator_agrees_with_the_plan_on_waiting_for_repairs(policy: str, spares: int) -> None:
     scenario = build_scenario({"gpus": 512, "params": 8e9, "spares": spares})
