@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.rigs.waiting import wait_until
+
 UNMODIFIED = Path(__file__).parent / "unmodified"
 ROOT = Path(__file__).parents[2]
 
@@ -67,6 +69,14 @@ class Job:
 
     def steps(self):
         return [step for what, step, *_ in self.events() if what == "step"]
+
+    def wait_for(self, condition, what):
+        """Wait for a condition that needs the job to be running."""
+        wait_until(lambda: condition() or self.process.poll() is not None, what, 600)
+        assert condition(), f"the job has ended before {what}:\n{self.errors[-6000:]}"
+
+    def wait_until_held(self):
+        self.wait_for(lambda: any(what == "hold" for what, *_ in self.events()), "it is held")
 
     def release(self):
         (self.folder / "release").touch()

@@ -212,6 +212,8 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
     if is_command:
         given |= {"survivors": "restart", "standby": "plain"}
+    if is_command and args.no_python:  # it cannot be forked
+        given |= {"preload": ""}
     settings = gather(LAUNCH, given, read_file(find_file()))
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])

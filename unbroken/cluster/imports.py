@@ -63,11 +63,11 @@ class Import(Struct, kw_only=True):
         return self.modules[0].name
 
 
-def around_each_load(wrapper: Callable[[ModuleSpec, Callable[[ModuleSpec], Any]], Any]) -> Callable[[], None]:
-    """Call `wrapper(spec, load)` to load each module from now on. Returns a function that ends this."""
+def around_each_load(wrapper: Callable[[Callable[[ModuleSpec], Any], ModuleSpec], Any]) -> Callable[[], None]:
+    """Call `wrapper(load, spec)` to load each module from now on. Returns a function that ends this."""
     bootstrap: Any = sys.modules["importlib._bootstrap"]  # the public hooks see neither the end of an import nor all lazy imports
     load = bootstrap._load_unlocked
-    bootstrap._load_unlocked = functools.partial(wrapper, load=load)
+    bootstrap._load_unlocked = functools.partial(wrapper, load)
     return lambda: setattr(bootstrap, "_load_unlocked", load)
 
 
@@ -88,7 +88,7 @@ class _Recorder:
         self._unseeded: dict[str, set[int]] = {}
         self._unseeded_now()
 
-    def load(self, spec: ModuleSpec, load: Callable[[ModuleSpec], Any]) -> Any:
+    def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
         is_ours = os.getpid() == self._pid and spec.has_location and self._lock.acquire(blocking=False)
         loaded = self._begin(spec) if is_ours else None
         is_complete = False

@@ -158,7 +158,7 @@ class _Checker:
         self._read, self._on_offence = read, on_offence
         self._stack: list[str] = []
 
-    def load(self, spec: ModuleSpec, load: Callable[[ModuleSpec], Any]) -> Any:
+    def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
         self._stack.append(spec.name)
         if spec.name in _skipped:
             self._on_offence(Offence(self._stack))

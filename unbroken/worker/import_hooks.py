@@ -61,14 +61,15 @@ def _patch_on_load(name: str, loader: SourceFileLoader) -> None:
     """Override two methods of a loader, which belongs to one module. The loader keeps its type, which tools look at."""
 
     def exec_module(module: ModuleType) -> None:
-        for method in overrides:
-            vars(loader).pop(method, None)
+        vars(loader).clear()
+        vars(loader).update(before)  # another hook may have overridden a method too
         loader.exec_module(module)
         _patch(name, module)
 
     def get_code(_: str) -> CodeType:
         return compile(f"from {name} import main; main()", loader.path, "exec")
 
+    before = dict(vars(loader))
     overrides = {"exec_module": exec_module, "get_code": get_code} if name in PROGRAMS else {"exec_module": exec_module}
     vars(loader).update(overrides)
 

@@ -1,0 +1,96 @@
+"""Each stack's unchanged command is killed three times, and must end with the weights of the same command run alone.
+
+Run this with `make test-stacks`, which installs the stacks. `make test` does not collect it.
+"""
+
+import json
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from tests.rigs.ports import reserve_port
+from tests.stacks import recipes
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600), pytest.mark.usefixtures("runtime")]
+
+LOGS = {"llamafactory": ("out/trainer_log.jsonl", "current_steps"), "swift": ("out/*/logging.jsonl", "global_step/max_steps")}
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    return recipes.make_inputs(tmp_path_factory.mktemp("inputs"))
+
+
+def logged_losses(stack, job):
+    pattern, key = LOGS[stack]
+    (path,) = job.folder.glob(pattern)
+    lines = map(json.loads, path.read_text().splitlines())
+    return [(line[key], line.get("loss"), line.get("eval_loss")) for line in lines if "loss" in line or "eval_loss" in line]
+
+
+def assert_certified(job):
+    certified = subprocess.run([sys.executable, "-m", "unbroken", "certify", job.run], capture_output=True, text=True, check=False)
+    assert certified.returncode == 0, certified.stdout + certified.stderr
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def survive(recipe, folder, kills):
+    plain = recipe.start(folder / "plain").finish()
+    job = recipe.start(folder / "attached", attach=[], kills=kills).finish()
+    assert job.outcome["restarts"] == len(kills.split(",")) and job.steps().count(1) == 1
+    assert recipe.final_weights(job) == recipe.final_weights(plain)
+    assert_certified(job)
+    return job, plain
+
+
+@pytest.mark.parametrize("zero", [0, 2, 3], ids=["lora", "zero2", "zero3"])
+@pytest.mark.parametrize("stack", ["trl", "llamafactory", "swift"])
+def test_kills_in_a_step_an_evaluation_and_a_save(tmp_path, inputs, stack, zero):
+    job, plain = survive(getattr(recipes, stack)(inputs, zero=zero), tmp_path, recipes.KILLS)
+    if stack in LOGS:
+        assert logged_losses(stack, job) == logged_losses(stack, plain)
+
+
+def test_llamafactory_ignores_its_own_torn_checkpoint(tmp_path, inputs):
+    survive(recipes.llamafactory(inputs, overwrite_output_dir=False), tmp_path, "save:8:0")
+
+
+def test_torchtitans_own_entry_point(tmp_path, inputs):
+    job, _ = survive(recipes.torchtitan(inputs), tmp_path, "step:3:1,save:8:0")
+    assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == ["step-12", "step-4", "step-8"]
+
+
+def test_llamafactory_on_two_nodes_with_a_spare(tmp_path, inputs):
+    recipe = recipes.llamafactory(inputs)
+    plain = recipe.start(tmp_path / "plain").finish()
+    port = reserve_port()
+    flags = ["--nnodes", "2:2", "--nproc-per-node", "1", "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}"]
+
+    def node(name):
+        return recipe.start(tmp_path / "nodes", attach=[*flags, "--local-addr", "127.0.0.1"], kills="step:7:0:hold", name=name)
+
+    first = node("first")
+    first.wait_for(lambda: is_listening(port), "it hosts the meeting")
+    second = node("second")
+    first.wait_until_held()
+    spare = node("spare")
+    spare.wait_for(lambda: "spare" in spare.errors, "it waits")
+    second.process.kill()
+    second.finish(-signal.SIGKILL)
+    first.release()
+    first.finish(), spare.finish()
+    assert first.steps().count(1) == 1
+    assert recipe.final_weights(first) == recipe.final_weights(plain)
+    assert_certified(first)
+
+
+def test_smollm2_is_fine_tuned_killed_and_certified(tmp_path, inputs):
+    """This one downloads the model, 270 MB."""
+    survive(recipes.trl(inputs, model="HuggingFaceTB/SmolLM2-135M-Instruct", dtype="float32"), tmp_path, "step:7:1")
