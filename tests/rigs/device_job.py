@@ -117,7 +117,7 @@ def under_run(folder: Path, name: str, device: torch.device) -> dict[str, Any]:
         for batch in run:
             for micro in batch:
                 micro.backward(script.forward(micro.data[0].to(device)).square().mean())
-            run.step()
+            run.step(clip_grad_norm=0.1)
             if run.completed == KILLED_AFTER and starts == [0] and RANK == WORLD_SIZE - 1:
                 os.kill(os.getpid(), signal.SIGKILL)
         ends.append(weights(script.model))

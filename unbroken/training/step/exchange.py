@@ -258,8 +258,11 @@ class Exchange:
         if self.world_size > 1:
             options = dist.AllreduceOptions()
             options.reduceOp = op
-            self._wait("exchange.all_reduce", lambda group: [group.allreduce([tensor], options)])
+            staged = tensor.to(self.device)  # with CPU offloading, what is computed from gradients is on the host
+            self._wait("exchange.all_reduce", lambda group: [group.allreduce([staged], options)])
             self.confirm()
+            if staged is not tensor:
+                tensor.copy_(staged)
 
     def share(self, value: Any, as_type: Any) -> list[Any]:
         """Gather a JSON-serialisable value from every rank, in rank order. Use it for start-up and recovery, not in each step.

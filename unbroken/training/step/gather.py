@@ -62,9 +62,9 @@ class ShardGatherer:
         for i in owners[rank]:
             for box, sender in self._senders[i].items():
                 received[sender] += _size(box.shape, self._places[i].dtype)
-        device = self._exchange.device
+        device = parts[0].device if parts else self._exchange.device  # with CPU offloading they differ
         frames = torch.cat(flat) if flat else torch.empty(0, dtype=torch.uint8, device=device)
-        arrived = self._exchange.scatter(frames, sent, received)
+        arrived = self._exchange.scatter(frames.to(self._exchange.device), sent, received).to(device)
         at = [sum(received[:sender]) for sender in range(world_size)]
         found = []
         for i in owners[rank]:
