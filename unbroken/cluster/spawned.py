@@ -21,17 +21,20 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.attachment import ATTACHMENT
-from unbroken.core.ports import environment, stop_signals, temporary_environment
+from unbroken.core.ports import stop_signals, temporary_environment
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
 
 def support_spawned_ranks() -> None:
     """Wrap the start of this process's children. Call before the script can change MASTER_PORT."""
-    has_store = environment(_USE_AGENT_STORE) == "True"
-    if not has_store and not environment(ATTACHMENT):  # an attached command gets signals from the launcher, but no store
+    # A hot standby would wait at a lookup in `os.environ`, because it does not know its port yet. `os.environb` is not observed.
+    has_store = os.environb.get(_USE_AGENT_STORE.encode()) == b"True"
+    launchers_port = os.environb.get(b"MASTER_PORT", b"").decode() if has_store else ""
+    is_attached = bool(os.environb.get(ATTACHMENT.encode()))  # such a command gets signals from the launcher, but no store
+    if not launchers_port and not is_attached:
         return
-    launchers_port, start = environment("MASTER_PORT") if has_store else "", BaseProcess.start
+    start = BaseProcess.start
     ranks: list[BaseProcess] = []
 
     def start_child(process: Any) -> None:

@@ -19,7 +19,7 @@ def watch():
     return Protection(startup, 0), link, notes
 
 
-@pytest.mark.parametrize(("cause", "remedy"), [({}, "free space"), ({"diverged": True}, "rank_extras")])
+@pytest.mark.parametrize(("cause", "remedy"), [({}, "free space"), ({"diverged": True}, "reduce their gradients")])
 def test_I21_a_failed_save_counts_once_training_has_gone_on(cause, remedy):
     protection, link, notes = watch()
     link.failures.append(Failed(step=20, generation=0, text="/model/weight", **cause))
