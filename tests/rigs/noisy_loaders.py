@@ -5,6 +5,8 @@ Each driver takes the run's folder, or None for the plain script, and returns wh
 
 from __future__ import annotations
 
+import copy
+import importlib
 import os
 import random
 import warnings
@@ -22,6 +24,8 @@ import unbroken
 
 EPOCHS, BATCH, NUM = 3, 2, 10
 EVERY_STEP = {"lose_at_most": "1 steps"}
+SLOW_DISK = "ignore:no snapshot at step"
+"""A warning filter. A skipped snapshot only makes a restart repeat more steps."""
 
 
 class Failure(Exception):
@@ -134,9 +138,8 @@ def hugging_face(directory, loading, fails_after=None, *, trainer_type=None, res
     return outcome(trainer.model, sum(entry.get("eval_loss", 0) for entry in trainer.state.log_history))
 
 
-def lightning(directory, loading, fails_after=None, *, resume_from=None, callbacks=(), **arguments):
-    import lightning.pytorch as pl
-
+def lightning(directory, loading, fails_after=None, *, resume_from=None, callbacks=(), package="lightning.pytorch", **arguments):
+    pl = importlib.import_module(package)
     from unbroken.integrations.lightning import UnbrokenCallback
 
     class Module(pl.LightningModule):
@@ -168,9 +171,12 @@ def lightning(directory, loading, fails_after=None, *, resume_from=None, callbac
     given = {"max_epochs": EPOCHS, "val_check_interval": 3, "enable_checkpointing": bool(callbacks), "inference_mode": False}
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", module="lightning|torch")
+        warnings.filterwarnings("ignore", module="(pytorch_)?lightning|torch")
+        warnings.simplefilter("always", unbroken.EnvironmentChanged)
         module = Module()
-        pl.Trainer(accelerator="cpu", callbacks=[*ours, *callbacks], **given | arguments, **quiet).fit(module, ckpt_path=resume_from)
+        pl.Trainer(accelerator="cpu", callbacks=[*ours, *copy.deepcopy(callbacks)], **given | arguments, **quiet).fit(
+            module, ckpt_path=resume_from
+        )
     return outcome(module, module.validated)
 
 
@@ -223,6 +229,6 @@ def accelerate(directory, loading, fails_after=None, **configuration):
     model, totals = Net(), {"validation": 0.0}
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     model, optimizer, loader, validation = accelerator.prepare(model, optimizer, loading.training(), loading.validation())
-    parts = {"model": model, "optimizer": optimizer, "loader": loader, "extras": totals}
+    parts = {"model": model, "optimizer": optimizer, "loader": loader, "extras": totals if accelerator.num_processes == 1 else None}
     run = Plain(loader) if directory is None else integration.follow(directory, accelerator, **parts, **EVERY_STEP)
     return _loop(run, model, optimizer, validation, totals, fails_after)

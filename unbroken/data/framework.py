@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.data.packing import decode, encode
-from unbroken.data.positioned import STREAM, PositionedLoader, with_live_host
+from unbroken.data.positioned import STREAM, PositionedLoader, warn_of_other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.rng import Streams
 
@@ -22,7 +22,7 @@ UNORDERED = "the loader's workers deliver batches as they become ready (in_order
 
 
 class FrameworkLoader(PositionedLoader):
-    """Tracks a framework's training loader until `remove` is called. The arguments are those of `PositionedLoader`.
+    """Tracks a framework's training loader until `remove` is called. The arguments are those of `PositionedLoader` and `PlainLoader`.
 
     After `begin` or `enter`, iterate over the loader and drop its first `unskipped` batches, as `iterate` does.
 
@@ -30,7 +30,9 @@ class FrameworkLoader(PositionedLoader):
         starts_early: Whether `iter()` already draws the order, because of workers or an iterable dataset.
     """
 
-    def __init__(self, loader: Any, seed: int, rank: int, previous: FrameworkLoader | None = None) -> None:
+    def __init__(
+        self, loader: Any, seed: int, rank: int, previous: FrameworkLoader | None = None, *, digest_of: Callable[[Any], str]
+    ) -> None:
         super().__init__(loader, None, rank, previous)
         base, self._seed = self._loader, seed
         self.starts_early = bool(self.inexact)
@@ -46,7 +48,7 @@ class FrameworkLoader(PositionedLoader):
         if not isinstance(base, DataLoader):
             return
         if not base.num_workers and self._reads_again:
-            self._fetches = _Fetches(base, _batches_per_fetch(loader))
+            self._fetches = _Fetches(base, _batches_per_fetch(loader), digest_of)
         elif not base.num_workers and self._batches is not None:
             self._batches.records_fetches = True
         elif not (self._reads_again and hasattr(base, "state_dict")):
@@ -67,6 +69,9 @@ class FrameworkLoader(PositionedLoader):
             latest = {"states": states.latest, "are_running": self._workers.are_running}
             state["workers"] = encode({"start": self._at_start, "rounds": rounds, "latest": latest})
         return state
+
+    def mismatch(self) -> str:
+        return (self._fetches.mismatch if self._fetches is not None else "") or super().mismatch()
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)
@@ -165,12 +170,14 @@ class _Fetches:
     """Counts the fetches of a loader without workers that a restart reads again from the start of the epoch.
 
     Attributes:
-        record: The "count" of the epoch's fetches, and the "number" and global generators ("streams") of the one ahead of training.
+        record: The "count" of the epoch's fetches, and the "number", "digest" and generators ("streams") of the one ahead of training.
         has_caught_up: Whether a restart has gone beyond the saved count.
+        mismatch: Why the data that was read again differs, or "".
     """
 
-    def __init__(self, loader: Any, batches_per_fetch: int) -> None:
-        self._loader, self._stride = loader, batches_per_fetch
+    def __init__(self, loader: Any, batches_per_fetch: int, digest_of: Callable[[Any], str]) -> None:
+        self._loader, self._stride, self._digest_of = loader, batches_per_fetch, digest_of
+        self.mismatch = ""
         self._host = Streams(0, torch.device("cpu"))
         self._saved: Mapping[str, Any] = {}
         self._catch_up: Callable[[], None] | None = None
@@ -197,25 +204,34 @@ class _Fetches:
 
     def _track(self, iterator: Any) -> Any:
         self._is_expected = False
-        return _Observed(iterator, self._before_fetch)
+        return _Observed(iterator, self._fetch)
 
-    def _before_fetch(self) -> None:
+    def _fetch(self, batches: Iterator[Any]) -> Any:
         number = self.record["count"]
-        if self._catch_up is not None and number == self._saved["count"]:
+        is_saved_fetch = self._catch_up is not None and number == self._saved["number"]
+        if is_saved_fetch:
+            self._host.write(self._saved["streams"])
+        elif self._catch_up is not None and number == self._saved["count"]:
             self._catch_up()
             self._catch_up, self.has_caught_up = None, True
-        elif self._catch_up is not None and number == self._saved["number"]:
-            self._host.write(self._saved["streams"])
-        if number % self._stride == 0:
-            self.record.update(number=number, streams=self._host.read())
         self.record["count"] = number + 1
+        if number % self._stride:
+            return next(batches)
+        self.record.update(number=number, streams=self._host.read(), digest="")
+        try:
+            batch = next(batches)
+            self.record["digest"] = self._digest_of(batch)
+        finally:  # the data may also end too early or too late
+            if is_saved_fetch and self._saved.get("digest", self.record["digest"]) != self.record["digest"]:
+                self.mismatch = warn_of_other_samples(self._loader)
+        return batch
 
 
 class _Observed:
-    """Stands in for a DataLoader's iterator, and calls a function before each fetch."""
+    """Stands in for a DataLoader's iterator, and fetches through a function."""
 
-    def __init__(self, inner: Any, before_fetch: Callable[[], None]) -> None:
-        self._inner, self._before_fetch = inner, before_fetch
+    def __init__(self, inner: Any, fetch: Callable[[Any], Any]) -> None:
+        self._inner, self._fetch = inner, fetch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)
@@ -224,8 +240,7 @@ class _Observed:
         return self
 
     def __next__(self) -> Any:
-        self._before_fetch()
-        return next(self._inner)
+        return self._fetch(self._inner)
 
 
 def _batches_per_fetch(loader: Any) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
@@ -11,8 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
-from unbroken.core.errors import EnvironmentChanged
-from unbroken.data.positioned import PositionedLoader
+from unbroken.data.positioned import PositionedLoader, warn_of_other_samples
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.rng import Streams
 
@@ -160,13 +158,7 @@ class PlainLoader:
         deque(islice(batches, done - 1), maxlen=0)
         self._host.write(self._latest["streams"])  # augmentation may share the global generators with the model
         if self._digest_of(next(batches, None)) != self._latest["digest"]:
-            self._mismatch = f"the dataset ({type(getattr(self._loader, 'dataset', self._loader)).__name__}) did not repeat its samples"
-            warnings.warn(
-                f"inexact resume: {self._mismatch}, so this epoch may repeat or omit some. "
-                "Shuffle with a generator of its own, or give it state_dict() and load_state_dict().",
-                EnvironmentChanged,
-                stacklevel=4,
-            )
+            self._mismatch = warn_of_other_samples(self._loader)
         self._position.restore_objects(self._saved)
 
     def end_epoch(self) -> None:

@@ -328,6 +328,18 @@ class PositionedLoader:
                 generator.set_state(state)
 
 
+def warn_of_other_samples(loader: Any) -> str:
+    """Warn that a dataset that was read again has not repeated its samples, and return the reason for the certificate."""
+    reason = f"the dataset ({type(getattr(loader, 'dataset', loader)).__name__}) did not repeat its samples"
+    warnings.warn(
+        f"inexact resume: {reason}, so this epoch may repeat or omit some. "
+        "Shuffle with a generator of its own, or give it state_dict() and load_state_dict().",
+        EnvironmentChanged,
+        stacklevel=5,
+    )
+    return reason
+
+
 def with_live_host(state: Mapping[str, Any], streams: Streams) -> dict[str, Any]:
     """Return the device's generator from `state`, and the host's generators as they are now."""
     host = streams.read()

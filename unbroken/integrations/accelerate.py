@@ -104,7 +104,7 @@ class AcceleratedRun(Controls):
         self._accelerator = accelerator
         self._loader = loader
         self._progress = _Progress()
-        self._placed = FrameworkLoader(loader, options.get("seed") or 0, accelerator.process_index)
+        self._placed = FrameworkLoader(loader, options.get("seed") or 0, accelerator.process_index, digest_of=content_digest)
         self._evaluation = EvaluationLoaders()
         parts = Parts(
             models={key: one if kind == "FSDP" else accelerator.unwrap_model(one) for key, one in wrapped.items()},

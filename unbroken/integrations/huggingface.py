@@ -26,15 +26,16 @@ from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, must_resume
+from unbroken.integrations.existing_run import ExistingRun, must_resume
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
 from unbroken.integrations.huggingface_state import NEEDED, WRAPPED, Progress, RankPart
-from unbroken.integrations.versions import require
+from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 
 VERSIONS = (5, 3), (6,)
-"""Supported versions of transformers: the lowest, and the first unsupported one."""
+"""Supported versions of transformers: the lowest, and the first untested one."""
 
 require("transformers", *VERSIONS, extra="hf")
 
@@ -43,6 +44,17 @@ from transformers import Trainer, TrainerCallback  # noqa: E402  (not before its
 __all__ = ["UnbrokenCallback"]
 
 _START_HOOKS = ("on_train_begin", "on_epoch_begin")
+
+_EPOCH_ARGUMENTS = (
+    "epoch",
+    "train_dataloader",
+    "steps_in_epoch",
+    "num_update_steps_per_epoch",
+    "resume_from_checkpoint",
+    "epochs_trained",
+    "steps_trained_in_current_epoch",
+)
+"""The arguments of `Trainer._run_epoch` that the callback reads or replaces."""
 
 _OURS = "unbroken"
 """Stands where a Trainer expects the path of the checkpoint that it resumes from."""
@@ -63,25 +75,28 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `train()`, for XLA, `auto_find_batch_size` and hyperparameter searches.
+        Refused: From `train()`, for XLA, hyperparameter searches and loops that do not call `_run_epoch`.
     """
 
     _loop: TrainerLoop | None = None
     _must_resume = False
 
-    def __new__(cls, *args: Any, **options: Any) -> UnbrokenCallback:
+    def _install(self) -> None:
         _wrap_train(Trainer)  # `add_callback` sends no event
-        return object.__new__(cls)
 
     def checkpoint_to_load(self, trainer: Any, resume_from_checkpoint: Any) -> Any:
         """Return the `resume_from_checkpoint` for `train()`: None if the run exists. Call on all ranks.
 
-        `train()` calls this itself, unless the callback is created after that call has begun.
+        With `auto_find_batch_size`, the search starts at the size that the run had reached. `train()` calls this method itself, unless
+        the callback is created after that call has begun.
         """
+        run = ExistingRun(self._directory, self._options, trainer.args.device)
+        if trainer.args.auto_find_batch_size and (found := run.batch_size()):
+            trainer._train_batch_size = min(found, trainer._train_batch_size)
         if not resume_from_checkpoint:
             return resume_from_checkpoint
         name = "the Trainer's checkpoint" if resume_from_checkpoint is True else resume_from_checkpoint
-        self._must_resume = self._takes_precedence(name, trainer.args.device)
+        self._must_resume = run.takes_precedence(name)
         return None if self._must_resume else resume_from_checkpoint
 
     def on_init_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -92,6 +107,10 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
             self._loop.abandon()
         self._loop = TrainerLoop(_trainer_of(self), given["train_dataloader"])
         self._loop.open(self._directory, self._extras, must_resume(self._options) if self._must_resume else self._options)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        if self._loop is not None:
+            self._loop.require_entered()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
@@ -138,7 +157,7 @@ class TrainerLoop:
         """Restore the run, or create it from the Trainer's state or from `start_from`."""
         trainer, args = self._trainer, self._trainer.args
         options = {"seed": args.seed} | _best(args) | options
-        self._placed = FrameworkLoader(self._loader, options["seed"], args.process_index)
+        self._placed = FrameworkLoader(self._loader, options["seed"], args.process_index, digest_of=content_digest)
         own = self._own = RankPart(trainer, self._placed)
         parts = Parts(
             models={"": trainer.model},
@@ -175,6 +194,15 @@ class TrainerLoop:
         for name in WRAPPED:
             self._theirs[name] = getattr(trainer, name)
             setattr(trainer, name, getattr(self, f"_{name.strip('_')}"))
+
+    def require_entered(self) -> None:
+        """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model on the wrong data."""
+        if not self._is_entered:
+            self.abandon()
+            raise Refused(
+                f"{type(self._trainer).__name__}._inner_training_loop does not call self._run_epoch, so its data position cannot be "
+                "restored: call _run_epoch for each epoch, or protect the loop with unbroken.follow"
+            )
 
     def stepped(self) -> None:
         """Record an optimizer step."""
@@ -390,6 +418,8 @@ def _wrap_train(kind: Any) -> None:
                 given["resume_from_checkpoint"] = callback.checkpoint_to_load(self, given["resume_from_checkpoint"])
             elif args and is_first_argument:
                 args = callback.checkpoint_to_load(self, args[0]), *args[1:]
+            else:
+                callback.checkpoint_to_load(self, None)
         return theirs(self, *args, **given)
 
     vars(train)["asks_unbroken"] = True
@@ -410,13 +440,13 @@ def _trainer_of(callback: TrainerCallback) -> Any:
 def _refuse(trainer: Any) -> None:
     """Raise Refused for Trainers and arguments that cannot be resumed exactly."""
     lacks = [name for name in NEEDED if not hasattr(trainer, name)]
-    if lacks:
-        lowest, below = (".".join(map(str, version)) for version in VERSIONS)
-        raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports transformers>={lowest},<{below}")
+    if not lacks and isinstance(trainer, Trainer):
+        parameters = inspect.signature(Trainer._run_epoch).parameters
+        is_wrapper = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        lacks = [f"_run_epoch({name}=)" for name in _EPOCH_ARGUMENTS if name not in parameters and not is_wrapper]
+    require_hooks("this Trainer", lacks, "transformers", *VERSIONS)
     if getattr(trainer, "is_fsdp_xla_enabled", False):
         raise Refused("UnbrokenCallback does not support XLA: use DDP, FSDP or DeepSpeed")
-    if trainer.args.auto_find_batch_size:
-        raise Refused("auto_find_batch_size=True changes the batch size in mid-run: set per_device_train_batch_size")
     if trainer.state.is_hyper_param_search:
         raise Refused("a hyperparameter search trains several runs: leave UnbrokenCallback out, or give each trial a folder of its own")
 

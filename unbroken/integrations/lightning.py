@@ -10,10 +10,13 @@ from __future__ import annotations
 
 import inspect
 import math
+import operator
 import os
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from typing import Any
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
 
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
@@ -22,8 +25,9 @@ from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, must_resume
-from unbroken.integrations.versions import require
+from unbroken.integrations.existing_run import ExistingRun, must_resume
+from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
+from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
@@ -31,12 +35,24 @@ from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
 
 VERSIONS = (2, 5), (3,)
-"""Supported versions of lightning: the lowest, and the first unsupported one."""
+"""Supported versions of lightning: the lowest, and the first untested one."""
 
-require("lightning", *VERSIONS, extra="lightning")
 
-from lightning.fabric.utilities.data import _set_sampler_epoch  # noqa: E402  (not before its version is known to fit)
-from lightning.pytorch import Callback  # noqa: E402
+def _uses_standalone_package() -> bool:
+    """Return True for `pytorch_lightning`. The callback works with a Trainer of either package, but only one needs to be installed."""
+    if "lightning" in sys.modules or find_spec("pytorch_lightning") is None:
+        return False
+    return "pytorch_lightning" in sys.modules or find_spec("lightning") is None
+
+
+if not TYPE_CHECKING and _uses_standalone_package():
+    require("pytorch-lightning", *VERSIONS, extra="lightning")
+    from lightning_fabric.utilities.data import _set_sampler_epoch
+    from pytorch_lightning import Callback
+else:
+    require("lightning", *VERSIONS, extra="lightning")
+    from lightning.fabric.utilities.data import _set_sampler_epoch
+    from lightning.pytorch import Callback
 
 from unbroken.integrations import lightning_callbacks as builtin  # noqa: E402
 from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart, create_validation_loaders  # noqa: E402
@@ -46,6 +62,14 @@ __all__ = ["UnbrokenCallback"]
 _START_HOOKS = ("on_train_start", "on_train_epoch_start")
 
 _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy"}
+
+_USED = {
+    "_checkpoint_connector": ("dump_checkpoint", "_get_lightning_module_state_dict"),
+    "fit_loop": ("_combined_loader", "_data_fetcher", "_last_train_dl_reload_epoch", "on_iteration_done"),
+    "fit_loop.epoch_loop": ("_results",),
+    "fit_loop.epoch_loop.val_loop": ("_combined_loader", "_last_val_dl_reload_epoch"),
+}
+"""Private attributes of a Trainer's parts that the callback uses without wrapping them."""
 
 _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
 """Callbacks that train on the side."""
@@ -75,9 +99,7 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         # This runs before ModelCheckpoint chooses a folder, and before configure_optimizers(), which may create the loader.
         if stage == "fit" and not trainer.fast_dev_run and not any(_classes(one) & _TRIES for one in trainer.callbacks):
             without_dirpath = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
-            self._loop = FittedLoop(
-                trainer, self._directory, self._extras, self._options, without_dirpath, takes_precedence=self._takes_precedence
-            )
+            self._loop = FittedLoop(trainer, self._directory, self._extras, self._options, without_dirpath)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if self._loop is None and not trainer.fast_dev_run:  # a Tuner's search ends before this hook, and is not refused
@@ -118,14 +140,7 @@ class FittedLoop:
     _placed: FrameworkLoader
 
     def __init__(
-        self,
-        trainer: Any,
-        directory: str | os.PathLike[str],
-        extras: dict[str, Any],
-        options: dict[str, Any],
-        without_dirpath: list[Any],
-        *,
-        takes_precedence: Callable[[Any, Any], bool],
+        self, trainer: Any, directory: str | os.PathLike[str], extras: dict[str, Any], options: dict[str, Any], without_dirpath: list[Any]
     ) -> None:
         self._trainer, self._fit = trainer, trainer.fit_loop
         self._validation = self._fit.epoch_loop.val_loop
@@ -142,11 +157,13 @@ class FittedLoop:
             "_on_after_fetch": (self._fit.epoch_loop, self._after_fetch),
             "log_metrics": (trainer._logger_connector, self._log),
         }
-        _refuse(trainer, [name for name, (owner, _) in self._wrapped.items() if not hasattr(owner, name)])
+        needed = [(owner, name) for name, (owner, _) in self._wrapped.items()]
+        needed += [(operator.attrgetter(path)(trainer), name) for path, names in _USED.items() for name in names]
+        _refuse(trainer, [name for owner, name in needed if not hasattr(owner, name)])
         self._directory, self._extras, self._without_dirpath = directory, extras, without_dirpath
         self._options: dict[str, Any] = {"seed": int(environment("PL_GLOBAL_SEED", "0"))} | _best(trainer) | options
         self._progress, self._own = Progress(trainer), RankPart(trainer)
-        self._takes_precedence, self._evaluation = takes_precedence, EvaluationLoaders()
+        self._evaluation = EvaluationLoaders()
         self._saved: Mapping[str, Any] | None = None
         """This rank's part of a run that is resumed, until its first data have come."""
         self._rewind: Rewind | None = None
@@ -293,7 +310,8 @@ class FittedLoop:
     # -- in place of Lightning's own --------------------------------------------------------------------------------------------
 
     def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
-        if checkpoint_path and self._takes_precedence(checkpoint_path, self._trainer.strategy.root_device):
+        run = ExistingRun(self._directory, self._options, self._trainer.strategy.root_device)
+        if checkpoint_path and run.takes_precedence(checkpoint_path):
             checkpoint_path, self._options = None, must_resume(self._options)
         self._theirs["resume_start"](checkpoint_path, *args, **given)
 
@@ -335,7 +353,7 @@ class FittedLoop:
         previous = getattr(self, "_placed", None)
         if previous is not None:
             previous.remove()
-        self._placed = FrameworkLoader(loaders[0], self._options["seed"], self._trainer.global_rank, previous)
+        self._placed = FrameworkLoader(loaders[0], self._options["seed"], self._trainer.global_rank, previous, digest_of=content_digest)
         streams = Streams(0, self._trainer.strategy.root_device)
         if not self._is_running:
             if self._placed.starts_early:
@@ -445,9 +463,7 @@ def _scale(trainer: Any) -> float:
 
 def _refuse(trainer: Any, lacks: list[str]) -> None:
     """Raise Refused for Trainers and callbacks that cannot be resumed exactly."""
-    if lacks:
-        lowest, below = (".".join(map(str, version)) for version in VERSIONS)
-        raise Refused(f"this Trainer has no {', '.join(lacks)}: unbroken supports lightning>={lowest},<{below}")
+    require_hooks("this Trainer", lacks, "lightning", *VERSIONS)
     strategy, launcher = _classes(trainer.strategy), _classes(trainer.strategy.launcher)
     if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__

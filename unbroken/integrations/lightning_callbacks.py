@@ -8,34 +8,34 @@ from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
 
-from lightning.pytorch.callbacks import BaseFinetuning, ModelPruning, StochasticWeightAveraging
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 _AVERAGE = "average_model_state"
+_FINETUNING, _SWA, _PRUNING = "BaseFinetuning", "StochasticWeightAveraging", "ModelPruning"
 
 
 def changes_state_at_start(trainer: Any) -> bool:
     """Return True if a callback of Lightning's changes the training state in `on_train_epoch_start`."""
-    return bool(_of_kind(trainer, BaseFinetuning | StochasticWeightAveraging))
+    return bool(_of_kind(trainer, _FINETUNING, _SWA))
 
 
 def finalizers(trainer: Any) -> list[Any]:
     """Return the callbacks whose `on_train_end` turns the training state into the final model. Checkpoints hold the state before that."""
-    return _of_kind(trainer, StochasticWeightAveraging | ModelPruning)
+    return _of_kind(trainer, _SWA, _PRUNING)
 
 
 def finalize_finished(trainer: Any) -> None:
     """Produce the final model of a run that was restored after its last step. Lightning calls no training hooks then."""
     for callback in finalizers(trainer):
-        if isinstance(callback, ModelPruning) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
+        if _is(callback, _PRUNING) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
             callback.on_train_end(trainer, trainer.lightning_module)
 
 
 @contextmanager
 def keeping_momenta(trainer: Any) -> Iterator[None]:
     """Reset BatchNorm's momentum after training. The last epoch of StochasticWeightAveraging, and so its checkpoints, have None."""
-    modules = trainer.lightning_module.modules() if _of_kind(trainer, StochasticWeightAveraging) else ()
+    modules = trainer.lightning_module.modules() if _of_kind(trainer, _SWA) else ()
     momenta = {module: module.momentum for module in modules if isinstance(module, _BatchNorm)}
     yield
     for module, momentum in momenta.items():
@@ -47,7 +47,7 @@ def keeping_momenta(trainer: Any) -> Iterator[None]:
 def repeating_epoch_start(trainer: Any) -> Iterator[None]:
     """Prepare for `on_train_epoch_start` to run a second time. The caller undoes all changes to the training state afterwards."""
     counter, epoch = trainer.fit_loop.epoch_progress.current, trainer.current_epoch
-    for swa in _of_kind(trainer, StochasticWeightAveraging):
+    for swa in _of_kind(trainer, _SWA):
         if epoch > swa.swa_end:  # in its extra epoch for BatchNorm statistics, the callback does not install its scheduler
             counter.processed = counter.completed = swa.swa_end
             swa.on_train_epoch_start(trainer, trainer.lightning_module)
@@ -60,20 +60,20 @@ def repeating_epoch_start(trainer: Any) -> Iterator[None]:
 def state_of(callback: Any) -> dict[str, Any]:
     """Return a callback's `state_dict`, without a weight average that is saved once for all ranks."""
     state = callback.state_dict()
-    return {key: value for key, value in state.items() if key != _AVERAGE} if isinstance(callback, StochasticWeightAveraging) else state
+    return {key: value for key, value in state.items() if key != _AVERAGE} if _is(callback, _SWA) else state
 
 
 def load_state(callback: Any, state: Mapping[str, Any]) -> None:
     """Invert `state_of`."""
-    average = {_AVERAGE: callback._average_model.state_dict()} if isinstance(callback, StochasticWeightAveraging) else {}
+    average = {_AVERAGE: callback._average_model.state_dict()} if _is(callback, _SWA) else {}
     callback.load_state_dict(deepcopy(dict(state)) | average)
-    if isinstance(callback, BaseFinetuning):
+    if _is(callback, _FINETUNING):
         callback._restarting = False  # the parameter groups are restored already
 
 
 def initial_layers(callback: Any) -> dict[str, nn.Module]:
     """Return the copies to which ModelPruning resets the weights, for the lottery ticket hypothesis."""
-    layers = callback._original_layers if isinstance(callback, ModelPruning) else None
+    layers = callback._original_layers if _is(callback, _PRUNING) else None
     return {f"initial layer {i}": layer["data"] for i, layer in enumerate((layers or {}).values())}
 
 
@@ -86,7 +86,7 @@ def hidden_state(trainer: Any) -> dict[str, Any]:
     found: dict[str, Any] = {}
     if shared := [weight.data_ptr() == initial.data_ptr() for weight, initial in _reset_pairs(trainer)]:
         found["shares_initial"] = shared
-    if _of_kind(trainer, StochasticWeightAveraging) and trainer.fit_loop._skip_backward:
+    if _of_kind(trainer, _SWA) and trainer.fit_loop._skip_backward:
         found["gradients"] = {name: p.grad for name, p in trainer.lightning_module.named_parameters() if p.grad is not None}
     return found
 
@@ -102,12 +102,18 @@ def restore_hidden_state(trainer: Any, saved: Mapping[str, Any]) -> None:
 
 
 def _reset_pairs(trainer: Any) -> Iterator[tuple[Any, Any]]:
-    for pruning in _of_kind(trainer, ModelPruning):
+    for pruning in _of_kind(trainer, _PRUNING):
         for layer in (pruning._original_layers or {}).values():
             for index, name in layer["names"]:
                 module = pruning._parameters_to_prune[index][0]
                 yield getattr(module, f"{name}_orig", getattr(module, name)), getattr(layer["data"], name)
 
 
-def _of_kind(trainer: Any, kind: Any) -> list[Any]:
-    return [callback for callback in trainer.callbacks if isinstance(callback, kind)]
+def _of_kind(trainer: Any, *kinds: str) -> list[Any]:
+    return [callback for callback in trainer.callbacks if _is(callback, *kinds)]
+
+
+def _is(callback: Any, *kinds: str) -> bool:
+    """Compare classes by name, because `lightning.pytorch` and `pytorch_lightning` each have their own."""
+    own = (kind for kind in type(callback).__mro__ if kind.__module__.startswith(("lightning.", "pytorch_lightning.")))
+    return any(kind.__name__ in kinds for kind in own)

@@ -234,13 +234,6 @@ def test_what_cannot_be_exact_limits_the_claim(tmp_path: Path, capfd: pytest.Cap
     assert any("augmentation is not keyed" in text for text in unbroken.open(tmp_path / "workers").certify().differences)
 
 
-@pytest.mark.parametrize(("argument", "why"), [("auto_find_batch_size", "in mid-run")])
-def test_arguments_that_cannot_be_kept_are_refused(tmp_path: Path, argument: str, why: str) -> None:
-    with pytest.raises(unbroken.Refused, match=f"{argument}=True .*{why}"):
-        train(tmp_path / "run", **{argument: True})
-    assert not (tmp_path / "run").exists()
-
-
 @pytest.mark.parametrize(("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("_run_epoch", "no _run_epoch")])
 def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
     trainer = SimpleNamespace(**dict.fromkeys(NEEDED))
@@ -254,10 +247,13 @@ def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what:
 
 def test_a_version_that_the_door_is_not_made_for_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert versions.require("transformers", *huggingface.VERSIONS, extra="hf")
-    for version in ("5.2.9", "6.0.0", "4.57.1"):
+    for version in ("5.2.9", "4.57.1"):
         monkeypatch.setattr(versions.metadata, "version", lambda package, version=version: version)
         with pytest.raises(unbroken.Refused, match=rf"transformers {version} is installed, but unbroken supports transformers>=5.3,<6"):
             versions.require("transformers", *huggingface.VERSIONS, extra="hf")
+    monkeypatch.setattr(versions.metadata, "version", lambda package: "6.0.0")
+    with pytest.warns(UserWarning, match=r"transformers 6.0.0 is newer than the versions that unbroken is tested with"):
+        assert versions.require("transformers", *huggingface.VERSIONS, extra="hf") == "6.0.0"
 
     def missing(package: str) -> str:
         raise versions.metadata.PackageNotFoundError(package)

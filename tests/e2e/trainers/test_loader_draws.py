@@ -1,11 +1,16 @@
 """Random augmentation and loader workers give the plain script's bits under every loop driver, with and without failures (I13, I19)."""
 
+import subprocess
+import sys
+
 import pytest
 import torch
 
 import unbroken
 from tests.rigs import noisy_loaders as scripts
 from tests.rigs.noisy_loaders import Loading, after_failures
+from tests.rigs.noisy_ranks import CASES, RANKS
+from tests.rigs.ports import reserve_port
 from unbroken.data.framework import FrameworkLoader
 
 LOADINGS = {
@@ -15,18 +20,26 @@ LOADINGS = {
     "stream": Loading(stream=True),
     "persistent_stream": Loading(workers=1, persistent=True, stream=True),
 }
+LONG = pytest.mark.long
 FAILURES = (0, 1, 4, 5, 8, 12)
 """An epoch has 5 steps: before any step, inside a round of the workers, before the last batch, between epochs and in later epochs."""
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.set_vital. is deprecated")
+pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK, "ignore:This DataLoader will create", "ignore:.set_vital. is deprecated")
 
 
+@pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate])
+def test_I19_augmentation_draws_as_in_the_plain_script(driver, directory):
+    assert after_failures(driver, directory, Loading(), [7]) == driver(None, Loading())
+
+
+@LONG
 @pytest.mark.parametrize("loading", LOADINGS.values(), ids=LOADINGS)
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate, scripts.follow])
 def test_I19_a_script_that_fails_often_ends_as_the_plain_script(driver, loading, directory):
     assert after_failures(driver, directory, loading, FAILURES) == driver(None, loading)
 
 
+@LONG
 @pytest.mark.parametrize(
     ("driver", "loading", "options"),
     [
@@ -44,12 +57,13 @@ def test_I19_so_it_does_with_the_frameworks_data_options(driver, loading, option
     assert after_failures(driver, directory, loading, (2, 4, 7, 11), **options) == driver(None, loading, **options)
 
 
+@LONG
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
 def test_a_run_that_was_created_with_seeded_fetches_keeps_them(driver, directory, tmp_path, monkeypatch):
     create = FrameworkLoader.__init__
 
-    def create_seeded(self, *args):
-        create(self, *args)
+    def create_seeded(self, *args, **given):
+        create(self, *args, **given)
         self._seed_fetches()
 
     with monkeypatch.context() as patch:
@@ -82,3 +96,28 @@ def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
     with pytest.raises(scripts.Failure):
         script(directory, True)
     assert script(directory, False) == script(None, False)
+
+
+@LONG
+@pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
+def test_a_stream_that_shuffles_with_the_models_generator_is_reported(driver, directory, monkeypatch):
+    def shuffle(self):
+        waiting = list(range(self.num))
+        while waiting:
+            yield scripts.sample(waiting.pop(torch.randint(len(waiting), ()).item()))
+
+    monkeypatch.setattr(scripts.Stream, "__iter__", shuffle)
+    with pytest.raises(scripts.Failure):
+        driver(directory, Loading(stream=True, samples=40), 9)
+    with pytest.warns(unbroken.EnvironmentChanged, match="did not repeat its samples"):
+        driver(directory, Loading(stream=True, samples=40), **({"max_epochs": 1} if driver is scripts.lightning else {}))
+    assert unbroken.open(directory).certify().grade == "inexact"
+
+
+@LONG
+def test_I19_three_ranks_end_as_the_plain_script(tmp_path):
+    launcher = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}", "--master-addr=127.0.0.1"]
+    command = [*launcher, f"--master-port={reserve_port()}", "-m", "tests.rigs.noisy_ranks", str(tmp_path)]
+    job = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    verdicts = [line for line in job.stdout.splitlines() if "the plain script's weights" in line]
+    assert verdicts == [f"{name}: the plain script's weights on {RANKS} ranks" for name in CASES], job.stderr[-4000:]

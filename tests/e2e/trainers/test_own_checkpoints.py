@@ -11,7 +11,10 @@ from tests.rigs import noisy_loaders as scripts
 from tests.rigs.noisy_loaders import Failure, Loading, after_failures
 from unbroken.integrations.huggingface import UnbrokenCallback
 
+pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK)
 
+
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("names_folder", [True, False])
 def test_the_trainers_torn_checkpoint_is_not_read_once_the_run_exists(names_folder, directory, tmp_path):
     output = tmp_path / "output"
@@ -46,6 +49,7 @@ def test_lightnings_torn_checkpoint_is_not_read_once_the_run_exists(directory, t
     assert scripts.lightning(directory, Loading(), resume_from=tmp_path / "last.ckpt") == scripts.lightning(None, Loading())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loading", [Loading(), Loading(workers=1)], ids=["main", "workers"])
 @pytest.mark.parametrize("step", [5, 7])
 def test_a_run_that_began_from_lightnings_checkpoint_resumes_its_first_snapshot_without_it(step, loading, directory, tmp_path):
