@@ -1,10 +1,13 @@
 """The dashboard of a synthetic job with a million steps and 1,024 nodes that keeps training, in headless Chromium.
 
 python -m bench.dashboard > bench/results/dashboard.json
+python -m bench.dashboard --picture docs/dashboard.png    # a smaller job, for the manual
 """
 
 from __future__ import annotations
 
+import argparse
+import contextlib
 import json
 import os
 import platform
@@ -20,7 +23,9 @@ from tests.rigs.monitoring import chromium, dashboard, get
 from tests.rigs.waiting import wait_until
 
 STEPS, NODES, LIVE_S = 1_000_000, 1024, 30
-FETCHES = "performance.getEntriesByType('resource').map(entry => entry.duration)"
+REQUESTS = "performance.getEntriesByType('resource')"
+FETCHES = f"{REQUESTS}.filter(entry => entry.name.endsWith('/')).map(entry => entry.duration)"
+CHART_FETCHES = f"{REQUESTS}.filter(entry => entry.name.includes('charts/metrics')).map(entry => entry.duration)"
 WATCH_TASKS = "new PerformanceObserver(list => tasks.push(...list.getEntries().map(task => task.duration))).observe({type: 'longtask'})"
 
 
@@ -37,6 +42,8 @@ def main() -> None:
             results |= {"history_shown_s": time.monotonic() - began_s, "history_cpu_s": sum(server.cpu_times()[:2])}
 
             browser.open(url)
+            browser.wait_for_charts()
+            results["charts_shown_ms"] = browser.evaluate(f"Math.max(...{REQUESTS}.map(entry => entry.responseEnd))")
             results["page_load_ms"] = browser.evaluate("performance.getEntriesByType('navigation')[0].duration")
             browser.evaluate(f"window.tasks = [], {WATCH_TASKS}")
             began_s, cpu_s = time.monotonic(), sum(server.cpu_times()[:2])
@@ -48,6 +55,8 @@ def main() -> None:
                 "server_mb": server.memory_info().rss / 1e6,
                 "refresh_median_ms": median(browser.evaluate(FETCHES)),
                 "refresh_max_ms": max(browser.evaluate(FETCHES)),
+                "charts_median_ms": median(browser.evaluate(CHART_FETCHES)),
+                "charts_kb": len(get(f"{url}/charts/metrics").content) / 1e3,
                 "browser_tasks_over_50_ms": len(browser.evaluate("tasks")),
                 "page_kb": len((page := get(url)).content) / 1e3,
                 "compressed_kb": page.num_bytes_downloaded / 1e3,
@@ -61,5 +70,19 @@ def main() -> None:
     print(json.dumps({"command": "python -m bench.dashboard", "machine": machine, "steps": STEPS, "nodes": NODES, **results}, indent=1))
 
 
+def picture(path: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix="dashboard-") as folder, contextlib.chdir(folder), chromium() as browser:
+        run = large_job(Path("runs/llama-70b"), 12_000, 128)
+        with dashboard(run.folder, "--price", "$2.50") as (_, url):
+            browser.open(f"{url}/?log=loss", height=2600)
+            browser.wait_for_charts()
+            path.write_bytes(browser.screenshot(until="#ranks"))
+
+
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--picture", type=lambda text: Path(text).absolute(), help="Write a screenshot instead of measuring.")
+    if target := parser.parse_args().picture:
+        picture(target)
+    else:
+        main()

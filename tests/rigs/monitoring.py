@@ -21,6 +21,7 @@ import pytest
 from tests.rigs.waiting import wait_until
 
 RULES = Path(__file__).parents[2] / "examples/monitoring/alerts.yml"
+PRESS, RELEASE = {"type": "pointerDown", "button": 0}, {"type": "pointerUp", "button": 0}
 QUIET = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update --disable-sync"
 
 
@@ -54,11 +55,11 @@ def dashboard(folder: Path, *flags: str) -> contextlib.AbstractContextManager[tu
 class Browser:
     """One WebDriver session."""
 
-    def __init__(self, session: str) -> None:
-        self._session = session
+    def __init__(self, client: httpx.Client, session: str) -> None:
+        self._client, self._session = client, session
 
     def call(self, path: str, **body: Any) -> Any:
-        response = httpx.post(f"{self._session}/{path}", json=body, trust_env=False, timeout=120)
+        response = self._client.post(f"{self._session}/{path}", json=body)
         assert response.is_success, response.text
         return response.json()["value"]
 
@@ -75,30 +76,52 @@ class Browser:
     def text(self, selector: str) -> str:
         return self.evaluate(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''")
 
-    def point_at(self, selector: str) -> None:
+    def point_at(self, selector: str, *actions: dict[str, Any]) -> None:
+        """Move the mouse to the middle of an element, and continue with these WebDriver actions."""
         element = self.call("element", using="css selector", value=selector)
         self.evaluate(f"document.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
         moves = [{"type": "pause", "duration": 100}, {"type": "pointerMove", "origin": element, "x": 0, "y": 0}]
-        self.call("actions", actions=[{"type": "pointer", "id": "mouse", "actions": moves}])
+        self.call("actions", actions=[{"type": "pointer", "id": "mouse", "actions": [*moves, *actions]}])
+
+    def click(self, selector: str, times: int = 1) -> None:
+        self.point_at(selector, *[PRESS, RELEASE] * times)
+
+    def drag(self, selector: str, pixels: int) -> None:
+        """Drag from the middle of an element to the right."""
+        self.point_at(selector, PRESS, {"type": "pointerMove", "origin": "pointer", "x": pixels, "y": 0}, RELEASE)
+
+    def type(self, selector: str, keys: str) -> None:
+        (element,) = self.call("element", using="css selector", value=selector).values()
+        self.call(f"element/{element}/value", text=keys)
+
+    def wait_for_charts(self) -> None:
+        """Wait until no chart is waiting for its points."""
+        script = "!!document.querySelector('.plot canvas') && !document.querySelector('[aria-busy=true]')"
+        wait_until(lambda: self.evaluate(script), "the charts")
 
     def console(self) -> list[str]:
         """Return the messages since the last call, including violations of the content security policy."""
         return [entry["message"] for entry in self.call("se/log", type="browser")]
 
-    def screenshot(self) -> bytes:
-        return base64.b64decode(get(f"{self._session}/screenshot").json()["value"])
+    def screenshot(self, until: str = "main") -> bytes:
+        """Return a PNG of the page, from its top to just below the element `until`."""
+        height = self.evaluate(f"document.querySelector({json.dumps(until)}).getBoundingClientRect().bottom + scrollY + 12")
+        clip = {"x": 0, "y": 0, "width": self.evaluate("innerWidth"), "height": height, "scale": 1}
+        shot = self.call("goog/cdp/execute", cmd="Page.captureScreenshot", params={"clip": clip, "captureBeyondViewport": True})
+        return base64.b64decode(shot["data"])
 
 
 @contextlib.contextmanager
 def chromium() -> Iterator[Browser]:
     options = {"binary": program("chromium"), "args": [*QUIET.split(), *["--no-sandbox"] * (os.geteuid() == 0)]}
     wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}}}
-    with server([program("chromedriver"), "--port=0"], r"successfully on port (\d+)") as (_, url):
-        session = f"{url}/session/{Browser(url).call('session', **wanted)['sessionId']}"
+    driver = server([program("chromedriver"), "--port=0"], r"successfully on port (\d+)")
+    with driver as (_, url), httpx.Client(trust_env=False, timeout=120) as client:
+        session = f"{url}/session/{Browser(client, url).call('session', **wanted)['sessionId']}"
         try:
-            yield Browser(session)
+            yield Browser(client, session)
         finally:
-            httpx.delete(session, trust_env=False, timeout=60)
+            client.delete(session)
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Literal
@@ -63,7 +64,10 @@ class Incident(Struct, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         """The detail, with the node."""
-        return f"{self.detail} ({self.node})" if self.node else self.detail
+        if not self.node:
+            return self.detail
+        rank = re.match(r"rank \d+", self.detail)
+        return f"{rank[0]} on {self.node}{self.detail[rank.end() :]}" if rank else f"{self.detail} ({self.node})"
 
 
 class Ledger(Struct, frozen=True, kw_only=True):

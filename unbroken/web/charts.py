@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 from unbroken.planner.ledger import COLUMNS, Incident, Ledger
 from unbroken.planner.quantities import duration
 from unbroken.web.markup import Child, Html, tag
-from unbroken.web.series import Curve, Points, spread
+from unbroken.web.series import Curve, Points, columns
 
 _SIZE = 1000
 """The width and height of the coordinate system that is stretched over a plot."""
@@ -56,7 +55,6 @@ def plot(
     marks: Child = None,
     *,
     kind: str = "",
-    readout: Sequence[tuple[float, str]] = (),
 ) -> Html:
     """Return a chart.
 
@@ -66,15 +64,13 @@ def plot(
         shapes: Elements whose coordinates come from `coordinates`. They are stretched over the plot.
         marks: Elements that keep their size. Their coordinates come from `percent`.
         kind: A class for the style sheet.
-        readout: The text that the dashboard shows while the pointer is near each position.
     """
     axes = [tag("text", "", text, x=percent(at), y="100%", dy=18, text_anchor="middle") for at, text in x_ticks.items()]
     for at, text in y_ticks.items():
         y = percent(1 - at)
         axes += [tag("line", "grid", x1=0, x2="100%", y1=y, y2=y), tag("text", "", text, x=-8, y=y, dy=4, text_anchor="end")]
     stretched = tag("svg", "", shapes, viewBox=f"0 0 {_SIZE} {_SIZE}", preserveAspectRatio="none")
-    data = json.dumps([(round(at, 4), text) for at, text in readout], separators=(",", ":")) if readout else None
-    return tag("figure", kind, tag("svg", "", axes, stretched, marks, role="img", aria_label=label, data_readout=data))
+    return tag("figure", kind, tag("svg", "", axes, stretched, marks, role="img", aria_label=label))
 
 
 def percent(share: ArrayLike) -> str:
@@ -99,33 +95,26 @@ def legend(keys: Iterable[tuple[str, str]]) -> Html:
     return tag("div", "legend", (tag("span", "", tag("i", f"key {colour}"), text) for colour, text in keys))
 
 
-def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident], last_steps: int | None = None) -> Html | None:
+def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident]) -> Html | None:
     """Draw a metric over the steps, with its incidents and rolled-back stretches. Dense points become a median in a min-max band."""
-    newest = max((part[-1, 0] for part in (curve.kept, *curve.discarded) if len(part)), default=0)
-    first = newest - last_steps if last_steps else -1
-    kept, *discarded = (part[part[:, 0] >= first] for part in (curve.kept, *curve.discarded[-_MAX_MARKERS:]))
-    if not len(everything := np.concatenate([kept, *discarded])):
+    discarded = curve.discarded[-_MAX_MARKERS:]
+    if not len(everything := np.concatenate([curve.kept, *discarded])):
         return None
-    x = Axis(everything[:, 0].min(), max(newest, everything[:, 0].min() + 1))
-    y = Axis.around(everything[:, 1], 0.06)
-
-    def columns(points: Points) -> NDArray[np.float64]:
-        return points[spread(points[:, 1], np.floor(x.share(points[:, 0]) * _COLUMNS))]
+    first, last = everything[:, 0].min(), everything[:, 0].max()
+    x, y = Axis(first, max(last, first + 1)), Axis.around(everything[:, 1], 0.06)
 
     def line(colour: str, points: Points) -> Html:
-        points = np.repeat(points, 2, axis=0) if len(points) == 1 else points  # a round cap then draws a dot
-        return tag("polyline", colour, points=coordinates(x.share(points[:, 0]), y.share(points[:, 1])))
+        steps, _, middle, _ = columns(points, x.low, x.high, _COLUMNS)
+        repeats = 2 if len(steps) == 1 else 1  # a round cap then draws a dot
+        return tag("polyline", colour, points=coordinates(x.share(steps.repeat(repeats)), y.share(middle.repeat(repeats))))
 
-    shapes, readout = [line("discarded", columns(part)[1]) for part in discarded if len(part)], []
-    if len(kept):
-        low, middle, high = columns(kept)
-        at = x.share(middle[:, 0])
-        band = coordinates(np.append(at, at[::-1]), y.share(np.append(high[:, 1], low[::-1, 1])))
-        shapes = [tag("polygon", "band", points=band), *shapes, line("kept", middle)]
-        for share, (step, value), least, most in zip(at.tolist(), middle, low[:, 1], high[:, 1], strict=True):
-            readout.append((share, f"step {step:,.0f}: {value:.5g}" + (f" (nearby {least:.4g} to {most:.4g})" if least < most else "")))
+    shapes = [line("discarded", part) for part in discarded]
+    if len(curve.kept):
+        steps, low, _, high = columns(curve.kept, x.low, x.high, _COLUMNS)
+        band = coordinates(x.share(np.append(steps, steps[::-1])), y.share(np.append(high, low[::-1])))
+        shapes = [tag("polygon", "band", points=band), *shapes, line("kept", curve.kept)]
     marks = [_marker(float(x.share(one.step)), one) for one in incidents[-_MAX_MARKERS:] if one.step >= x.low - 1]
-    return plot(f"{name} by step", x.ticks(6, whole=True), y.ticks(5), shapes, marks, readout=readout)
+    return plot(f"{name} by step", x.ticks(5, whole=True), y.ticks(5), shapes, marks)
 
 
 def timeline_chart(ledger: Ledger) -> Html:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from urllib.parse import urlencode
-
 from unbroken.planner.ledger import CAUSES, Incident
 from unbroken.planner.quantities import Money, duration
 from unbroken.planner.summaries import cause_rows, cost_lines
@@ -11,12 +9,19 @@ from unbroken.web.charts import curve_chart, legend, percent, timeline_chart
 from unbroken.web.markup import Child, Html, card, table, tag
 from unbroken.web.view import History
 
-RANGES = {None: "all", 10_000: "last 10k", 1000: "last 1k", 100: "last 100"}
+MAX_ROWS = 10
+TIERS = {
+    "memory": ("Memory", "a worker's failure"),
+    "peer": ("Peer memory", "a node's loss"),
+    "disk": ("Storage", "the whole job's loss"),
+    "copy": ("Copy", "the storage's loss"),
+}
+"""Each tier's name, and what it survives."""
 
 
-def tile(label: str, value: str, note: Child, share: float | None = None) -> Html:
+def tile(label: str, value: str, note: Child, share: float | None = None, *, colour: str = "") -> Html:
     """Return one headline figure, with a progress bar if `share` is given."""
-    return tag("div", "tile", tag("h2", "", label), tag("b", "", value), None if share is None else bar(share), tag("p", "", note))
+    return tag("div", "tile", tag("h2", "", label), tag("b", colour, value), None if share is None else bar(share), tag("p", "", note))
 
 
 def bar(share: float, colour: str = "kept") -> Html:
@@ -39,29 +44,15 @@ def ledger_tiles(history: History) -> list[Html]:
     return [*tiles, tile("Spent", str(Money(cost.spent, cost.currency)), f"{lost} on lost time")]
 
 
-def curve_section(history: History, metric: str | None = None, last_steps: int | None = None, *, is_live: bool = False) -> Html | None:
-    """Return the chart of a metric, by default the first. On a live page it has links to the other metrics and ranges."""
+def curve_section(history: History) -> Html | None:
+    """Return a static chart of each metric."""
     if not history.series:
         return None
-    name = metric if metric in history.series else next(iter(history.series))
-    curve = history.curve(name)
-
-    def link(text: str, to_metric: str, to_range: int | None) -> Html:
-        query = urlencode({"metric": to_metric} | ({"last": str(to_range)} if to_range else {}))
-        return tag("a", "", text, href=f"?{query}", aria_current="true" if (to_metric, to_range) == (name, last_steps) else None)
-
-    names = [link(other, other, last_steps) for other in history.series]
-    ranges = [link(text, name, steps) for steps, text in RANGES.items() if (steps or 0) < history.ledger.step or steps == last_steps]
-    keys = [("kept", name), *([("discarded", "rolled back")] if curve.discarded else [])]
-    keys += [(f"dot {kind}", kind) for kind in sorted({incident.kind for incident in history.ledger.incidents})]
-    return card(
-        "curve",
-        "Metrics" if is_live else name,
-        curve_chart(name, curve, history.ledger.incidents, last_steps),
-        legend(keys),
-        aside=[tag("nav", "", names), tag("nav", "", ranges) if len(ranges) > 1 else None] if is_live else None,
-        wide=True,
-    )
+    curves, incidents = {name: history.curve(name) for name in history.series}, history.ledger.incidents
+    charts = [tag("div", "chart", tag("h3", "", name), curve_chart(name, curve, incidents)) for name, curve in curves.items()]
+    keys = [("discarded", "rolled back")] if any(curve.discarded for curve in curves.values()) else []
+    keys += [(f"dot {kind}", kind) for kind in sorted({incident.kind for incident in incidents})]
+    return card("curve", "Metrics", tag("div", "charts", charts), legend(keys), wide=True)
 
 
 def time_section(history: History) -> Html:
@@ -72,7 +63,8 @@ def time_section(history: History) -> Html:
         [tag("span", "", tag("i", f"key {cause}"), cause, title=CAUSES[cause]), bar(ledger.lost_s[cause] / longest_s, cause), *figures]
         for cause, *figures, _ in rows
     ]
-    lines = [*(cost_lines(history.cost) if history.cost else []), *ledger.notes]
+    corruptions = set(map(str, ledger.corruptions))  # they are shown with the incidents
+    lines = [*(cost_lines(history.cost) if history.cost else []), *(note for note in ledger.notes if note not in corruptions)]
     return card(
         "time",
         "Lost time",
@@ -98,9 +90,24 @@ def incident_section(history: History, most: int | None = None) -> Html:
     ]
     body = table(["time (UTC)", "what happened", "step", "redone", "lost"], rows, (2, 3, 4)) if rows else tag("p", "", "None so far.")
     aside = f"latest {len(rows)} of {len(incidents):,}; unbroken report lists all" if len(rows) < len(incidents) else None
-    return card("incidents", "Incidents", body, aside=aside)
+    # A replay can name the rank after the rollback was recorded, and a corruption that ends the run has no incident.
+    found = map(str, history.ledger.corruptions[-MAX_ROWS:])
+    untold = [text for text in found if not any(text in incident.detail for incident in incidents)]
+    return card("incidents", "Incidents", body, (tag("p", "", text) for text in untold), aside=aside)
 
 
 def describe(incident: Incident) -> str:
     """Name an incident's cause."""
     return incident.text if incident.kind == "failure" else f"{incident.kind}: {incident.text}"
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with a noun in the right form."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def priced(money: Money | None, price: Money | None) -> str:
+    """Return a cost in parentheses, unless it rounds to zero. Without a currency, the price stands in for the unit."""
+    if money is None or money.amount < 0.005:
+        return ""
+    return f" ({money})" if money.currency else f" ({money} at {price} per GPU-hour)"

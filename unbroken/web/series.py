@@ -1,9 +1,10 @@
-"""A run's metrics by step, in bounded memory. Recent points are exact, and older ones are thinned in a way that keeps every spike."""
+"""A run's metrics, in bounded memory. When that is used up, old points are thinned in a way that keeps every spike."""
 
 from __future__ import annotations
 
 import math
 import struct
+from array import array
 from collections.abc import Mapping
 
 import numpy as np
@@ -11,21 +12,23 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec import metrics
-from unbroken.core.records import EventRecord, Record, StepRecord
+from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
 
 LOSS, STEP_TIME = "loss", "step time (s)"
 MAX_SERIES = 64
+MAX_POINTS = 3_000_000
+"""For all series together. A point takes 32 bytes."""
 EXACT_POINTS = 4096
-_BUCKETS = 1024
+"""The newest points of a series, which are never thinned."""
 _LARGEST = 1e300
-_PENDING_POINTS = 16384
+_PENDING_POINTS = 100_000
 
 Points = NDArray[np.float64]
-"""Rows of (step, value). A `Series` has the generation as a third column."""
+"""Rows of (x, value). A `Series` has (step, value, generation, monotonic time)."""
 
 
 class Curve(Struct, frozen=True):
-    """The points of the surviving steps in step order, and each stretch that was rolled back."""
+    """The points of the surviving steps in order, and each stretch that was rolled back."""
 
     kept: Points
     discarded: list[Points]
@@ -35,31 +38,28 @@ class Series:
     """One metric. `points` is replaced and never changed, so other threads may keep it."""
 
     def __init__(self) -> None:
-        self.points: Points = np.empty((0, 3))
-        self._pending: list[tuple[int, float, int]] = []
-        self._limit = 2 * EXACT_POINTS
+        self.points: Points = np.empty((0, 4))
+        self._pending = array("d")
 
-    def add(self, step: int, value: float, generation: int) -> None:
+    def add(self, step: int, value: float, generation: int, time_s: float) -> None:
         """Append a point, unless it is NaN or too large to draw. It is in `points` after the next `flush`."""
         if abs(value) < _LARGEST:
-            self._pending.append((step, value, generation))
-            if len(self._pending) >= _PENDING_POINTS:
-                self.flush()
+            self._pending.extend((step, value, generation, time_s))
 
     def flush(self) -> None:
-        """Move the pending points into `points`, and thin the old ones if there are too many."""
-        if not self._pending:
-            return
-        points, self._pending = np.concatenate([self.points, self._pending]), []
-        if len(points) > self._limit:
-            old = points[:-EXACT_POINTS]
-            width = 1 << int(np.ptp(old[:, 0]) // _BUCKETS).bit_length()  # a power of two, so that later buckets contain earlier ones
-            points = np.concatenate([old[np.unique(spread(old[:, 1], old[:, 0] // width, old[:, 2]))], points[-EXACT_POINTS:]])
-            self._limit = len(points) + EXACT_POINTS
-        self.points = points
+        """Move the pending points into `points`."""
+        if self._pending:
+            self.points, self._pending = np.concatenate([self.points, np.reshape(self._pending, (-1, 4))]), array("d")
+
+    def thin(self) -> None:
+        """Keep about half of the old points, or fewer: the minimum, the median and the maximum of each stretch of steps."""
+        old, recent = self.points[:-EXACT_POINTS], self.points[-EXACT_POINTS:]
+        if len(old):
+            width = 1 << int(np.ptp(old[:, 0]) * 6 // len(old)).bit_length()  # a power of two, so that later stretches contain earlier ones
+            self.points = np.concatenate([old[np.unique(_spread(old[:, 1], old[:, 0] // width, old[:, 2]))], recent])
 
 
-def spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[np.intp]:
+def _spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[np.intp]:
     """Group the values by their keys. Returns three rows: the index of each group's minimum, median and maximum."""
     order = np.lexsort((values, *keys))
     firsts = np.flatnonzero(np.diff(np.stack(keys)[:, order], prepend=-1).any(axis=0))
@@ -71,48 +71,96 @@ def spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[n
 class Metrics:
     """Collects the loss, the step time and the first `MAX_SERIES` logged metrics from journal records."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_points: int = MAX_POINTS) -> None:
+        self._max_points, self._num_pending = max_points, 0
         self._loss, self._step_time = Series(), Series()
         self._logged: dict[str, Series] = {}
         self._previous = (-1, 0.0)
+        self._times_s: dict[int, float] = {}  # of each generation's latest record. Events have no time of their own.
 
     def observe(self, generation: int, record: Record) -> None:
         """Take in the next record of a generation's journal."""
         if isinstance(record, StepRecord):
-            self._loss.add(record.step, _loss(record), generation)
+            self._loss.add(record.step, _loss(record), generation, record.time_s)
             if self._previous[0] == generation:
-                self._step_time.add(record.step, record.time_s - self._previous[1], generation)
-            self._previous = generation, record.time_s
+                self._step_time.add(record.step, record.time_s - self._previous[1], generation, record.time_s)
+            self._previous, self._times_s[generation] = (generation, record.time_s), record.time_s
+            self._num_pending += 2
+        elif isinstance(record, BeginRecord):
+            self._times_s[generation] = record.time_s
         elif isinstance(record, EventRecord) and record.name == metrics.EVENT:
             for name, value in metrics.decode(record.facts).items():
                 if not isinstance(value, str) and (name in self._logged or len(self._logged) < MAX_SERIES):
-                    (self._logged.get(name) or self._logged.setdefault(name, Series())).add(record.step, value, generation)
+                    series = self._logged.get(name) or self._logged.setdefault(name, Series())
+                    series.add(record.step, value, generation, self._times_s.get(generation, 0.0))
+                    self._num_pending += 1
+        if self._num_pending >= _PENDING_POINTS:
+            self._flush()
 
     def points(self) -> dict[str, Points]:
         """Return the series that have points, by name. A logged loss replaces the journal's own."""
+        self._flush()
         found = {LOSS: self._loss, STEP_TIME: self._step_time} | self._logged
-        for series in found.values():
-            series.flush()
         return {name: series.points for name, series in found.items() if len(series.points)}
 
+    def _flush(self) -> None:
+        everything, self._num_pending = [self._loss, self._step_time, *self._logged.values()], 0
+        for series in everything:
+            series.flush()
+        for series in sorted(everything, key=lambda series: -len(series.points)):
+            if sum(len(one.points) for one in everything) > self._max_points:
+                series.thin()
 
-def curve_of(points: Points, survives_to: Mapping[int, int], rolled_back: frozenset[int]) -> Curve:
+
+def curve_of(points: Points, survives_to: Mapping[int, int], rolled_back: frozenset[int], offsets_s: Mapping[int, float] | None) -> Curve:
     """Split a series into what survives and what was rolled back.
 
     Args:
         points: The points of a `Series`.
         survives_to: The last surviving step of each generation. One that is not listed has none.
         rolled_back: The generations whose later steps were computed again. Those of the others were only journalled again.
+        offsets_s: Turns each generation's times into Unix time, which is then the x. If None, the x is the step.
     """
-    points = points[np.lexsort((points[:, 0], points[:, 2]))]
+    if (np.diff(points[:, 2]) < 0).any():  # a journal's last lines can be read after the next one's first
+        points = points[np.argsort(points[:, 2], kind="stable")]
     kept, discarded = [np.empty((0, 2))], []
     for part in np.split(points, np.flatnonzero(np.diff(points[:, 2])) + 1):
         generation = int(part[0, 2])
         end = int(np.searchsorted(part[:, 0], survives_to.get(generation, -1), side="right"))
-        kept.append(part[:end, :2])
+        rows = part[:, :2] if offsets_s is None else np.column_stack([part[:, 3] + offsets_s.get(generation, 0.0), part[:, 1]])
+        kept.append(rows[:end])
         if end < len(part) and generation in rolled_back:
-            discarded.append(part[max(0, end - 1) :, :2])
-    return Curve(np.concatenate(kept), discarded)
+            discarded.append(rows[max(0, end - 1) :])
+    joined = np.concatenate(kept)
+    joined[:, 0] = np.maximum.accumulate(joined[:, 0])  # the clocks of two generations' hosts may disagree
+    return Curve(joined, discarded)
+
+
+def within(points: Points, first: float, last: float) -> Points:
+    """Return the rows from x = `first` to `last`, and one more on each side, so that a line reaches the edges."""
+    start, end = np.searchsorted(points[:, 0], first), np.searchsorted(points[:, 0], last, side="right")
+    return points[max(0, start - 1) : end + 1]
+
+
+def columns(points: Points, first: float, last: float, count: int) -> NDArray[np.float64]:
+    """Reduce the points `within` a range to about `count` columns, or keep up to twice as many.
+
+    Returns:
+        Four rows: x, the minimum, the median and the maximum.
+    """
+    x, values = within(points, first, last).T
+    if len(x) <= 2 * count:  # a median of two would halve a spike
+        return np.stack([x, values, values, values])
+    width = 2.0 ** math.ceil(math.log2((last - first) / count))  # a power of two, so that the columns stay put while the run grows
+    starts = np.flatnonzero(np.diff(x // width, prepend=-math.inf))
+    ends = np.append(starts[1:], len(x))
+    medians = []
+    for start, end in zip(starts.tolist(), ends.tolist(), strict=True):
+        lower, upper = (end - start - 1) // 2, (end - start) // 2
+        ordered = np.partition(values[start:end], (lower, upper))
+        medians.append((ordered[lower] + ordered[upper]) / 2)
+    middles = x[(starts + ends - 1) // 2]
+    return np.stack([middles, np.minimum.reduceat(values, starts), medians, np.maximum.reduceat(values, starts)])
 
 
 def _loss(record: StepRecord) -> float:

@@ -1,4 +1,4 @@
-"""The dashboard's HTTP server. It answers GET / and GET /metrics from the watcher's latest view, and never touches the run itself."""
+"""The dashboard's HTTP server. It answers from the watcher's latest view, and itself reads only the telemetry of a chosen node."""
 
 from __future__ import annotations
 
@@ -7,14 +7,21 @@ import contextlib
 import hmac
 import socket
 import threading
+from collections.abc import Mapping
 from urllib.parse import urlsplit
+
+import msgspec
 
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import is_loopback
 from unbroken.core.ports import Clock
 from unbroken.planner.timeline import to_unix
+from unbroken.web.chart_data import FIRST_CHARTS, MetricChoice, Panel, Range, device_panel, metric_panel, rank_panel
 from unbroken.web.dashboard import dashboard_page
-from unbroken.web.markup import content_security_policy
+from unbroken.web.markup import ASSETS, asset, content_security_policy
+from unbroken.web.node_sections import worst_first
+from unbroken.web.telemetry import read_telemetry
+from unbroken.web.view import View
 from unbroken.web.watcher import Watcher
 
 try:
@@ -22,6 +29,7 @@ try:
     from prometheus_client.exposition import choose_encoder
     from starlette.applications import Starlette
     from starlette.datastructures import Headers
+    from starlette.exceptions import HTTPException
     from starlette.middleware import Middleware
     from starlette.middleware.gzip import GZipMiddleware
     from starlette.requests import Request
@@ -44,18 +52,71 @@ def make_app(watcher: Watcher, token: str | None, clock: Clock) -> Starlette:
     }
 
     def page(request: Request) -> Response:
-        last = request.query_params.get("last", "")
-        if last and not (last.isdecimal() and len(last) < 16):
-            return PlainTextResponse("last must be a number of steps, such as ?last=1000\n", 400, headers)
-        html = dashboard_page(watcher.view, to_unix(clock.utc()), request.query_params.get("metric"), int(last or 0) or None)
-        return HTMLResponse(html, headers=headers)
+        _metric_choice(request.query_params)  # the script would pass a wrong address on, and show no chart
+        return HTMLResponse(dashboard_page(watcher.view, to_unix(clock.utc()), request.query_params.get("colour")), headers=headers)
+
+    def charts(request: Request) -> Response:
+        panel = _panel(watcher.view, request.path_params["source"], request.query_params)
+        return Response(msgspec.json.encode(panel), headers=headers, media_type="application/json")
+
+    def static(request: Request) -> Response:
+        if (name := f"static/{request.path_params['name']}") not in ASSETS:
+            raise HTTPException(404)
+        return Response(asset(name), headers=headers, media_type=ASSETS[name])
+
+    def refuse(request: Request, error: Exception) -> Response:
+        return PlainTextResponse(f"{error}\n", 400, headers)
 
     def metrics(request: Request) -> Response:
         encode, media_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encode(RunCollector(watcher.view, to_unix(clock.utc()))), headers=headers | {"Content-Type": media_type})
 
     middleware = [Middleware(_Guard, token), Middleware(GZipMiddleware, compresslevel=1)]
-    return Starlette(routes=[Route("/", page), Route("/metrics", metrics)], middleware=middleware)
+    routes = [Route("/", page), Route("/metrics", metrics), Route("/charts/{source}", charts), Route("/static/{name:path}", static)]
+    return Starlette(routes=routes, middleware=middleware, exception_handlers={_BadQuery: refuse})
+
+
+class _BadQuery(ValueError):
+    """A parameter of the address is invalid."""
+
+
+def _panel(view: View, source: str, query: Mapping[str, str]) -> Panel:
+    if source == "metrics":
+        return metric_panel(view.history, _metric_choice(query)) if view.history and view.history.series else Panel("step")
+    if source == "ranks":
+        return rank_panel(view.health, _zoom(query)) if view.health else Panel("rank")
+    if source != "devices":
+        raise HTTPException(404)
+    names = [node.name for node in worst_first(view.nodes())]
+    name = query.get("node") or next(iter(names), "")
+    if name not in names:  # which also keeps a request's text out of paths
+        return Panel("time", note="No node of the job has this name.")
+    telemetry = next(filter(None, (read_telemetry(root, name) for root in view.telemetry)), {})
+    return device_panel(telemetry, view.history.ledger.incidents if view.history else [], _zoom(query))
+
+
+def _metric_choice(query: Mapping[str, str]) -> MetricChoice:
+    last = query.get("last", "")
+    if last and not (last.isdecimal() and len(last) < 16):
+        raise _BadQuery("last must be a number of steps, such as ?last=1000")
+    return MetricChoice(
+        by_time=query.get("x") == "time",
+        zoom=_zoom(query),
+        last_steps=int(last or 0) or None,
+        first=query.get("metric"),
+        search=query.get("search", ""),
+        limit=None if query.get("all") else FIRST_CHARTS,
+    )
+
+
+def _zoom(query: Mapping[str, str]) -> Range | None:
+    if not (text := query.get("zoom")):
+        return None
+    with contextlib.suppress(ValueError):
+        first, last = map(float, text.split(","))
+        if -1e15 < first <= last - 1 < 1e15:
+            return first, last
+    raise _BadQuery("zoom must be two numbers that are at least 1 apart, such as ?zoom=1000,2000")
 
 
 def listen(host: str, port: int) -> socket.socket:

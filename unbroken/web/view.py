@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from statistics import fmean
 
+import numpy as np
 from msgspec import Struct
 
 from unbroken.core.records import EventRecord
 from unbroken.core.vector_clock import ClockEntry
+from unbroken.health.job.readings import Readings
 from unbroken.health.job.reports import JobHealth
 from unbroken.health.network.links import Link
 from unbroken.health.records import Finding
@@ -25,17 +28,24 @@ NODE_STATES = ("failing", "suspect", "silent", "probation", "healthy", "unmonito
 
 
 class History(Struct, frozen=True, kw_only=True):
-    """What needs the whole journal. `curve_of` describes `survives_to` and `rolled_back`."""
+    """What needs the whole journal. `curve_of` describes `survives_to`, `rolled_back` and `offsets_s`."""
 
     ledger: Ledger
     cost: Cost | None = None
     series: dict[str, Points] = {}
     survives_to: dict[int, int] = {}
     rolled_back: frozenset[int] = frozenset()
+    offsets_s: dict[int, float] = {}
 
-    def curve(self, name: str) -> Curve:
-        """Return the curve of a metric in `series`."""
-        return curve_of(self.series[name], self.survives_to, self.rolled_back)
+    def curve(self, name: str, *, by_time: bool = False) -> Curve:
+        """Return the curve of a metric in `series`, over the steps or over Unix time."""
+        return curve_of(self.series[name], self.survives_to, self.rolled_back, self.offsets_s if by_time else None)
+
+    def time_of(self, step: int) -> float:
+        """Return the Unix time at which a surviving step ended, or 0 if no step survives."""
+        name = max(self.series, key=lambda name: len(self.series[name]))
+        steps, times_s = self.curve(name).kept[:, 0], self.curve(name, by_time=True).kept[:, 0]
+        return float(np.interp(step, steps, times_s)) if len(steps) else 0.0
 
 
 class Exposure(Struct, frozen=True):
@@ -57,6 +67,7 @@ class Node(Struct, frozen=True, kw_only=True):
     links: list[Link] = []
     drain: str | None = None
     exposure: Exposure | None = None
+    readings: Readings = {}
 
 
 class View(Struct, frozen=True, kw_only=True):
@@ -66,6 +77,8 @@ class View(Struct, frozen=True, kw_only=True):
         status: None until the folder holds a run.
         error: Why the last attempt to read the folder failed. The other fields are then older.
         last_step_s: The Unix time of the last progress, or a later time if that is not known. None if the run records no steps.
+        stepped_s: The Unix time of the last completed step. Unlike `last_step_s`, a restart does not change it.
+        telemetry: The directories that may hold the nodes' telemetry.
         peer_clock: The positions of the snapshots in the memory of other nodes.
         problems: The journal's events about checkpoints that failed or are damaged, unless a later success superseded them.
     """
@@ -77,6 +90,8 @@ class View(Struct, frozen=True, kw_only=True):
     history: History | None = None
     health: JobHealth | None = None
     last_step_s: float | None = None
+    stepped_s: float | None = None
+    telemetry: tuple[Path, ...] = ()
     stall_after_s: float | None = None
     peer_clock: list[ClockEntry] = []
     problems: list[EventRecord] = []
@@ -126,6 +141,7 @@ class View(Struct, frozen=True, kw_only=True):
                 reasons=verdict.reasons if verdict else (),
                 links=health.links.get(name, []),
                 drain=drains.get(name),
+                readings=health.readings.get(name, {}),
                 exposure=self._exposure(status, first_rank, outage_s) if first_rank is not None and self.is_live else None,
             )
 

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from unbroken.core.errors import NoCheckpoint, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.core.records import MAIN_LINEAGE, EventRecord
+from unbroken.core.records import MAIN_LINEAGE, BeginRecord, EventRecord, StepRecord
+from unbroken.health.files import NODES
 from unbroken.health.job.reports import read_health
 from unbroken.planner.budget import cost_of
 from unbroken.planner.clocks import memory_clock
@@ -23,7 +24,8 @@ from unbroken.planner.launches import Launch, launch_status, ledger_of, read_lau
 from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
 from unbroken.planner.status import Status, read_status
-from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, to_unix
+from unbroken.planner.timeline import Attempt, AttemptReader, entries_of, has_steps, to_unix
+from unbroken.store.logs.journal import read_ends
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN
@@ -127,13 +129,18 @@ class _Run:
                 self._history = _history(repository, self._reader, self._metrics, self._options)
             self._has_news, self._phase = False, phase
             self._due_s = began_s + (self._clock.monotonic() - began_s) / MAX_BUSY_SHARE
+        health = read_health(folder, repository.lineage, now_s)
+        last_step_s = self._last_step_s(status, newest, lease, now_s) if with_history and has_steps(repository) else None
         return replace(
             empty,
             read_s=now_s,
             status=status,
             history=self._history,
-            health=read_health(folder, repository.lineage, now_s),
-            last_step_s=self._last_step_s(status, newest, lease, now_s) if with_history and has_steps(repository) else None,
+            health=health,
+            last_step_s=last_step_s,
+            stepped_s=self._stepped_s(status, newest) if has_steps(repository) else None,
+            # The monitors' own path is needed for a `health_dir`. This host may have mounted the run folder elsewhere.
+            telemetry=(Path(folder, NODES), Path(health.telemetry or Path(folder, NODES))) if health else (),
             peer_clock=memory_clock(lease, "peer") if lease is not None and status.state != "dead" else [],
             problems=_problems(newest.events.values(), status) if newest else [],
         )
@@ -141,14 +148,33 @@ class _Run:
     def _last_step_s(self, status: Status, newest: Attempt | None, lease: LeaseRecord | None, now_s: float) -> float:
         """Date the last progress by when it was first seen, which needs no common clock. The journal dates what came before that."""
         if (status.generation, status.step) != self._progress[:2]:
-            is_first = self._progress[1] < 0
+            is_past = self._progress[1] < 0 or status.state in ("stopped", "dead")
             at_s = now_s
-            if newest is not None and newest.last_step == status.step and (is_first or status.state in ("stopped", "dead")):
+            if newest is not None and newest.last_step == status.step and is_past:
                 at_s = min(now_s, (newest.ends_s[-1] if newest.steps else newest.begin_s) + newest.offset_s)
+            elif lease is not None and lease.renewed and is_past:
+                at_s = min(now_s, to_unix(lease.renewed))
             self._progress = status.generation, status.step, at_s
         if lease is not None and lease.since and status.state in ("running", "recovering"):
             return max(self._progress[2], to_unix(lease.since))  # a job that was started again has not stalled while it was down
         return self._progress[2]
+
+    def _stepped_s(self, status: Status, newest: Attempt | None) -> float | None:
+        """Date the last completed step. Call after `_last_step_s`."""
+        if newest is None:
+            return None if status.generation is None else _journal_end_s(self.repository, status.generation)
+        if status.step > newest.generation.base_step:
+            return self._progress[2]
+        return max((one.ends_s[-1] + one.offset_s for one in self._reader.journals().values() if one.steps), default=None)
+
+
+def _journal_end_s(repository: Repository, generation: int) -> float | None:
+    """Return the Unix time of a journal's last step, without reading all of it."""
+    head, tail = read_ends(repository.tier, repository.lineage, generation)
+    begin = next((record for record in head if isinstance(record, BeginRecord)), None)
+    last = next((record for record in reversed(tail) if isinstance(record, StepRecord)), None)
+    opening = next(entries_of(repository, generation), None)
+    return to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
 
 
 def read_history(directory: str, options: Options, *, with_metrics: bool) -> History:
@@ -178,6 +204,7 @@ def _history(repository: Repository, reader: AttemptReader, metrics: Metrics, op
         series=metrics.points(),
         survives_to=reach(repository.log.state),
         rolled_back=frozenset(number for (number, _), (_, after) in pairs if "continued" not in after.events),
+        offsets_s={number: attempt.offset_s for number, attempt in reader.journals().items()},
     )
 
 

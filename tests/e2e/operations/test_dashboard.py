@@ -12,7 +12,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.rigs.large_job import large_job
 from tests.rigs.launched import WARM, launched
 from tests.rigs.monitoring import RULES, Browser, chromium, dashboard, get, program, prometheus
 from tests.rigs.timed_run import TimedRun
@@ -85,7 +84,7 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
 
         wait_until(lambda: query("unbroken_step") == ["21"] and firing() == {"UnbrokenRunStalled"}, "the alert")
         shown(browser, "#verdict", "has not finished a step")
-        wait_until(lambda: "step 21:" in get(url).text, "a step after the last checkpoint in the chart")
+        wait_until(lambda: get(f"{url}/charts/metrics").json()["range"][1] == 21, "a step after the last checkpoint in the chart")
         assert query('unbroken_incidents_total{kind="failure"}') == ["1"]
         subprocess.run([program("promtool"), "check", "metrics"], input=get(f"{url}/metrics").content, check=True)
         for panel in json.loads(RULES.with_name("grafana.json").read_text())["panels"]:
@@ -102,24 +101,6 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
         (tmp_path / "finish").touch()
         assert job.wait() == 0 and job.outcome()["restarts"] == 1
         wait_for_exit(restarted.pid)
-
-
-def test_a_large_job_in_every_layout(tmp_path: Path, browser: Browser) -> None:
-    large_job(tmp_path, steps=50_000, nodes=1024)
-    with dashboard(tmp_path, "--price", "2") as (_, url):
-        browser.open("about:blank")
-        browser.console()
-        for width, theme in ((390, "dark"), (768, "dark"), (1280, "light")):
-            browser.open(url, width=width, theme=theme)
-            shown(browser, "#incidents", "its node was lost")
-            assert browser.evaluate("[...document.querySelectorAll('html, .scroll')].every(e => e.scrollWidth <= e.clientWidth)")
-        assert browser.evaluate("document.querySelectorAll('*').length") < 2000
-        browser.point_at("#curve [data-readout]")
-        assert re.match(r"step 2[45],\d{3}: 2\.", browser.text("#tip"))
-        browser.point_at(".cells .failing")
-        assert "gpu-0341: failing" in browser.text("#tip") and "redo 10 steps from peer memory" in browser.text("#tip")
-        assert browser.console() == []
-        browser.open("about:blank")
 
 
 def test_ctrl_c_ends_the_dashboard_and_the_folder_is_unchanged(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_an_incident_names_its_node(tmp_path):
     run.train(5)
     run.start(5)
     run.event("recovery", rank=2, node_lost=True, node="gpu-7")
-    assert incident_rows(read_ledger(run.repository))[1][-1] == "failure, rank 2: its node was lost (gpu-7)"
+    assert incident_rows(read_ledger(run.repository))[1][-1] == "failure, rank 2 on gpu-7: its node was lost"
 
 
 def test_a_node_keeps_its_name_when_its_monitor_falls_silent(tmp_path):

@@ -19,6 +19,7 @@ from unbroken.cli.app import app
 from unbroken.core.hosts import dashboard_token
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
+from unbroken.web.markup import ASSETS
 from unbroken.web.server import make_app
 from unbroken.web.watcher import Options, Watcher
 
@@ -39,13 +40,13 @@ def client(watcher: Watcher, token: str | None = None) -> TestClient:
 
 def test_without_a_token_only_loopback_names_are_answered(watcher) -> None:
     hosts = {"localhost:1": 200, "127.0.0.1": 200, "[::1]:80": 200, "localhost.example": 403, "[": 403, "": 403}
-    for path in ("/", "/metrics"):
+    for path in ("/", "/metrics", "/charts/metrics", "/static/live.js"):
         assert {host: client(watcher).get(path, headers={"Host": host}).status_code for host in hosts} == hosts
 
 
 def test_with_a_token_every_request_needs_it(watcher) -> None:
     guarded = client(watcher, "s3:cret")
-    for path in ("/", "/metrics"):
+    for path in ("/", "/metrics", "/charts/metrics", "/static/live.js"):
         for wrong in ("", "Bearer", "Bearer s3", "Basic !", "s3:cret"):
             assert guarded.get(path, headers={"Authorization": wrong}).status_code == 401
         assert guarded.get(path, auth=("anyone", "s3:cret")).status_code == 200
@@ -56,6 +57,29 @@ def test_it_is_read_only_and_refuses_bad_queries(watcher) -> None:
     assert [client(watcher).post("/").status_code, client(watcher).get("/run.json").status_code] == [405, 404]
     assert [client(watcher).get(f"/?metric=none&last={last}").status_code for last in ("1", "-1", "9" * 5000)] == [200, 400, 400]
     assert "default-src 'none'" in (policy := client(watcher).get("/").headers["Content-Security-Policy"]) and "unsafe" not in policy
+
+
+def test_only_the_listed_files_and_charts_are_served(watcher) -> None:
+    web = ROOT / "unbroken/web"
+    assert set(ASSETS) == {str(path.relative_to(web)) for path in web.glob("static/**/*") if path.suffix in (".js", ".css")}
+    assert [client(watcher).get(f"/{name}").content for name in ASSETS] == [(web / name).read_bytes() for name in ASSETS]
+    assert {client(watcher).get(path).status_code for path in ("/static/%2e%2e/server.py", "/static/uplot", "/charts/other")} == {404}
+
+
+@pytest.mark.parametrize("source", ["metrics", "devices", "ranks"])
+def test_any_zoom_is_drawn_or_refused(watcher, source) -> None:
+    zooms = {"10,20": 200, "-9,-8": 200, "1e14,2e14": 200, "0,1e14": 200, "5": 400, "5,5": 400, "9,1": 400, "nan,1": 400, "0,inf": 400}
+    assert {zoom: client(watcher).get(f"/charts/{source}", params={"zoom": zoom}).status_code for zoom in zooms} == zooms
+
+
+def test_the_devices_are_those_of_the_worst_node_unless_another_is_chosen(watcher) -> None:
+    def last_values(node: str, title: str) -> dict[str, float]:
+        charts = client(watcher).get("/charts/devices", params={"node": node}).json()["charts"]
+        return {line["name"]: line["y"][-1] for chart in charts if chart["name"] == title for line in chart["lines"]}
+
+    assert last_values("", "corrected ECC errors") == {f"gpu{index}": 900 * (index == 3) for index in range(8)}
+    assert last_values("gpu-0012", "temperature (°C)")["gpu6"] == pytest.approx(91, abs=2)
+    assert client(watcher).get("/charts/devices?node=..").json()["note"] == "No node of the job has this name."
 
 
 def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:

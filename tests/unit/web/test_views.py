@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
 import msgspec
-import numpy as np
 import pytest
 
 from tests.rigs.large_job import ECC, HOT, write_health
 from tests.rigs.timed_run import TimedRun
-from unbroken.core.records import EventRecord
+from unbroken.core.corruption import Corruption
 from unbroken.planner.launches import Launch, Round
 from unbroken.planner.ledger import read_ledger
 from unbroken.planner.quantities import Money
 from unbroken.store import paths
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.web.charts import curve_chart
 from unbroken.web.concerns import concerns_of
 from unbroken.web.dashboard import dashboard_page
 from unbroken.web.reports import report_page
-from unbroken.web.series import EXACT_POINTS, MAX_SERIES, Curve, Metrics, Series
 from unbroken.web.view import Exposure
 from unbroken.web.watcher import Options, Watcher
 
@@ -82,7 +80,8 @@ def test_a_failure_shows_before_the_next_steps_reach_the_file(run, watcher) -> N
     run.event("recovery", {"detect": run.monotonic() - 2}, rank=1, signals={"1": "SIGKILL"})
     run.renew_lease()
     assert list(concerns(watcher)) == ["recovering"]
-    assert "(rank 1: SIGKILL) and cost 13.0 s (13.00). The run resumed from step 20." in dashboard_page(watcher.view, watcher.view.read_s)
+    page = dashboard_page(watcher.view, watcher.view.read_s)
+    assert "(rank 1: SIGKILL) and cost 13.0 s (13.00 at 450.00 per GPU-hour). The run resumed from step 20." in page
 
 
 def test_checkpoints_stand_in_for_steps_that_are_not_journalled(run, watcher) -> None:
@@ -190,28 +189,43 @@ def test_users_text_stays_text(run, tmp_path) -> None:
     run.renew_lease()
     write_health(run, 2, {0: ECC}, name=MARKUP + "{}")
     view = Watcher(str(run.folder.rename(tmp_path / MARKUP)), Options(), run).update()
-    for page in (dashboard_page(view, view.read_s, MARKUP), report_page(view.directory, view.history)):
+    for page in (dashboard_page(view, view.read_s), report_page(view.directory, view.history)):
         assert b"<img" not in page.encode() and 'onerror="' not in page and "stop: &lt;img" in page
 
 
-def test_a_long_series_is_bounded_and_keeps_its_spikes_and_its_end() -> None:
-    series, values = Series(), np.random.default_rng(0).normal(size=100_000)
-    values[[777, 50_001]] = 99, -99
-    for step, value in enumerate(values.tolist()):
-        series.add(step, value, 0)
-    series.flush()
-    assert len(series.points) < 3 * EXACT_POINTS
-    assert {777, 50_001} <= set(series.points[:, 0]) and (series.points[-EXACT_POINTS:, 1] == values[-EXACT_POINTS:]).all()
-    assert len(curve_chart("loss", Curve(series.points[:, :2], []), [])) < 60_000
+def test_the_age_of_the_last_step_is_shown_in_every_state(run, watcher) -> None:
+    def age(view) -> tuple[str, str]:
+        return re.search(r'<h2>Last step</h2><b(?: class="(\w+)")?>(.*?)</b>', dashboard_page(view, view.read_s)).groups()
+
+    run.now_s += 12
+    assert age(watcher.update(with_history=False)) == age(watcher.update()) == (None, "12 s ago")
+    run.now_s += 28
+    assert age(watcher.update()) == ("watch", "40 s ago")
+    run.start(20, killed=True)
+    run.renew_lease(since=run.utc())
+    assert age(watcher.update()) == ("watch", "45 s ago"), "a restart is not a step"
+    run.train(2)
+    assert age(watcher.update()) == (None, "0 s ago")
+    run.renew_lease(last_applied=25)  # the job dies before these steps reach the journal
+    run.now_s += 3 * 3600
+    assert age(Watcher(str(run.folder), Options(), run).update()) == (None, "3.0 h ago")
 
 
-def test_the_number_of_series_is_bounded_and_only_finite_numbers_count() -> None:
-    metrics, facts = Metrics(), {"text": "warm-up", "nan": {"float": "nan"}} | {f"m{index}": 1 for index in range(500)}
-    metrics.observe(0, EventRecord(name="metrics", step=1, facts=facts))
-    assert list(metrics.points()) == [f"m{index}" for index in range(MAX_SERIES - 1)]
+def test_a_script_that_ended_has_finished_even_if_its_length_is_unknown(tmp_path) -> None:
+    run = TimedRun(tmp_path, total_steps=0)
+    run.start()
+    run.train(5)
+    run.event("closed")
+    view = Watcher(str(tmp_path), Options(), run).update()
+    page = dashboard_page(view, view.read_s)
+    assert "<title>finished" in page and "ETA" not in page and "--total-steps" not in page
 
 
-@pytest.mark.parametrize("values", [[0.0], [0.0, 0.0], [5.0, 5.0], [1e-320, 0.0], [-9e299, 9e299], [1e15, 1e15 + 1]], ids=str)
-def test_flat_and_extreme_curves_are_drawn(values) -> None:
-    chart = curve_chart("x", Curve(np.array(list(enumerate(values, 1)), float), []), [])
-    assert "<polyline" in chart and "nan" not in chart and "inf" not in chart
+def test_a_corruption_is_described_once_in_a_report(run, watcher) -> None:
+    found = Corruption(step=30, kind="state", reason="replicas differ", verified_step=20)
+    run.event("corruption", **msgspec.to_builtins(found))
+    assert report_page("run", watcher.update().history).count(str(found)) == 1
+    run.event("rollback", reason=str(found))
+    run.start(20)
+    page = re.sub("<title>.*?</title>", "", report_page("run", watcher.update().history))  # the markers' hints
+    assert page.count(str(found)) == 1

@@ -25,7 +25,7 @@ from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide
 from unbroken.health.job.diagnosis import Problem, bad_links, good_rates, poorly_connected, stragglers
 from unbroken.health.job.migration import Decision, decide_drain
-from unbroken.health.job.reports import BASELINE_FILE, SUMMARY_FILE, Baseline, JobHealth, NodeReport
+from unbroken.health.job.reports import BASELINE_FILE, SUMMARY_FILE, Baseline, JobHealth, NodeReport, RankTimes
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import PROBATION_S, unix_time, update_verdict
 
@@ -51,6 +51,7 @@ class Reviewer:
         self._avoided_until_s: dict[str, float] = {}
         self._members: dict[int, NodeReport] = {}
         self._lost: dict[int, NodeReport] = {}
+        self._rank_times: dict[int, RankTimes] = {}
         self._first_seen_s: dict[str, float] = {}
         self._is_unprotected = False
         self._held_back: tuple[str, str] | None = None
@@ -93,7 +94,7 @@ class Reviewer:
             nodes=list(self._verdicts.values()),
             silent=silent,
             link_faults=findings[""],
-            rank_times={rank: times for report in reports for rank, times in report.rank_times.items()},
+            rank_times=self._latest_times(reports),
             links={report.node: report.links for report in reports},
             ranks={report.node: report.ranks for report in reports},
             silent_names={index: self._members[index].node for index in silent if index in self._members and index not in self._lost},
@@ -110,6 +111,12 @@ class Reviewer:
             alert = asdict(Alert(str(problem), "failing", [], snapshot=False)) | {"unprotected": problem}
             notify(self._options.notify, alert | {"time": self._clock.utc(), "run": self._placement.folder or None})
         self._is_unprotected = problem is not None
+
+    def _latest_times(self, reports: Sequence[NodeReport]) -> dict[int, RankTimes]:
+        """Keep a rank's last times while its worker is down. Otherwise the last summary of a job would lack the ranks that exit first."""
+        kept = {rank: self._rank_times[rank] for report in reports for rank in report.ranks if rank in self._rank_times}
+        self._rank_times = kept | {rank: times for report in reports for rank, times in report.rank_times.items()}
+        return self._rank_times
 
     def _avoided(self, reports: Sequence[NodeReport]) -> frozenset[int]:
         now_s = self._clock.monotonic()
