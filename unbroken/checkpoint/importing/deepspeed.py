@@ -132,6 +132,8 @@ def _joined(models: list[str], told: dict[str, Any], files: list[str], notes: li
     bases = [rank["optimizer_state_dict" if stage == 3 else "base_optimizer_state"] for rank in ranks]
     saved = bases[0]["param_groups"] if isinstance(bases[0], dict) else []
     numbers = [group["params"] for group in saved] if stage == 3 else [[number] for number in range(len(shapes))]
+    if stage == 3 and saved and len(shapes) == sum(map(len, numbers)):  # the shapes are listed by sub-group
+        shapes = [{name: shape for number in group for name, shape in shapes[number].items()} for group in numbers]
     paddings = ranks[0].get("param_alignment_paddings") or [[0] * len(group) for group in shapes]
     groups = [
         _Group(stage=stage, shapes=shape, paddings=padding, numbers=number, file=files[0])
@@ -156,7 +158,7 @@ def _optimizer(groups: list[_Group], saved: list[dict[str, Any]], states: list[A
         numbers = range(len(state), len(state) + len(group.shapes))
         state |= {number: {} for number in numbers}
         param_groups.append(options | {"params": list(numbers), "param_names": list(group.shapes)})
-        for key, value in states[0].get(group.numbers[0], {}).items():
+        for key, value in states[0].get(group.numbers[0], {}).items() if group.numbers else ():
             is_flat = torch.is_tensor(value) and value.dim() > 0
             flats = [{n: rank[n][key] for n in group.numbers} for rank in states] if is_flat else []
             values = group.whole(flats) if is_flat else dict.fromkeys(group.shapes, value)

@@ -10,17 +10,18 @@ from typing import Any
 import torch
 
 from unbroken.checkpoint.importing.optimizers import Unfit, fitted
+from unbroken.checkpoint.importing.weights import Live, Pairing
 from unbroken.core.boxes import Box
 from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.deepspeed.engine import EXTRAS_KEY, Engine
 from unbroken.state.deepspeed.optimizer import MASTER
-from unbroken.state.deepspeed.partitions import Partition
+from unbroken.state.deepspeed.partitions import Partition, Segment
 
 
 @torch.no_grad()
 def put_weights(engines: Iterable[Engine], values: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copy each value into its live tensor and into that tensor's master, which would otherwise overwrite it at the first update."""
-    masters = {}
+    masters: dict[int, tuple[Segment, torch.Tensor]] = {}
     for engine in engines:
         engine.drop_gathered()
         masters |= {id(segment.parameter): (segment, partition.master) for partition in engine.partitions for segment in partition.segments}
@@ -32,6 +33,17 @@ def put_weights(engines: Iterable[Engine], values: Sequence[tuple[torch.Tensor, 
         if id(live) in masters:
             segment, master = masters[id(live)]
             segment.of(master).copy_(_elements(value, segment.box))
+
+
+def excuse_frozen(live: Live, found: Pairing) -> list[str]:
+    """Do not count frozen weights as missing if the source has left them all out, as the Trainer does for LoRA. Returns a note if so."""
+    frozen = {name for name, tensor in live.tensors.items() if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad}
+    untied = {names[0] for names in live.needed if len(names) == 1}  # DeepSpeed keeps a tied weight under its second name
+    left_out = frozen.intersection(found.missing)
+    if not left_out or frozen & untied & found.pairs.keys():
+        return []
+    found.missing = [name for name in found.missing if name not in left_out]
+    return [f"{len(left_out)} frozen weights are not in the source, and keep their values"]
 
 
 def fitted_to_engine(
