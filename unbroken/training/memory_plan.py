@@ -12,6 +12,7 @@ from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.records import Piece
 from unbroken.core.slots import HEADROOM, slot_bytes
 from unbroken.state import sharded, tensors
+from unbroken.state.deepspeed.engine import Engine
 from unbroken.state.device_copy import BLOCK_BYTES, WORK_BLOCKS
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import Replicas, is_frozen, left_to_others, plan_slot
@@ -147,14 +148,19 @@ def remote_replicas(rank: int, layouts: Sequence[tuple[str, str]], node_ranks: S
     return Replicas(*(tuple(other for other in ranks if other not in node_ranks) for ranks in found))
 
 
-def future_moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[Item]:
+def future_moments(optimizers: Iterable[torch.optim.Optimizer], engines: Iterable[Engine] = ()) -> list[Item]:
     """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
     found: list[Item] = []
+    partitions = {id(engine.optimizer): engine.partitions for engine in engines}
     for optimizer in optimizers:
-        for group in () if getattr(optimizer, "state", None) else optimizer.param_groups:
+        for number, group in enumerate(() if getattr(optimizer, "state", None) else optimizer.param_groups):
             num = int(bool(group["momentum"])) if isinstance(optimizer, torch.optim.SGD) else 2 + bool(group.get("amsgrad"))
-            for parameter in [p for p in group["params"] if p.requires_grad and not is_lazy(p)] * num:
-                found.append(tensor_item(f"/optimizer/state/{len(found)}", parameter, "optimizer_state"))
+            masters = [partition.master for partition in partitions.get(id(optimizer), ()) if partition.group == number]
+            for parameter in (masters or [p for p in group["params"] if p.requires_grad and not is_lazy(p)]) * num:
+                item = tensor_item(f"/optimizer/state/{len(found)}", parameter, "optimizer_state")
+                if masters:  # a shard, which the other ranks of the node cannot stage
+                    item.piece = structs.replace(item.piece, offsets=(0,) * parameter.dim(), global_shape=tuple(parameter.shape))
+                found.append(item)
     return found
 
 

@@ -15,6 +15,7 @@ from unbroken.core.errors import Refused
 from unbroken.state.deepspeed import parameters, partitions
 from unbroken.state.deepspeed.adopt import adopt_engines
 from unbroken.state.training_state import Parts
+from unbroken.training.memory_plan import future_moments
 
 
 class DeepSpeedEngine(nn.Module):
@@ -82,6 +83,14 @@ def test_an_engine_brings_its_optimizer_and_scheduler_once():
     wrapped = Parts({"": engine.module}, {"main": SimpleNamespace(optimizer=engine.optimizer)}, {"": scheduler})
     adopt_engines(wrapped, [engine])
     assert (wrapped.optimizers, wrapped.schedulers, list(wrapped.extras)) == ({"main": engine.optimizer}, {"": scheduler}, ["deepspeed"])
+
+
+def test_the_memory_plan_expects_moments_for_the_partitions_of_zero_3():
+    optimizer = torch.optim.AdamW([{"params": []}, {"params": []}])  # stage 3 leaves the groups empty between steps
+    held = [partitions.Partition(torch.zeros(size), group, []) for size, group in [(5, 0), (7, 0), (11, 1)]]
+    future = future_moments([optimizer], [SimpleNamespace(optimizer=optimizer, partitions=held)])
+    assert sum(item.nbytes for item in future) == 2 * 4 * 23
+    assert all(item.piece.offsets for item in future), "the other ranks of a node do not share them"
 
 
 def test_another_optimizer_than_the_engines_is_an_error():

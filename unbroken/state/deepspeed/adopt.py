@@ -22,8 +22,11 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
     Raises:
         Refused: An engine uses a feature that is not supported.
     """
-    live = {id(names.unwrap(one.module)): one for one in (*parts.models.values(), *wrapped) if is_engine(one)}
-    for model_key, model in parts.models.items() if live else ():
+    models: dict[str, Any] = parts.models
+    live = {id(names.unwrap(one.module)): one for one in (*models.values(), *wrapped) if is_engine(one)}
+    if not live:
+        return
+    for model_key, model in models.items():
         module = model.module if is_engine(model) else model
         if id(names.unwrap(module)) not in live:
             continue

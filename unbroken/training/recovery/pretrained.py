@@ -20,11 +20,12 @@ from unbroken.training.recovery.memory import mismatched
 
 
 class PretrainedWeights:
-    """The large frozen tensors of an unsharded state, during one restore."""
+    """The large frozen tensors of an unsharded model, during one restore."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
-        self._live = {} if state.is_sharded else {item.piece: item for item in state.models.tensor_items() if is_frozen(item)}
+        is_whole = not state.is_sharded or any(engine.stage < 3 for engine in state.parts.engines.values())  # ZeRO 2 shards no weights
+        self._live = {item.piece: item for item in state.models.tensor_items() if is_frozen(item)} if is_whole else {}
         self._kept: set[str] = set()
 
     def substitute(self, piece: Piece, data: Buffer, hashes: MutableMapping[str, Hashes]) -> Buffer:
