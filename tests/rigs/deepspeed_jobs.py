@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import hashlib
 import json
 import runpy
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import deepspeed
-import deepspeed.runtime.zero.muon.muon_optimizer
 import torch
 from deepspeed.moe.layer import MoE
 from deepspeed.moe.utils import split_params_into_different_moe_groups_for_optimizer
@@ -24,7 +26,7 @@ from unbroken.core.errors import Refused
 from unbroken.integrations import deepspeed as door
 from unbroken.integrations.deepspeed import load_checkpoint, save_checkpoint
 
-deepspeed.ops.__compatible_ops__ = {}  # no C++ is compiled for a test
+deepspeed.ops.__compatible_ops__ = defaultdict(bool)  # no C++ is compiled for a test
 SCRIPT = runpy.run_path(str(ROOT / "examples" / "train_deepspeed.py"))
 SUB_GROUP_SIZE = 170  # makes other sub-groups on 2, 3 and 4 ranks
 
@@ -108,4 +110,7 @@ def train(folder: str, stage: int, then: str = "", memory: bool = False) -> str:
     return json.dumps(save_more(engine, folder)) if then == "save more" else digest(engine)
 
 
+with contextlib.suppress(ImportError):  # newer versions would import it in each rank
+    import deepspeed.runtime.zero.muon.muon_optimizer
+gc.freeze()  # DeepSpeed collects garbage, which would copy the whole heap in each forked rank
 serve(train)

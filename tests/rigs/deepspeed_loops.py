@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+from collections import defaultdict
 from pathlib import Path
 
 import deepspeed
@@ -22,7 +23,7 @@ from tests.rigs.forked_ranks import serve
 from unbroken.state import freeze
 from unbroken.training.own_loop import content_digest
 
-deepspeed.ops.__compatible_ops__ = {}  # or the shared-memory collectives would be compiled
+deepspeed.ops.__compatible_ops__ = defaultdict(bool)  # or the shared-memory collectives would be compiled
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # torch emulates it on any CPU
 
 NUM, EPOCHS, ACCUMULATION = 42, 2, 2
@@ -132,6 +133,7 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, **options):
     faults = [{"at": "step.applied", "step": kill_in, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt}]
     os.environ |= {"UNBROKEN_FAULTS": json.dumps(faults if kill_in else [])}
     freeze.LARGE_BYTES = 64  # so that these small tensors take the paths of large ones
+    assert deepspeed.__version__.startswith("0.16.") == ("oldest" in setup)
     options = {"lose_at_most": "1 step"} | options
     try:
         engine = loops[loop](None if Path(folder).name == "plain" else folder, setup.split(), batch, options)

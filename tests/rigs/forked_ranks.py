@@ -43,6 +43,15 @@ def engine(package: str) -> str:
     return os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
 
 
+def oldest_engine(package: str) -> str:
+    """Like `engine`, with the oldest supported version first on the path."""
+    folder = ENGINES.with_name("oldest")
+    if not (folder / package).exists():
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up(f"the oldest {package} is not installed: `make test-all` does it, from tests/oldest.txt")
+    return os.pathsep.join([str(folder), engine(package)])
+
+
 class Jobs:
     """The test's end of `tests/rigs/{rig}.py`, which needs an engine's package."""
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.rigs.forked_ranks import Jobs, newest
+from tests.rigs.forked_ranks import Jobs, newest, oldest_engine
 from tests.rigs.tiny_run import commits, flip, place_of
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -36,6 +37,17 @@ def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_number_
     assert end and jobs.run_killed(broken, 3, seed=stage, last=50, stage=stage) == end
     assert newest(broken) == newest(whole) and newest(whole)[0] == 12
     assert [jobs.run(broken, num_ranks, stage=stage) for num_ranks in (2, 4)] == [end, end]
+
+
+def test_the_oldest_supported_version_saves_resumes_and_reshards(tmp_path: Path) -> None:
+    with contextlib.closing(Jobs("deepspeed_jobs", "deepspeed", DS_ACCELERATOR="cpu", PYTHONPATH=oldest_engine("deepspeed"))) as jobs:
+        for stage in (2, 3):
+            whole, broken = tmp_path / f"whole{stage}", tmp_path / f"broken{stage}"
+            end = jobs.run(whole, 3, stage=stage)
+            assert end and jobs.run(broken, 3, (1, 40), stage=stage) is None
+            assert [jobs.run(broken, num_ranks, stage=stage) for num_ranks in (3, 2)] == [end, end]
+        assert jobs.run(tmp_path / "experts", 1, stage=2, then="experts")
+        assert newest(tmp_path / "experts" / "first") == newest(tmp_path / "experts" / "second")
 
 
 def test_I3_damage_means_the_checkpoint_before_also_of_another_number_of_ranks(jobs: Jobs, tmp_path: Path) -> None:

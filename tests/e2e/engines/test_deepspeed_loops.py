@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 import unbroken
-from tests.rigs.forked_ranks import Jobs, starts
+from tests.rigs.forked_ranks import Jobs, oldest_engine, starts
 
 pytestmark = pytest.mark.long
 
@@ -21,15 +21,14 @@ def run():
     with contextlib.ExitStack() as stack:
 
         @cache
-        def jobs(rig):
-            return stack.enter_context(
-                contextlib.closing(Jobs(rig, "deepspeed", DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1"))
-            )
+        def jobs(rig, is_oldest):
+            environment = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+            environment |= {"PYTHONPATH": oldest_engine("deepspeed")} if is_oldest else {}
+            return stack.enter_context(contextlib.closing(Jobs(rig, "deepspeed", **environment)))
 
         def run(folder, loop, setup, ranks=3, refused="", **options):
-            answer = jobs("deepspeed_loops" if loop == "follow" else "deepspeed_trainers").run(
-                folder, ranks, loop=loop, setup=setup, **options
-            )
+            rig = "deepspeed_loops" if loop == "follow" else "deepspeed_trainers"
+            answer = jobs(rig, "oldest" in setup).run(folder, ranks, loop=loop, setup=setup, **options)
             assert (answer is None) == bool(options.get("kill_in")), "see the captured stderr"
             found = answer and json.loads(answer)
             if found:
@@ -76,6 +75,9 @@ def assert_exported_as_gathered(folder):
         ("follow", "zero3 adafactor"),
         ("follow", "zero0"),
         ("follow", "zero0 fp32"),
+        ("follow", "zero2 offload round_robin oldest"),
+        ("follow", "zero3 offload oldest"),
+        ("trainer", "zero3 lora oldest"),
     ],
 )
 def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits_and_exports_them(run, tmp_path, loop, setup):
@@ -109,7 +111,7 @@ def test_state_that_is_not_elementwise_keeps_its_world_size(run, tmp_path):
     run(tmp_path / "run", "follow", "zero2 adafactor", refused="cannot be resharded")
 
 
-@pytest.mark.parametrize("setup", ["zero3 saves", "zero2 configured saves"])
+@pytest.mark.parametrize("setup", ["zero3 saves", "zero2 lora saves", "zero2 configured saves"])
 def test_a_run_adopts_the_trainers_own_checkpoint_exactly(run, tmp_path, setup):
     plain = run(tmp_path / "plain", "trainer", setup, output_dir=str(tmp_path / "out"))
     adopted = run(tmp_path / "run", "trainer", setup, output_dir=str(tmp_path / "more"), start_from=str(tmp_path / "out" / "checkpoint-3"))
