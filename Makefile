@@ -11,6 +11,7 @@ STREAMING := mosaicml-streaming brotli catalogue cramjam python-snappy zstd
 OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
 QUANTISERS := $(VENV)/quantisers
+OLDEST := $(VENV)/oldest
 NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
@@ -49,7 +50,7 @@ $(STAMP): $(BASE)
 	$(INSTALL) --no-deps -c constraints.txt $(STREAMING) $(OPTIMIZERS)
 	touch $@
 
-$(ENGINES) $(QUANTISERS): $(VENV)/%: $(STAMP) tests/%.txt
+$(ENGINES) $(QUANTISERS) $(OLDEST): $(VENV)/%: $(STAMP) tests/%.txt
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
 	touch $@
@@ -91,7 +92,7 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(PYTEST) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
+test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
 	@failed=; for area in $(AREA); do \
 		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }

@@ -159,7 +159,8 @@ class Checkpointer:
         startup, snapshots, items = self._startup, self._snapshots, self._pieces()
         layouts = startup.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
-        future = future_moments(startup.stack.parts.optimizers.values()) if self._counters.step == 0 else []
+        parts = startup.stack.parts
+        future = future_moments(parts.optimizers.values(), parts.engines.values()) if self._counters.step == 0 else []
         other_nodes = [ranks for ranks in startup.start.nodes.groups if self._rank not in ranks and startup.config.peer_mb_per_s]
         remote = remote_replicas(self._rank, layouts, node_ranks) if other_nodes else None
         own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes, remote=remote)

@@ -93,6 +93,14 @@ def test_the_memory_plan_expects_moments_for_the_partitions_of_zero_3():
     assert all(item.piece.offsets for item in future), "the other ranks of a node do not share them"
 
 
+@pytest.mark.parametrize("mark", ["ds_tensor", "_hp_mapping"])
+def test_the_bare_model_of_an_engine_is_an_error(mark):
+    engine = DeepSpeedEngine()
+    setattr(engine.module.weight, mark, torch.zeros(2))
+    with pytest.raises(TypeError, match="pass the engine"):
+        adopt_engines(Parts({"": engine.module}, {"": engine.optimizer}))
+
+
 def test_another_optimizer_than_the_engines_is_an_error():
     engine = DeepSpeedEngine()
     with pytest.raises(ValueError, match="leave it out"):

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from torch import nn
+
 from unbroken.state import names
 from unbroken.state.deepspeed.engine import EXTRAS_KEY, Engine, is_engine
+from unbroken.state.deepspeed.parameters import is_partitioned
 from unbroken.state.training_state import Parts
 
 _MAX_WRAPPERS = 4
@@ -24,11 +27,10 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
     """
     models: dict[str, Any] = parts.models
     live = {id(names.unwrap(one.module)): one for one in (*models.values(), *wrapped) if is_engine(one)}
-    if not live:
-        return
     for model_key, model in models.items():
         module = model.module if is_engine(model) else model
-        if id(names.unwrap(module)) not in live:
+        if not live or id(names.unwrap(module)) not in live:
+            _require_no_engine(module)
             continue
         engine = Engine(live[id(names.unwrap(module))])
         parts.models[model_key] = module
@@ -44,6 +46,13 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
             )
         parts.optimizers[key], parts.engines[key] = engine.optimizer, engine
         _add_scheduler(parts, engine, key, label)
+
+
+def _require_no_engine(model: Any) -> None:
+    """Without its engine, a model's master weights and moments would be in no checkpoint."""
+    trained = (parameter for parameter in model.parameters() if parameter.requires_grad) if isinstance(model, nn.Module) else ()
+    if any(is_partitioned(parameter) or hasattr(parameter, "_hp_mapping") for parameter in trained):
+        raise TypeError("DeepSpeed trains this model: pass the engine from deepspeed.initialize() as model=, and leave optimizer= out")
 
 
 def _add_scheduler(parts: Parts, engine: Engine, key: str, label: str) -> None:

@@ -149,7 +149,7 @@ def _unsupported(engine: Any) -> str:
         "NVMe offload": any(offload is not None and offload.device == "nvme" for offload in offloads),
         "pipeline parallelism": engine.pipeline_parallelism,
         "tensor parallelism": engine.mp_world_size > 1 or _option(engine, "autotp_size") > 1,
-        "expert parallelism": any(getattr(module, "ep_size", 1) > 1 for module in engine.module.modules()),
+        "expert parallelism": any(vars(module).get("ep_size") not in (None, 1) for module in engine.module.modules()),
         "MiCS": _option(engine, "mics_shard_size") > 0,
         "quantized frozen weights": _option(engine, "zero_quantized_nontrainable_weights"),
         type(wrapper).__name__: not is_known,
