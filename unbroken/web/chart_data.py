@@ -84,8 +84,9 @@ def metric_panel(history: History, choice: MetricChoice) -> Panel:
         return Panel(axis, note="No metric has this text in its name.")
     low, high = choice.zoom or _extent(part for curve in curves.values() for part in (curve.kept, *curve.discarded))
     if choice.last_steps and not choice.zoom:
-        first_step = history.ledger.step - choice.last_steps
-        low = max(low, history.time_of(first_step) if choice.by_time else first_step)
+        steps = history.ledger.step - choice.last_steps, history.ledger.step
+        first, last = map(history.time_of if choice.by_time else float, steps)
+        low, high = max(low, first), max(high, last)  # a metric that is logged rarely may have no point this late
     shown = low, max(high, low + 1)
     charts = [_metric_chart(name, curve, shown) for name, curve in curves.items()]
     return Panel(axis, shown, charts, _marks(history.ledger.incidents, shown, by_time=choice.by_time), more=len(names) - len(curves))

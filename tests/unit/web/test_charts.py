@@ -64,6 +64,11 @@ def test_the_last_steps_are_the_same_on_both_axes(run):
     assert by_step.marks == by_step.charts[0].discarded == []
 
 
+def test_the_last_steps_end_at_the_run_even_for_a_metric_that_is_logged_rarely(run):
+    run.train(30)
+    assert metric_panel(view_of(run).history, MetricChoice(search="layer", last_steps=5)).range == (65, 70)
+
+
 def test_metrics_are_filtered_ordered_and_limited(run):
     def names(**choice):
         panel = metric_panel(view_of(run).history, MetricChoice(**choice))

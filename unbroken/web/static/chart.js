@@ -73,6 +73,9 @@ export class Chart {
       return [edge, edge, { stroke, width: 1.5, alpha: smoothing ? 0.25 : 1, points }, { stroke, width: 2, points: { show: false } }];
     });
     const band = (_, line) => ({ series: [seriesOf(line, "high"), seriesOf(line, "low")], fill: `${series[line * PARTS.length].stroke}30` });
+    const yTicks = ({ scales: { y } }) => (isLog ? logTicks : linearTicks)(y.min, y.max);
+    const warp = isLog ? Math.log10 : Number;
+    const heightOf = (value, { min, max }) => (warp(value) - warp(min)) / (warp(max) - warp(min));
     const resetOnDoubleClick = () => () => this.#onZoom("");
     return {
       ...this.#size(),
@@ -84,16 +87,18 @@ export class Chart {
       scales: {
         x: { time: axis === "time", range: () => this.#shared.range },
         y: { distr: isLog ? 3 : 1, range: () => this.#yRange() },
+        // uPlot labels no axis whose values have more than 17 digits, so the y axis is placed on a scale from 0 to 1.
+        height: { from: "y", distr: 1, range: () => [0, 1] },
       },
       axes: [
         { ...look, size: 26, grid: { show: false }, ...(axis === "time" ? { space: 80, values: timeLabels } : whole) },
         {
           ...look,
+          scale: "height",
           grid: { stroke: colours.rule, width: 1 },
           size: (_, labels) => Math.max(44, 12 + 6.5 * Math.max(0, ...(labels ?? []).map((label) => label.length))),
-          splits: (_, __, low, high) => (isLog ? logTicks(low, high) : linearTicks(low, high)),
-          filter: (_, ticks) => ticks,
-          values: (_, ticks) => distinctLabels(ticks),
+          splits: (plot) => yTicks(plot).map((tick) => heightOf(tick, plot.scales.y)),
+          values: (plot) => distinctLabels(yTicks(plot)),
         },
       ],
       cursor: {
