@@ -77,7 +77,7 @@ def train(folder: Path, steps: int, mesh=(), tensor_parallel=False, noise="", ma
 def follow(folder: Path, steps: int, reduces=True, **options):
     dist.init_process_group("gloo")
     model = build()
-    model = nn.parallel.DistributedDataParallel(model, broadcast_buffers=False) if reduces else model
+    model = nn.parallel.DistributedDataParallel(model, broadcast_buffers=False) if reduces is True else model
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     dataset = samples(steps * 8 * dist.get_world_size())
     loader = DataLoader(dataset, batch_size=8, sampler=DistributedSampler(dataset))
@@ -87,6 +87,8 @@ def follow(folder: Path, steps: int, reduces=True, **options):
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(model(x), y)
             loss.backward()
+            for parameter in model.parameters() if reduces == "by hand" else ():
+                dist.all_reduce(parameter.grad)
             optimizer.step()
             run.step(loss)
 

@@ -1,6 +1,8 @@
 """Trainings whose ranks hold different state on purpose, in plain PyTorch and under `follow` or `Run`. See `forked_ranks`."""
 
+import sys
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -159,4 +161,7 @@ def train(folder, script, driver, steps=8, seed=0, leaves_at=0):
 
 
 if __name__ == "__main__":
-    serve(train)
+    if sys.argv[1:]:  # under a launcher: FOLDER SCRIPT
+        Path(f"{sys.argv[1]}.digests").write_text(train(sys.argv[1], sys.argv[2], "follow"))
+    else:
+        serve(train)

@@ -12,9 +12,11 @@ from torch.utils.data import TensorDataset
 from torchao.float8 import Float8LinearConfig, convert_to_float8_training, precompute_float8_dynamic_scale_for_fsdp
 from torchao.quantization import Int8WeightOnlyConfig, quantize_
 from torchao.quantization.quantize_.workflows.nf4.nf4_tensor import linear_nf4, to_nf4
+from transformers import Trainer, TrainingArguments
 
 import unbroken
 from tests.rigs.forked_ranks import serve
+from unbroken.integrations.huggingface import UnbrokenCallback
 from unbroken.training.own_loop import content_digest
 
 STEPS, WIDTH = 6, 192
@@ -93,8 +95,35 @@ def train(folder, driver, weights="plain", optimizer="AdamW", parallel="", seed=
             if run:
                 run.step(loss)
     local = [parameter.detach().to_local() if parallel == "fsdp" else parameter for parameter in trained]
+    return of_all_ranks(content_digest([loss, *(getattr(part, "_tensor", part) for part in local)]))
+
+
+class WithOwnHead(nn.Module):
+    """DDP leaves the head alone, so each rank trains its own."""
+
+    _ddp_params_and_buffers_to_ignore = ("head.weight", "head.bias")
+
+    def __init__(self):
+        super().__init__()
+        self.body, self.head = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        return {"loss": self.head(self.body(x)).square().mean()}
+
+
+def with_trainer(folder, is_protected, seed=0):
+    torch.manual_seed(seed)
+    options = {"per_device_train_batch_size": 4, "save_strategy": "no", "report_to": "none", "use_cpu": True, "disable_tqdm": True}
+    arguments = TrainingArguments(f"{folder}-output", optim="adamw_torch_8bit", max_steps=STEPS, learning_rate=1e-2, **options)
+    data = [{"x": row} for row in torch.arange(96.0 * WIDTH).sin().view(96, WIDTH)]
+    callbacks = [UnbrokenCallback(folder, lose_at_most="1 steps")] if is_protected else []
+    Trainer(model := WithOwnHead(), arguments, train_dataset=data, callbacks=callbacks).train()
+    return of_all_ranks(content_digest(list(model.parameters())))
+
+
+def of_all_ranks(digest):
     digests = [None] * dist.get_world_size()
-    dist.all_gather_object(digests, content_digest([loss, *(getattr(part, "_tensor", part) for part in local)]))
+    dist.all_gather_object(digests, digest)
     return " ".join(digests)
 
 
@@ -105,4 +134,4 @@ def gather_bytes(self, output_tensor, input_tensor, group, async_op=False, gathe
 if __name__ == "__main__":
     DefaultAllGather.__call__ = gather_bytes  # Gloo has no float8
     torch.compile = lambda function, **_: function  # torchao would compile its optimizers for each shape
-    serve(train)
+    serve(lambda folder, **options: (with_trainer if "is_protected" in options else train)(folder, **options))

@@ -6,7 +6,10 @@ import pytest
 import torch
 
 import unbroken
+from tests.e2e.cluster.test_elastic import start_in_order
+from tests.e2e.sharded.test_sharded_nodes import fault, is_saved
 from tests.rigs.forked_ranks import Jobs, newest, starts
+from tests.rigs.nodes import Cluster
 
 pytestmark = pytest.mark.long
 
@@ -69,3 +72,16 @@ def test_a_difference_in_the_last_step_is_saved_and_new_ranks_can_join(jobs, tmp
     assert newest(folder)[0] == 3
     assert jobs.run(folder, 3, script="extras", driver="follow", steps=5)
     assert newest(folder)[0] == 5 and starts(folder)[-1][0] == 3
+
+
+def test_a_spare_gets_the_first_nodes_experts_from_its_peer(jobs, tmp_path):
+    folder, script = tmp_path / "run", "sharded_experts"
+    with Cluster(tmp_path, ["-m", "tests.rigs.own_state", folder, script], faults=[fault("stop", 0, 5, 0)]) as cluster:
+        first, second, spare = start_in_order(cluster, 3, "2:2")
+        cluster.wait_for_faults(1)
+        cluster.until(lambda: is_saved(folder, 4, 4) and "as a spare" in spare.stderr, "step 4 has its peer copies")
+        first.freeze()
+        first.kill()
+        assert [second.wait(), spare.wait()] == [0, 0]
+    assert starts(folder) == [(0, "fresh"), (4, "memory")]
+    assert (tmp_path / "run.digests").read_text() == jobs.run(tmp_path, 4, script=script, driver="plain")

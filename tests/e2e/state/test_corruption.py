@@ -116,12 +116,13 @@ def test_the_launcher_gives_up_on_a_device_that_stays_in_the_job(tmp_path):
     assert len(json.loads((tmp_path / "run/health/jobs/main/steering.json").read_text())["failures_s"]) == 1
 
 
-@pytest.mark.parametrize(("ranks", "evidence"), [(3, "majority"), (2, "replay")])
-def test_an_own_loop_restarts_from_the_verified_step(tmp_path, ranks, evidence):
-    finish(tmp_path / "reference", ranks, own_loop=True)
-    codes, output = launch(tmp_path / "run", ranks, [flip(6, 1, "optimizer")], steps=STEPS, own_loop=True)
+@pytest.mark.parametrize(("ranks", "reduces", "evidence"), [(3, True, "majority"), (2, True, "replay"), (3, "by hand", "majority")])
+def test_an_own_loop_restarts_from_the_verified_step(tmp_path, ranks, reduces, evidence):
+    options = {"own_loop": True, "reduces": reduces}
+    finish(tmp_path / "reference", ranks, **options)
+    codes, output = launch(tmp_path / "run", ranks, [flip(6, 1, "optimizer")], steps=STEPS, **options)
     assert 0 not in codes and "A restart resumes from the verified step" in output, output
-    finish(tmp_path / "run", ranks, own_loop=True)
+    finish(tmp_path / "run", ranks, **options)
     assert found(tmp_path / "run", tmp_path / "reference") == [(6, "state", (1,), evidence)]
 
 

@@ -54,3 +54,9 @@ def test_run_resumes_float8_weights_with_quantized_moments(jobs, tmp_path):
     assert expected and resumed(jobs, tmp_path / "run", 3, **options) == expected
     exported = unbroken.open(tmp_path / "run").export(tmp_path / "weights.pt", format="torch")
     assert any("the optimizer's state is left out" in note for note in exported.notes)
+
+
+def test_the_trainers_8_bit_optimizer_resumes_with_a_head_per_rank(jobs, tmp_path):
+    expected = jobs.run(tmp_path / "plain", 3, is_protected=False)
+    assert len(set(expected.split())) == 3
+    assert resumed(jobs, tmp_path / "run", 3, is_protected=True) == expected
