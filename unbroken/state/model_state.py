@@ -389,10 +389,15 @@ class ModelState:
     def _fill(self, pieces: Pieces) -> None:
         for kind in KINDS:
             load_into(pieces, self._tree(kind), pointer=f"/model/{kind}")
-            for tensor in self.unique(kind).values():
-                wrappers.drop_caches(sharded.local(tensor))
         if own := self._rank_tree():
             load_into(pieces, own, pointer=RANK_WEIGHTS)
+        self.forget_old_values()
+
+    def forget_old_values(self) -> None:
+        """Drop what wrapper subclasses have computed from their values. Call after writing to their inner tensors."""
+        for kind in KINDS:
+            for tensor in self.unique(kind).values():
+                wrappers.drop_caches(sharded.local(tensor))
 
     def run_load_code(self, pieces: Pieces, *, run_hooks: bool) -> bool:
         """Call `load_state_dict()` of the models that have stored custom state or, with `run_hooks`, load code. Returns True if any did."""

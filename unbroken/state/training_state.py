@@ -263,6 +263,7 @@ class TrainingState:
 
     def mark_imported(self) -> None:
         """Run the models' own load code after `start_from` has copied weights into them."""
+        self.models.forget_old_values()
         self.models.run_load_code({}, run_hooks=True)
         self._origin = msgspec.structs.replace(self._origin, is_imported=True)
 

@@ -11,6 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.utils._pytree import tree_map_only
 
+import unbroken
 from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU, raw
 from unbroken.core.codec.digest import digest, state_root
@@ -43,6 +44,8 @@ class Wrapper(torch.Tensor):
     def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
         if function in (torch.ops.aten.detach.default, torch.ops.aten.view.default):
             return Wrapper(args[0].note, **{name: getattr(args[0], name) for name in args[0].listed})
+        if function is torch.ops.aten.copy_.default:
+            return getattr(args[0], args[0].listed[0]).copy_(args[1])
         return function(*tree_map_only(Wrapper, lambda one: getattr(one, one.listed[0]) * getattr(one, "scale", 1), args), **kwargs or {})
 
 
@@ -182,6 +185,20 @@ def test_dcp_stores_the_values_of_transparent_wrappers_and_names_a_way_for_other
     assert all(torch.equal(live[name].plain, saved[name].plain) for name in "ab")
     with pytest.raises(dcp.CheckpointException, match="a trainer callback or a Store"):
         dcp.save({"a": quantized((3,))}, storage_writer=StorageWriter(tmp_path, step=2))
+
+
+@pytest.mark.parametrize("wrap", [transparent, quantized])
+def test_start_from_takes_the_wrapped_weights_of_another_run(tmp_path, wrap):
+    def start(name, **options):
+        stack = stack_of(wrap)
+        stack.parameters()["0.weight"]._precomputed_scale = torch.ones(())
+        run = unbroken.follow(tmp_path / name, model=stack.parts.models[""], optimizer=stack.parts.optimizers[""], **options)
+        list(run.steps(0))
+        return stack
+
+    old, new = start("old"), start("new", start_from=str(tmp_path / "old"))
+    assert all(map(torch.equal, values(new), values(old)))
+    assert new.parameters()["0.weight"]._precomputed_scale is None
 
 
 def test_an_alias_with_other_values_is_refused_when_it_first_appears(monkeypatch):

@@ -165,7 +165,7 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
     if not parts.model:
         plan.wrong.append("model: the source holds no weights that are known as such (a dict of names and tensors)")
         return
-    live = Live.of(stack)
+    live = Live.of(stack, parts.model.keys())
     engines = stack.parts.engines.values()
     found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
     if spec.strict or not found.pairs:

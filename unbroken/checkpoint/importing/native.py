@@ -97,4 +97,5 @@ def _open_lazily(repository: Repository, commit: CommitEntry) -> tuple[reader.Pi
             pieces[at] = piece, b""
     if tree is not None:
         return pieces | {at: tree[at] for at in tree if at not in built}, built
-    return pieces | {s.piece.pointer: (s.piece, data) for s, data in state.read(at for at in stored_as if at not in built)}, built
+    small = [*state.read(at for at in stored_as if at not in built), *state.read_rank(0, lambda piece: piece.kind == "per_rank")]
+    return pieces | {stored.piece.pointer: (stored.piece, data) for stored, data in small}, built

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 import torch
 
 from unbroken.checkpoint.importing.deferred import refusal
 from unbroken.core.limits import MAX_DEPTH
-from unbroken.state import names, sharded, tensors
+from unbroken.state import names, sharded, tensors, wrappers
 from unbroken.state.deepspeed.parameters import full_form
 from unbroken.state.training_state import TrainingState
 
@@ -39,12 +39,18 @@ class Live:
     needed: list[list[str]]
 
     @classmethod
-    def of(cls, stack: TrainingState) -> Live:
-        """Collect parameters and buffers. Non-persistent buffers are optional."""
+    def of(cls, stack: TrainingState, source_names: Collection[str] = ()) -> Live:
+        """Collect parameters and buffers. Non-persistent buffers are optional.
+
+        A quantized weight stands for its inner tensors if the source has such names, as a checkpoint of the same model does.
+        """
         found: dict[str, torch.Tensor] = {}
         for key, model in stack.parts.models.items():
             for name, value in (names.parameters(model) | names.buffers(model)).items():
-                found[f"{key}.{name}" if key else name] = value
+                parts = wrappers.leaves(value, name)
+                is_stored_inside = name not in parts and any(other.endswith(tuple(parts)) for other in source_names)
+                for path, tensor in parts.items() if is_stored_inside else [(name, value)]:
+                    found[f"{key}.{path}" if key else path] = tensor
         transient = set(names.transient_buffers(stack.parts.models))
         tied: dict[int, list[str]] = {}
         for name, value in found.items():
