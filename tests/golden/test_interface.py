@@ -45,6 +45,8 @@ def parameters(name, function):
         place = f" at {position}" if one.kind is one.POSITIONAL_OR_KEYWORD else ""
         if one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL):
             yield f"{name}({one.name}){place}"
+        if one.name == "self" and not place:  # a later parameter that is only positional makes it so too, which no caller notices
+            yield f"{name}(self) at 0"
         if isinstance(one.default, str | int | float | None):
             yield f"{name}({one.name}) defaults to {one.default!r}"
 

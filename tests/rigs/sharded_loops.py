@@ -28,7 +28,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import unbroken
 from tests.rigs.forked_ranks import serve
 from unbroken.state import freeze
-from unbroken.training import own_loop
+from unbroken.training import own_startup
+from unbroken.training.batch_digest import content_digest
 
 NUM, EPOCHS, ACCUMULATION = 72, 2, 2
 CPU = torch.device("cpu")
@@ -93,7 +94,7 @@ def moments(optimizer):
 def result(model, optimizer, num_parameters):
     """Return a digest of each rank's state, and the fraction of the optimizer's state that this rank holds."""
     state = [*model.parameters(), *model.buffers()]
-    digests = [own_loop.content_digest(state)] * int(os.environ["WORLD_SIZE"])
+    digests = [content_digest(state)] * int(os.environ["WORLD_SIZE"])
     if dist.is_initialized():
         dist.all_gather_object(digests, digests[0])
     return json.dumps({"bits": digests, "share": sum(local(one).numel() for one in moments(optimizer)) / 2 / num_parameters})
@@ -177,7 +178,7 @@ def job(loops, folder, loop, layout, batch=2, attempt=0, kill_in=0):
     """Run one rank. A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step `kill_in`."""
     faults = [{"at": "step.applied", "step": kill_in, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt}]
     os.environ |= {"UNBROKEN_KEEPER_PID": str(os.getppid()), "UNBROKEN_FAULTS": json.dumps(faults if kill_in else [])}
-    own_loop.MAX_GATHERED_RANKS = 2  # so that three ranks report their steps as a large job does
+    own_startup.MAX_GATHERED_RANKS = 2  # so that three ranks report their steps as a large job does
     freeze.LARGE_BYTES = 64  # and so that replicas divide these small tensors among their slots
     return loops[loop](None if Path(folder).name == "plain" else folder, layout, batch, Observer(folder, attempt))
 

@@ -15,6 +15,10 @@ ADVICE = {
     "nondeterministic": "Two resumes from one checkpoint differ too. Call torch.use_deterministic_algorithms(True), and seed every "
     "generator, including the one that builds or splits the dataset.",
 }
+CARRIED = (
+    "These variables are set before the loop and change in it, but are not saved: {}. Keep a prefetched batch in rank_extras=, and use "
+    "it through that dict. For an iterator, pass its loader as loader= and use run.batches()."
+)
 
 
 def command(
@@ -42,5 +46,5 @@ def command(
         console().print("State that first matters later, such as that of a per-epoch scheduler, was not tested. Use --steps to go further.")
     else:
         console().print(styled(result.verdict, "red", f": step {result.step} differs in {', '.join(result.variables)}"))
-        console().print(ADVICE[result.verdict])
+        console().print(CARRIED.format(", ".join(result.carried)) if result.carried else ADVICE[result.verdict])
     raise typer.Exit(0 if result.verdict == "exact" else 1)

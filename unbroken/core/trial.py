@@ -27,6 +27,11 @@ class Trial(Struct, frozen=True, kw_only=True):
         return f"{self.directory}.stores"
 
     @property
+    def carried_file(self) -> str:
+        """Where `follow` lists the variables that seem to carry data from one iteration to the next."""
+        return f"{self.directory}.carried"
+
+    @property
     def saved_steps(self) -> tuple[int, ...]:
         return self.kill_step, self.kill_step + 1, self.last_step
 

@@ -25,9 +25,10 @@ from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.versions import require
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts, keyed_parts
+from unbroken.training.batch_digest import PendingDigest, content_digest, digest_later
 from unbroken.training.config import Options
 from unbroken.training.controls import Controls
-from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
+from unbroken.training.own_loop import OwnLoop, OwnLoopData
 
 VERSIONS = (1, 10), (2,)
 """The supported accelerate versions: inclusive minimum and exclusive maximum."""
@@ -140,7 +141,8 @@ class AcceleratedRun(Controls):
         self._is_at_end = False
         """Whether the epoch's last update is applied, and its boundary waits for the code at the end of the epoch."""
         self._epoch = self._progress.epoch
-        self._digest, self._samples, self._seen = "", 0, 0
+        self._digest: str | PendingDigest = ""
+        self._samples = self._seen = 0
 
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run.
@@ -185,7 +187,7 @@ class AcceleratedRun(Controls):
                 is_mid = False
             if batch is _END:
                 break
-            self._digest, self._samples = content_digest(batch), num_samples(batch)
+            self._digest, self._samples = digest_later(batch), num_samples(batch)
             self._loop.computing()
             yield batch
         self._is_inside = not (self._is_at_end or self._loop.no_data())

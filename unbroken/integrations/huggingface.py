@@ -32,7 +32,8 @@ from unbroken.integrations.huggingface_state import NEEDED, WRAPPED, Progress, R
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.rewind import Rewind
 from unbroken.state.training_state import Parts
-from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
+from unbroken.training.batch_digest import content_digest, digest_later
+from unbroken.training.own_loop import OwnLoop, OwnLoopData
 
 VERSIONS = (5, 3), (6,)
 """Supported versions of transformers: the lowest, and the first untested one."""
@@ -371,7 +372,7 @@ class TrainerLoop:
         return batches
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
-        digest, samples = content_digest(inputs), num_samples(inputs)
+        digest, samples = digest_later(inputs), num_samples(inputs)
         self.own_loop.computing()
         loss = self._theirs["training_step"](model, inputs, *args, **given)
         self.own_loop.unit(digest, samples, loss)

@@ -32,7 +32,8 @@ from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
+from unbroken.training.batch_digest import PendingDigest, content_digest, digest_later
+from unbroken.training.own_loop import OwnLoop, OwnLoopData
 
 VERSIONS = (2, 5), (3,)
 """Supported versions of lightning: the lowest, and the first untested one."""
@@ -168,7 +169,8 @@ class FittedLoop:
         """This rank's part of a run that is resumed, until its first data have come."""
         self._rewind: Rewind | None = None
         self._is_running = self._is_entered = self._is_inside = False
-        self._digest, self._samples = "", 0
+        self._digest: str | PendingDigest = ""
+        self._samples = 0
         self._calls, self._scale = 0, 1.0
         self._theirs: dict[str, Callable[..., Any]] = {}
         for name, (owner, ours) in self._wrapped.items():
@@ -177,7 +179,7 @@ class FittedLoop:
 
     def computing(self, batch: Any) -> None:
         """Record the start of a batch."""
-        self._digest, self._samples = content_digest(batch), num_samples(batch)
+        self._digest, self._samples = digest_later(batch), num_samples(batch)
         self.own_loop.computing()
 
     def computed(self, outputs: Any) -> None:

@@ -7,7 +7,8 @@ from typing import Any
 
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
+from unbroken.training.batch_digest import digest_later
+from unbroken.training.own_loop import OwnLoop, OwnLoopData
 
 
 class _Step:
@@ -112,7 +113,7 @@ class TitanLoop:
     def _forward_backward(self, *, input_dict: Any, labels: Any, **kwargs: Any) -> Any:
         assert self._loop is not None
         trainer, dims = self._trainer, self._trainer.parallel_dims
-        digest, samples = content_digest([input_dict, labels]), sum(map(len, labels)) if dims.pp_enabled else len(labels)
+        digest, samples = digest_later([input_dict, labels]), sum(map(len, labels)) if dims.pp_enabled else len(labels)
         self._loop.computing()
         loss = self._theirs["forward_backward_step"](input_dict=input_dict, labels=labels, **kwargs)
         has_loss = not dims.pp_enabled or trainer.pp_has_last_stage

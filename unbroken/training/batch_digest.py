@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -18,33 +18,69 @@ def content_digest(value: Any) -> str:
 
     For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns per byte.
     """
+    return _hash(_parts(value))
+
+
+class PendingDigest:
+    """The `content_digest` of a batch, which `str` computes. By then the device is busy with the batch, so hashing delays nothing.
+
+    Tensors on a device are copied to pinned memory at once, without a wait. Those on the host are hashed as they are at the end.
+    """
+
+    def __init__(self, value: Any) -> None:
+        self._parts: list[bytes | torch.Tensor] = []
+        self._arrivals: dict[torch.device, torch.Event] = {}
+        for part in _parts(value):
+            self._parts.append(part if isinstance(part, bytes) or part.is_cpu else self._fetch(part))
+
+    def __str__(self) -> str:
+        for arrival in self._arrivals.values():
+            if not arrival.query():
+                arrival.synchronize()
+        return _hash(self._parts)
+
+    def _fetch(self, tensor: torch.Tensor) -> torch.Tensor:
+        host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+        host.copy_(tensor, non_blocking=True)
+        self._arrivals[tensor.device] = torch.accelerator.current_stream(tensor.device).record_event()
+        return host
+
+
+def digest_later(value: Any) -> str | PendingDigest:
+    """Like `content_digest`, but a batch that is on the device is hashed when the step ends."""
+    is_on_device = any(not (isinstance(part, bytes) or part.is_cpu) for part in _parts(value))
+    return PendingDigest(value) if is_on_device else content_digest(value)
+
+
+def _hash(parts: Iterable[bytes | torch.Tensor]) -> str:
     digest = blake3()
-    _feed(digest, value)
+    for part in parts:
+        digest.update(part if isinstance(part, bytes) else host_bytes(part.cpu().contiguous()))
     return digest.hexdigest(length=16)
 
 
-def _feed(digest: Any, value: Any) -> None:
+def _parts(value: Any) -> Iterator[bytes | torch.Tensor]:
     if torch.is_tensor(value) and value.is_nested:
-        _feed(digest, value.unbind())
+        yield from _parts(value.unbind())
     elif torch.is_tensor(value) and value.layout != torch.strided:
         sparse = value.detach().to_sparse().coalesce()
-        _feed(digest, (sparse.indices(), sparse.values()))
+        yield from _parts((sparse.indices(), sparse.values()))
     elif torch.is_tensor(value):
-        plain = sharded.local(value.detach()).cpu().contiguous()
-        digest.update(f"{plain.dtype}{list(plain.shape)}".encode())
-        digest.update(host_bytes(plain))
+        plain = sharded.local(value.detach())
+        yield f"{plain.dtype}{list(plain.shape)}".encode()
+        yield plain
     elif isinstance(value, np.ndarray) and value.dtype != object:
-        digest.update(f"{value.dtype}{list(value.shape)}".encode())
-        digest.update(np.ascontiguousarray(value).tobytes())
+        yield f"{value.dtype}{list(value.shape)}".encode()
+        yield np.ascontiguousarray(value).tobytes()
     elif isinstance(value, Mapping):
         for key in sorted(value, key=str):
-            digest.update(f"{{{key!r}".encode())
-            _feed(digest, value[key])
+            yield f"{{{key!r}".encode()
+            yield from _parts(value[key])
     elif isinstance(value, list | tuple):
-        digest.update(f"[{len(value)}".encode())
+        yield f"[{len(value)}".encode()
         for child in value:
-            _feed(digest, child)
+            yield from _parts(child)
     elif value is None or isinstance(value, str | bytes | bool | int | float):
-        digest.update(f"{type(value).__name__}:{value!r}".encode())
+        yield f"{type(value).__name__}:{value!r}".encode()
     else:
-        digest.update(type(value).__qualname__.encode())
+        yield type(value).__qualname__.encode()

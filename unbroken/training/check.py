@@ -44,6 +44,7 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     Attributes:
         step: The first step that differs, or None.
         variables: The first things that differ: "batch", "loss" and names of variables.
+        carried: For lost state, the script's own variables that seem to carry data between iterations, and are not saved.
     """
 
     verdict: Literal["exact", "lost-state", "nondeterministic"]
@@ -51,6 +52,7 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     last_step: int
     step: int | None = None
     variables: list[str] = []
+    carried: list[str] = []
 
 
 def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratch: str | None = None) -> CheckResult:
@@ -92,9 +94,11 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         say("the results differ: resuming once more, to tell lost state from nondeterminism")
         resume(second)
         is_repeatable = compare(first, second)[0] is None
-    return CheckResult(
-        verdict="lost-state" if is_repeatable else "nondeterministic", resumed_from=middle, last_step=last, step=step, variables=variables
-    )
+        if not is_repeatable:
+            return CheckResult(verdict="nondeterministic", resumed_from=middle, last_step=last, step=step, variables=variables)
+        listed = Path(whole.carried_file)
+        carried = listed.read_text(encoding="utf-8").split()[:MAX_NAMED] if listed.exists() else []
+    return CheckResult(verdict="lost-state", resumed_from=middle, last_step=last, step=step, variables=variables, carried=carried)
 
 
 def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]], bool]) -> None:

@@ -6,11 +6,10 @@ import contextlib
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import asdict
 
-from unbroken.cluster.preempt import EVALUATION_S
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, MAX_ATTEMPTS, REPLACE_WAIT_S, SLOT_WAIT_S
@@ -28,12 +27,14 @@ from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
 from unbroken.training.protection import NO_MEMORY, STORAGE, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
+from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
 from unbroken.training.recovery.restore import Counters
 from unbroken.training.recovery.snapshots import Snapshots
 from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
+from unbroken.training.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.startup import Startup
 from unbroken.training.steering import Steering
 from unbroken.training.step.exchange import ExchangeFailed
@@ -42,67 +43,12 @@ from unbroken.training.step.update import Applied
 from unbroken.training.timing import EvaluationTimer, Timings, start_facts
 
 
-class SnapshotSchedule:
-    """Decides when a snapshot is due.
+class SaveRequest(NamedTuple):
+    """The arguments of a `Checkpointer.save` that waits for the next boundary."""
 
-    A due snapshot waits for a free slot, so that `lose_at_most` holds. If that wait times out, storage is too slow: the user is warned,
-    and snapshots are taken as soon as a slot is free, without waiting, until one is on time again.
-
-    Attributes:
-        due: Take a snapshot at the coming boundary.
-        is_behind: Storage does not keep up.
-        is_overdue: A snapshot has been postponed.
-    """
-
-    def __init__(self, interval: Interval, clock: Clock, step: int) -> None:
-        self.interval = interval
-        self.is_behind = self.is_overdue = False
-        self._clock = clock
-        self._saved_s = self._done_s = clock.monotonic()
-        self._step_s = 0.0
-        self.due = interval.due(step + 1, 0.0, 0.0)
-
-    def step_done(self) -> None:
-        """Record an applied step, and track the longest recent step time."""
-        now = self._clock.monotonic()
-        self._step_s = max(now - self._done_s, 0.9 * self._step_s)
-        self._done_s = now
-
-    def saved(self) -> None:
-        """Record that a snapshot was taken."""
-        self._saved_s = self._clock.monotonic()
-        self.is_behind, self.is_overdue = self.is_overdue, False
-
-    def missed(self) -> None:
-        """Record that a due snapshot found no free slot in time."""
-        self.is_behind = self.is_overdue = True
-
-    def catch_up(self, due: bool, has_room: bool) -> bool:
-        """Decide on the next snapshot while `is_behind`: postpone a due one until there is room for it."""
-        self.is_overdue |= due and not has_room
-        return has_room and (due or self.is_overdue) and not self.due
-
-    def due_after(self, step: int) -> bool:
-        """Return True if a snapshot will be due at the boundary of `step`, two steps after the last applied one."""
-        now_s = self._clock.monotonic()
-        saved_s = now_s + self._step_s if self.due else self._saved_s  # the coming boundary's snapshot has not been taken yet
-        return self.interval.due(step, now_s + 2 * self._step_s - saved_s, self._step_s)
-
-
-class LongEvaluations:
-    """Predicts the next long evaluation. A stop request may cut it short, and a snapshot before it limits the loss to one step."""
-
-    def __init__(self) -> None:
-        self._before: list[int] = []
-
-    def took(self, seconds: float, boundary: int) -> None:
-        """Record an evaluation that followed the boundary of step `boundary`. Short ones are ignored, because they are never cut."""
-        if seconds >= EVALUATION_S and boundary not in self._before:
-            self._before = [*self._before[-1:], boundary]
-
-    def expected_after(self, boundary: int) -> bool:
-        """Return True if the spacing of the last two evaluations predicts one after this boundary."""
-        return len(self._before) == 2 and boundary == 2 * self._before[1] - self._before[0]
+    milestone: bool
+    wait: bool
+    explicit: bool
 
 
 class Checkpointer:
@@ -140,7 +86,7 @@ class Checkpointer:
         recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
         self._recomputed = RecomputedSteps(tier_at(startup.directory), startup.config.lineage, plan) if recomputes else None
         self._memory_step = -1
-        self._wanted: tuple[bool, bool] | None = None
+        self._wanted: SaveRequest | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step
         self._unconfirmed = (plan.step, False) if plan.source == "memory" else None  # the newest snapshot: (step, milestone)
 
@@ -275,6 +221,29 @@ class Checkpointer:
         self.protection.stop_if_asked()
         return stop
 
+    def can_store(self) -> bool:
+        """Return False if any rank's state holds a value that cannot be stored. Call on all ranks.
+
+        The final checks read the state as a snapshot does. They are skipped then, so that the script still gets to save its own result.
+        """
+
+        def can_flatten() -> bool:
+            try:
+                self._pieces()
+            except TypeError:
+                return False
+            return True
+
+        exchange = self._startup.exchange
+        try:
+            return all(exchange.share(together(exchange, can_flatten), bool))
+        except ExchangeFailed as error:
+            raise StepLost(f"the ranks could not meet after step {self._counters.step}: {error}") from error
+
+    def pass_over(self, told: list[Flags]) -> None:
+        """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""
+        self._pace.due |= told[0].snapshot_next
+
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
         if self._saved_step == self._counters.step:
@@ -282,20 +251,25 @@ class Checkpointer:
         self.reporter.add(self._counters.step, metrics)
 
     @property
+    def wanted(self) -> SaveRequest | None:
+        """The save that was requested for the next boundary."""
+        return self._wanted
+
+    @property
     def must_wait(self) -> bool:
         """True if the next boundary waits until its snapshot is durable."""
-        return self._wanted is not None and self._wanted[1]
+        return self._wanted is not None and self._wanted.wait
 
-    def want(self, milestone: bool, wait: bool) -> None:
-        """Request a save at the next boundary."""
-        before = self._wanted or (False, False)
-        self._wanted = (milestone or before[0], wait or before[1])
+    def want(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
+        """Request a save at the next boundary. See `save` for the arguments."""
+        before = self._wanted or SaveRequest(False, False, False)
+        self._wanted = SaveRequest(milestone or before.milestone, wait or before.wait, explicit or before.explicit)
 
     def save_wanted(self, *, milestone: bool = False) -> None:
         """Serve the request of `want`, if there is one."""
         wanted, self._wanted = self._wanted, None
         if wanted is not None:
-            self.save(wanted[0] or milestone, wanted[1])
+            self.save(wanted.milestone or milestone, wanted.wait, explicit=wanted.explicit)
 
     def save_wanted_late(self) -> None:
         """Serve a request that came after the step's boundary, when the state may have changed since."""
@@ -303,29 +277,29 @@ class Checkpointer:
             self.save_wanted()
             return
         # A step has only one state root, so it cannot be saved again as a milestone. The next step becomes one instead.
-        milestone, wait = self._wanted
-        self._wanted = (milestone, wait) if milestone else None
+        wait, self._wanted = self._wanted.wait, self._wanted if self._wanted.milestone else None
         self.save(False, wait)
 
-    def save(self, milestone: bool, wait: bool) -> None:
+    def save(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
         """Save now; with `wait`, return when it is durable or raise SaveFailed.
 
         All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with `wait`: one small gather.
+        An `explicit` save is the script's own, and raises TypeError for a value that cannot be stored.
         """
         if self._again is not None and not self._again.keeps(self._counters.step):
             return
         failure: SaveFailed | None = None
         try:
-            self._save_once(milestone, wait)
+            self._save_once(milestone, wait, explicit)
         except SaveFailed as error:
             failure = error
         if wait and self._replaces_agent():
-            self._save_once(milestone, wait)
+            self._save_once(milestone, wait, explicit)
         elif failure is not None:
             raise failure
 
-    def _save_once(self, milestone: bool, wait: bool) -> None:
-        taken = self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=True)
+    def _save_once(self, milestone: bool, wait: bool, explicit: bool) -> None:
+        taken = self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=explicit)
         if wait and not taken:
             raise SaveFailed(f"no snapshot of step {self._counters.step} could be taken, see the warning; older checkpoints are untouched")
         if wait and self._unconfirmed is not None:
@@ -431,6 +405,8 @@ class Checkpointer:
             warnings.warn(f"no snapshot at step {self._counters.step}, training continues: {error}", SaveWarning, stacklevel=4)
             self._journal.event("save_failed", self._counters.step, reason=str(error))
             self.protection.reject(self._counters.step, str(error), UNSTORABLE)
+            if self._saved_step < 0:  # a new agent does not have the earlier snapshot, so `close` must not wait for it
+                self._unconfirmed = None
             return False
         taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
         if taken is None:

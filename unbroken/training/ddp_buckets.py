@@ -1,4 +1,4 @@
-"""Give a resumed DistributedDataParallel the gradient buckets of the uninterrupted run.
+"""Give a resumed DistributedDataParallel the gradient buckets and the buffer broadcasts of the uninterrupted run.
 
 DDP rebuilds its buckets after the first step, in the order in which the gradients became ready. On three or more ranks the layout decides
 the order of additions, so the first step after a restart would give other bits. This module records that order, and repeats it after a
@@ -7,7 +7,7 @@ restart with one backward pass of zeros.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
@@ -26,6 +26,17 @@ def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:
     if not isinstance(model, DistributedDataParallel) or model.find_unused_parameters or model.static_graph:
         return False
     return model.process_group.size() > 2 and not any(getattr(module, "sparse", False) is True for module in model.modules())
+
+
+def unsynced(wrappers: Mapping[str, DistributedDataParallel]) -> list[str]:
+    """Name the wrappers that will not broadcast their buffers in the next forward pass, because the last one had no gradients."""
+    return [key for key, ddp in wrappers.items() if not ddp.require_forward_param_sync]
+
+
+def skip_next_sync(wrappers: Mapping[str, DistributedDataParallel], keys: Container[str]) -> None:
+    """Restore what `unsynced` returned."""
+    for key, ddp in wrappers.items():
+        ddp.require_forward_param_sync = key not in keys
 
 
 class BucketOrder:
@@ -48,6 +59,7 @@ class BucketOrder:
             return
         self._order = saved.tolist()
         self._ddp._run_ddp_forward = self._zero_loss
+        self._ddp.require_forward_param_sync = False  # or this pass would replace the restored buffers by the first rank's
         try:
             with torch.enable_grad():
                 self._ddp.forward(None).backward()

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.frames import is_break
 from unbroken.core.log import logger
+from unbroken.core.trial import trial_in_force
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.foreign import num_samples
 from unbroken.data.plain import PlainLoader
@@ -28,10 +29,12 @@ from unbroken.data.split import SplitChange
 from unbroken.state.rewind import Rewind
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
+from unbroken.training.batch_digest import PendingDigest, content_digest
+from unbroken.training.carried import CarriedVariables
 from unbroken.training.config import Options
 from unbroken.training.controls import Controls
 from unbroken.training.ddp_buckets import ddp_wrappers
-from unbroken.training.own_loop import OwnLoop, OwnLoopData, content_digest
+from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.updates import Updates
 
@@ -110,15 +113,18 @@ class _Position:
 
 
 class FollowedRun(Controls):
-    """The run that `unbroken.follow` returns. All ranks must run the same number of iterations."""
+    """The run that `unbroken.follow` returns. All ranks must run the same number of iterations, except inside DDP's `join()`."""
 
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
         self._position = parts.extras["loop"] = _Position()
-        self._loader = None if loader is None else PlainLoader(loader, content_digest)
+        self._loader = None if loader is None else PlainLoader(loader, self._digest_now)
         self._training_loader, self._evaluation = loader, EvaluationLoaders()
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._epoch_streams: dict[str, Any] = {}
         self._updates = Updates()
+        self._carried: CarriedVariables | None = None
+        self._saved_dicts = [parts.extras.get("own", {}), parts.rank_extras]
+        self._is_first_rank = world_size == 1 or dist.get_rank() == 0
         metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
         inexact = self._loader.inexact if self._loader else ""
         data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit, self._loader.mismatch if self._loader else str)
@@ -130,7 +136,7 @@ class FollowedRun(Controls):
             raise
         self._evaluation.find(loader)
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
-        if world_size > 1 and dist.get_rank() == 0 and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
+        if world_size > 1 and self._is_first_rank and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
             logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
         self._resumes_mid_epoch = bool(self._position.done)
         if loop.is_resumed and self._loader is not None:
@@ -148,6 +154,7 @@ class FollowedRun(Controls):
         self._is_accumulating = self._is_exhausted = self._is_declared = self._was_denied = False
         self._iterations = 0  # of the step in progress
         self._digest, self._samples = "", 0
+        self._batch_digest: str | PendingDigest = ""
         self._losses: list[Any] = []
 
     @property
@@ -177,8 +184,10 @@ class FollowedRun(Controls):
             try:
                 yield epoch
             except GeneratorExit:
+                self._updates.end_iteration()
                 self._left(sys._getframe().f_back)
                 raise
+            self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
             self._finish_iteration()
             self._undo_repeated_code()
             if self._loader is not None:
@@ -203,21 +212,24 @@ class FollowedRun(Controls):
             if position.done != length and not self._is_accumulating:
                 if length is None and not self._has_next(self._loader, batches):
                     break
-                if length and position.epoch == self._num_epochs - 1 and length - position.done < position.done - stepped_at:
-                    self._loop.save()  # too few batches are left for another update, so this is the run's last step
+                has_too_few_left = length is not None and length - position.done < position.done - stepped_at
+                if has_too_few_left and position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside:
+                    self._loop.save()  # no other update can follow, so this is the run's last step
                 stepped_at = position.done
                 self._begin_iteration()
             if (fetched := self._loader.take(batches, self._loop.streams)) is None:
                 break
             batch, digest = fetched
             self._begin_iteration()
-            self._digest, self._samples = text_digest(self._digest, digest)[:32], self._samples + num_samples(batch)
+            self._batch_digest = digest or PendingDigest(batch)
+            self._samples += num_samples(batch)
             position.done += 1
             self._compute()
             yield batch
             self._finish_iteration()
         self._is_exhausted = True
-        if self._loop.no_data() and length is None and position.epoch == self._num_epochs - 1:
+        is_last = position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside
+        if self._loop.no_data() and length is None and is_last:
             self._loop.save_now()  # the end came unannounced, after the last step's boundary
 
     def steps(self, num: int) -> Iterator[int]:
@@ -262,6 +274,7 @@ class FollowedRun(Controls):
         if not updated:
             return False
         losses, self._losses, self._is_accumulating = self._losses, [], False
+        self._add_batch_digest()
         self._loop.unit(self._digest, self._samples, sum(losses) / len(losses) if losses else None)
         self._loop.step()
         return True
@@ -282,6 +295,8 @@ class FollowedRun(Controls):
         self._evaluation.find(self._training_loader)
         if self._loop.is_resumed:
             self._evaluation.restore(self._loop.rank_state)
+        if (trial := trial_in_force()) is not None and self._is_first_rank:
+            self._carried = CarriedVariables(sys._getframe(1), self._saved_dicts, trial.carried_file)
         self._loop.enter()
         self._position.has_left = self._position.has_left and attempt() > 0
         return not self._position.has_left
@@ -292,6 +307,8 @@ class FollowedRun(Controls):
 
     def _begin_iteration(self) -> None:
         if not self._is_accumulating:
+            if self._carried is not None:
+                self._carried.write()
             self._loop.boundary()
             self._loop.begin()
             self._updates.begin_step()
@@ -311,6 +328,18 @@ class FollowedRun(Controls):
         if self._is_accumulating and not self._was_denied and self._updates.has_updated():
             self.step()
         self._updates.end_iteration()
+        self._add_batch_digest()  # before the next fetch, which may reuse the batch's memory
+
+    def _digest_now(self, batch: Any) -> str:
+        """Hash a batch that has just been fetched, or return "" if that can wait until the accelerator is busy with it."""
+        is_compared = self._loader is not None and bool(self._loader.inexact)  # a restart compares a stream's batch as it was fetched
+        can_wait = self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
+        return "" if can_wait else content_digest(batch)
+
+    def _add_batch_digest(self) -> None:
+        if self._batch_digest:
+            self._digest = text_digest(self._digest, str(self._batch_digest))[:32]
+            self._batch_digest = ""
 
     def _undo_repeated_code(self) -> None:
         if self._rewind is not None:
@@ -319,6 +348,8 @@ class FollowedRun(Controls):
             self._rewind = None
 
     def _finish(self) -> None:
+        if self._loop.joins.defer(self._finish):
+            return
         self._loop.boundary(last=True)
         self._loop.save_if_requested(last=True)
         self._loop.no_data()

@@ -15,22 +15,20 @@ the newest snapshot. The result is bit-identical only at the same world size.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
-from typing import Any, NoReturn, Unpack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NamedTuple, NoReturn, Unpack
 
 import torch
-from msgspec import structs
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.cluster.interrupt import Interrupt
 from unbroken.core.codec.losses import loss_bits
-from unbroken.core.errors import GaveUp, Refused, SaveWarning, StepLost
+from unbroken.core.errors import GaveUp, SaveWarning, StepLost
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.state import sharded
@@ -40,30 +38,47 @@ from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
-from unbroken.training.batch_digest import content_digest
-from unbroken.training.config import Options, RunConfig, configure
-from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers
-from unbroken.training.own_startup import OwnLoopData, OwnLoopStartup
+from unbroken.training.batch_digest import PendingDigest, content_digest
+from unbroken.training.checkpointer import SaveRequest
+from unbroken.training.config import Options
+from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
+from unbroken.training.joins import JoinWatcher
+from unbroken.training.own_startup import OwnLoopData, OwnLoopStartup, config_of, ranks_per_batch
 from unbroken.training.recovery.journal_client import JournalClient
-from unbroken.training.replica_buffers import BroadcastBuffers, OwnBuffers
+from unbroken.training.replica_buffers import track_buffers
 from unbroken.training.session import DriverHooks, Session
 from unbroken.training.startup import device_of
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.update import Applied
-from unbroken.training.step_report import StepReport, StepTotal, add_reports, gather_reports
+from unbroken.training.step_report import ReportGatherer, StepReport, StepTotal, add_reports, on_device
 
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
-_NOT_OURS = ("total_steps", "reduce", "units")
-"""Options that only `Run` supports."""
+
+class _Step(NamedTuple):
+    """A finished step of this rank: the digest, samples and loss of each micro-batch, whether it was skipped, and its metrics."""
+
+    units: list[tuple[str | PendingDigest, int, Any]]
+    skipped: bool
+    metrics: dict[str, Any]
+
+
+class _LoopRewind(Rewind):
+    """Also undoes what repeated code has done to the loop itself."""
+
+    undo_more: Callable[[], None]
+
+    def apply(self) -> None:
+        super().apply()
+        self.undo_more()
 
 
 class OwnLoop:
     """One process's part in a run with an external loop. All ranks make the same calls in the same order.
 
-    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs a read of the losses
-    and a small collective, which synchronize the device; see `step_report`. A snapshot costs one copy of the state.
+    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs a small
+    collective and one wait for the device; see `step_report`. A snapshot costs one copy of the state.
 
     Args:
         parts: The live objects.
@@ -90,25 +105,29 @@ class OwnLoop:
         moments = {"process": self._clock.monotonic()}
         use_exit_codes()
         directory = absolute(directory)
-        self._config = _config_of(lose_at_most, resume, options, goes_on=goes_on)
+        self._config = config_of(lose_at_most, resume, options, goes_on=goes_on)
         adopt_engines(parts, wrapped)
         device = device_of(parts.models)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         self._is_inside = self._boundary_open = self._gave_up = False
         self._has_data = False
-        self._units: list[tuple[str, int, Any]] = []
+        self._units: list[tuple[str | PendingDigest, int, Any]] = []
         self._flags, self._data = Flags(), data
         self._early_metrics: dict[str, Any] = {}
-        self._has_computed = False
+        self._has_computed = self._has_voted = False
+        self._joins = JoinWatcher(self._leaving_join, self._left_join)
+        self._uneven_steps: list[_Step] = []
+        """The steps of this rank since another one has run out of data inside `Join`."""
         self.loss = float("nan")
         self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
-        self._ranks_per_batch = _ranks_per_batch(parts)
+        self._ranks_per_batch = ranks_per_batch(parts)
         if self._ranks_per_batch > 1:
             data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
         data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
         startup = OwnLoopStartup(directory, self._config, self._stack, data, device, self._clock, moments)
         startup.wrapped, startup.origin = tuple(self._wrappers.values()), dict(origin or {})
-        self._session = Session(startup, DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=lambda: None))
+        hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
+        self._session = Session(startup, hooks)
         seeded = self.streams.read()
         self._session.open()
         self.split_change = startup.split_change
@@ -118,14 +137,20 @@ class OwnLoop:
         is_moved = parts.stages is not None and self.split_change is not None  # the saved order may be another stage's
         for key, order in data.buckets.items():
             order.start(None if is_moved else self.rank_state.get("buckets", {}).get(key))
+        if self.version > 1:
+            data.wrappers = self._wrappers
+            skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
+        if self._session.exchange.world_size > 1:
+            self._joins.start()
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def _enter(self, plan: Plan) -> int:
-        self._buffers = self._track_buffers()
         world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
-        self._combine = gather_reports if world_size <= plan.options.get("gathered_ranks", world_size) else add_reports
+        is_small = world_size <= plan.options.get("gathered_ranks", world_size)
+        self._combine = ReportGatherer() if is_small else add_reports
         self.version: int = plan.options.get("loop_version", 1)
         """See `LOOP_VERSION`."""
+        self._buffers = track_buffers(self._stack, self._session.exchange, self._wrappers.values()) if self.version == 1 else None
         self.is_resumed = plan.source != "fresh"
         self._unchecked: Plan | None = plan if self.is_resumed else None
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
@@ -147,14 +172,6 @@ class OwnLoop:
         of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
         self.streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
 
-    def _track_buffers(self) -> BroadcastBuffers | OwnBuffers | None:
-        replicas, models, stages = self._session.exchange, self._stack.models, self._stack.parts.stages
-        if stages is not None:
-            replicas = replicas.part([rank for rank, prefix in enumerate(replicas.share(stages.prefix, str)) if prefix == stages.prefix])
-        if replicas.world_size > 1 and any(model.broadcast_buffers for model in self._wrappers.values()):
-            return BroadcastBuffers(models, replicas)
-        return OwnBuffers(models, replicas) if replicas.world_size > 1 or models.first_ranks_buffers else None
-
     @property
     def is_sharded(self) -> bool:
         """Whether the state is divided among the ranks."""
@@ -163,7 +180,12 @@ class OwnLoop:
     @property
     def completed(self) -> int:
         """The number of steps since the run was created."""
-        return self._session.counters.step
+        return self._session.counters.step + len(self._uneven_steps)
+
+    @property
+    def joins(self) -> JoinWatcher:
+        """Where the loop is in PyTorch's `Join`."""
+        return self._joins
 
     @property
     def rank_state(self) -> dict[str, Any]:
@@ -177,10 +199,10 @@ class OwnLoop:
 
     def on_any_shard(self, found: bool) -> bool:
         """Return True if any rank has found something in its part of the weights. Call on all ranks. Replicas need no collective."""
-        try:
-            return any(self._session.exchange.share(found, bool)) if self.is_sharded else found
-        except ExchangeFailed as error:
-            raise StepLost(f"the connection between the ranks is lost in step {self.completed + 1}: {error}") from error
+        if not self.is_sharded or self._joins.is_inside:
+            return found
+        with _as_lost(f"in step {self.completed + 1},"):
+            return any(self._session.exchange.share(found, bool))
 
     def report_unprotected(self, reason: str, remedy: str) -> None:
         """Report that the work in progress cannot be saved. Raises GaveUp if the run must stop then."""
@@ -190,7 +212,15 @@ class OwnLoop:
 
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
-        return Rewind(self._stack, self._session.startup.start.source())
+        rewind = _LoopRewind(self._stack, self._session.startup.start.source())
+        skipping = unsynced(self._wrappers)
+
+        def undo_more() -> None:
+            skip_next_sync(self._wrappers, skipping)
+            self._early_metrics.clear()
+
+        rewind.undo_more = undo_more
+        return rewind
 
     def enter(self) -> None:
         """Start the loop: save a new run's initial state, and defer stop requests to step boundaries from now on."""
@@ -236,11 +266,11 @@ class OwnLoop:
         self._session.heartbeat.mark(Phase.UNIT, len(self._units))
         failpoint("step.forward")
 
-    def unit(self, digest: str, samples: int, loss: Any = None) -> None:
+    def unit(self, digest: str | PendingDigest, samples: int, loss: Any = None) -> None:
         """Record a micro-batch after its backward pass.
 
         Args:
-            digest: The `content_digest` of the micro-batch.
+            digest: The `content_digest` of the micro-batch, or its `digest_later`.
             samples: Its number of samples.
             loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read when the step ends.
         """
@@ -255,35 +285,77 @@ class OwnLoop:
             GaveUp: An earlier state was non-finite.
         """
         self._require_open()
-        report = self._report(skipped)
+        step, self._units, self._early_metrics = _Step(self._units, skipped, self._early_metrics), [], {}
+        self._has_computed = False
         self._session.heartbeat.mark(Phase.COLLECTIVE)
-        failpoint("step.reduce")
-        step = self.completed + 1
-        try:
-            total = self._combine(self._session.exchange, report)
-            if total.wrote_buffers and self._buffers is not None:
-                self._buffers.settle()
-            self._check_data(step)
-        except ExchangeFailed as error:
-            raise StepLost(f"step {step} was applied, but the connection between the ranks is lost: {error}") from error
-        self._flags = total.flags
-        applied = self._applied(total)
-        self.loss = applied.loss
-        counters = self._session.counters
-        counters.step, counters.samples = step, counters.samples + applied.num_samples
-        counters.applied += applied.status == "applied"
-        counters.skipped += applied.status == "skipped"
-        self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
-        self._units.clear()
-        self._boundary_open, self._has_computed = True, False
-        early, self._early_metrics = self._early_metrics, {}
-        self.log(early)
+        if self._joins.has_lost_ranks():
+            self._uneven_steps.append(step)
+        else:
+            self._record(step)
         self._session.heartbeat.done()
         self._session.heartbeat.mark(Phase.OUTSIDE)  # the framework's evaluations and saves may take any time
         failpoint("step.applied")
+        if not self._uneven_steps:
+            self._require_sound()
+
+    def _record(self, step: _Step, *, is_uneven: bool = False) -> None:
+        """Combine the ranks' reports of a step, journal it and open its boundary."""
+        counters = self._session.counters
+        report, losses = self._report(step)
+        failpoint("step.reduce")
+        with _as_lost(f"step {counters.step + 1} was applied, but"):
+            total = self._combine(self._session.exchange, report, losses)
+            if total.wrote_buffers and self._buffers is not None:
+                self._buffers.settle()
+            self._check_data(counters.step + 1)
+        self._flags = total.flags
+        applied = self._applied(total, is_uneven=is_uneven)
+        self.loss = applied.loss
+        counters.step, counters.samples = counters.step + 1, counters.samples + applied.num_samples
+        counters.applied += applied.status == "applied"
+        counters.skipped += applied.status == "skipped"
+        self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
+        self._boundary_open, self._has_voted = True, False
+        self.log(step.metrics)
+
+    def _require_sound(self) -> None:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
             self._give_up(self._session.startup.link.poison or "an earlier state was not finite")
+
+    def _all_go_on(self, *, goes_on: bool) -> bool:
+        """Inside `Join`, ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
+        if self._has_voted:
+            return False
+        self._has_voted = True
+        with _as_lost(f"after step {self.completed},"):
+            return all(self._session.exchange.share(goes_on, bool))
+
+    def _leaving_join(self) -> None:
+        self._session.heartbeat.mark(Phase.OUTSIDE)
+        if self._boundary_open:
+            self._all_go_on(goes_on=False)
+
+    def _left_join(self) -> None:
+        """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
+        steps, self._uneven_steps = self._uneven_steps, []
+        checkpointer = self._session.checkpointer
+        own = len(steps), self._has_computed, self._boundary_open, checkpointer.wanted
+        with _as_lost("at the end of a Join block,"):
+            ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
+            lengths, has_gradients, is_open, requests = zip(*ranks, strict=True)
+            if max(lengths):  # a rank without data has not stepped its optimizer, so the replicas differ from now on
+                checkpointer.integrity.expect_differences()
+        for number in range(max(lengths)):
+            checkpointer.pass_over([self._flags])
+            self._record(steps[number] if number < len(steps) else _Step([], False, {}), is_uneven=True)
+        for request in filter(None, requests):  # a rank without data has not run the code that asked for a save
+            checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
+        self._boundary_open = bool(max(lengths) or any(is_open)) and not any(has_gradients)
+        self._is_inside = self._boundary_open or any(has_gradients)
+        self._has_voted = False
+        if max(lengths):
+            self._require_sound()
 
     def _check_data(self, step: int) -> None:
         """After a restart, lower the certificate's grade if any rank could not reproduce its data."""
@@ -292,21 +364,24 @@ class OwnLoop:
             journal = JournalClient(self._session.startup.link, plan, exchange.rank, exchange.world_size)
             journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
 
-    def _report(self, skipped: bool) -> StepReport:
-        losses = [loss for _, _, loss in self._units]
-        known = bool(losses) and all(loss is not None for loss in losses)
-        return StepReport(
-            units=tuple(digest for digest, _, _ in self._units),
-            samples=sum(samples for _, samples, _ in self._units),
-            loss=bits(sum(float(loss) for loss in losses)) if known else "",
-            skipped=skipped,
+    def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
+        """Return this rank's report, and its losses if they can stay on the device."""
+        losses = [loss for _, _, loss in step.units]
+        unread = on_device(losses, self._session.exchange.device)
+        must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
+        report = StepReport(
+            units=tuple(str(digest) for digest, _, _ in step.units),
+            samples=sum(samples for _, samples, _ in step.units),
+            loss=bits(sum(float(loss) for loss in losses)) if must_read else "",
+            skipped=step.skipped,
             flags=self._session.checkpointer.flags(self._session.stop.requested),
             wrote_buffers=self._buffers is not None and self._buffers.were_written(),
         )
+        return report, unread
 
-    def _applied(self, total: StepTotal) -> Applied:
-        """Return the step's journal entry. The loss is the mean over all ranks or, in a pipeline, over those that have one."""
-        needed = self._session.exchange.world_size if self._stack.parts.stages is None else 1
+    def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
+        """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
+        needed = 1 if is_uneven or self._stack.parts.stages is not None else self._session.exchange.world_size
         loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
         return Applied(
             loss=float("nan") if loss is None else loss,
@@ -325,9 +400,12 @@ class OwnLoop:
             return
         self._require_open()
         self._boundary_open = False
-        if last and self.completed:  # no later step would carry the comparison
+        if self._joins.is_inside and not self._all_go_on(goes_on=True):
+            return
+        is_checked = last and self._session.checkpointer.can_store()
+        if is_checked and self.completed:  # no later step would carry the comparison
             self._require_intact(self._session.checkpointer.integrity.inspect)
-        if (last or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
+        if (is_checked or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
             found = first_poison(self._session.startup.pieces(self._session.counters))
             if found:
                 self._give_up(found)
@@ -348,10 +426,11 @@ class OwnLoop:
             return
         checkpointer = self._session.checkpointer
         is_unsaved = bool(checkpointer.num_unsaved) and not self._has_computed
-        if self.completed and (self._boundary_open or is_unsaved):
+        if self.completed and not self._uneven_steps and (self._boundary_open or is_unsaved):
             checkpointer.log(metrics)
-        else:
-            self._early_metrics |= {name: value.detach().clone() if torch.is_tensor(value) else value for name, value in metrics.items()}
+            return
+        kept = self._uneven_steps[-1].metrics if self._uneven_steps and not self._has_computed else self._early_metrics
+        kept |= {name: value.detach().clone() if torch.is_tensor(value) else value for name, value in metrics.items()}
 
     def once(self, key: str) -> bool:
         """See `Run.once`."""
@@ -370,21 +449,23 @@ class OwnLoop:
     def save_if_requested(self, *, last: bool = False) -> None:
         """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
         needs_gradients = self._has_computed and not last  # no snapshot holds them
-        if self._session.is_active and not needs_gradients and not self._gave_up:
+        if self._session.is_active and not (needs_gradients or self._gave_up or self._joins.is_inside):
             with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
                 self._session.checkpointer.save_wanted_late()
 
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
-        if self._boundary_open and not self._session.is_closed:
-            self._session.checkpointer.want(milestone, False)
+        if (self._boundary_open or self._uneven_steps) and not self._session.is_closed:
+            self._session.checkpointer.want(milestone, False, explicit=False)
 
     def save_now(self) -> None:
         """Take a snapshot at once, because the loop has ended. Uses no collective."""
+        if self._joins.defer(lambda: self.boundary(last=True)):  # where the ranks meet whose loops have ended without `break`
+            return
         if self._session.is_active and not self._gave_up:
             self._is_inside = self._boundary_open = False
             with Interrupt().waiting():
-                self._session.checkpointer.save(milestone=False, wait=False)
+                self._session.checkpointer.save(milestone=False, wait=False, explicit=False)
                 self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def interrupt(self) -> None:
@@ -436,20 +517,9 @@ class OwnLoop:
             raise RuntimeError("this run is closed; its loop has ended, or close() was called")
 
 
-def _config_of(lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool) -> RunConfig:
-    for name in _NOT_OURS:
-        if name in options:
-            raise TypeError(f"{name}= belongs to unbroken.Run: here the loop and its reduction are the library's own; leave it out")
-    config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
-    if config.replay is not None:
-        raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop")
-    if config.start_from is not None and goes_on:
-        config = dataclasses.replace(config, start_from=structs.replace(config.start_from, goes_on=True))
-    return config
-
-
-def _ranks_per_batch(parts: Parts) -> int:
-    """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
-    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
-    depth = 1 if parts.stages is None else parts.stages.num_ranks
-    return depth * sharded.ranks_per_batch(parts.models, world_size // depth)
+@contextmanager
+def _as_lost(when: str) -> Iterator[None]:
+    try:
+        yield
+    except ExchangeFailed as error:
+        raise StepLost(f"{when} the connection between the ranks is lost: {error}") from error

@@ -12,17 +12,24 @@ import torch
 from msgspec import msgpack, structs
 from torch.nn.parallel import DistributedDataParallel
 
+from unbroken.core.errors import Refused
 from unbroken.core.messages import Plan
 from unbroken.core.records import Piece
 from unbroken.data.source import Grade, Unit
 from unbroken.data.split import SplitChange, split_of, with_split
+from unbroken.state import sharded
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
-from unbroken.training.ddp_buckets import BucketOrder, can_replay
+from unbroken.state.training_state import Parts
+from unbroken.training.config import Options, RunConfig, configure
+from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.roles import Roles
 from unbroken.training.step_report import MAX_GATHERED_RANKS
+
+_NOT_OURS = ("total_steps", "reduce", "units")
+"""Options that only `Run` supports."""
 
 LOOP_VERSION = 2
 """Recorded when a run is created. A run keeps the behaviour of its version, and so its bits and state roots.
@@ -55,6 +62,8 @@ class OwnLoopData:
     """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
     buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
     """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
+    wrappers: Mapping[str, DistributedDataParallel] = dataclasses.field(default_factory=dict)
+    """The DDP wrappers whose next broadcast of buffers is saved with the rank's state."""
     is_followed: ClassVar[bool] = True
 
     @property
@@ -89,8 +98,9 @@ class OwnLoopData:
         return iter(())
 
     def state(self) -> dict[str, Any]:
-        buckets = {key: order.state() for key, order in self.buckets.items()}
-        return ({"buckets": buckets} if buckets else {}) | self.rank_state() | ({"split": split_of(self.given)} if self.is_resplit else {})
+        of_ddp = {"buckets": {key: order.state() for key, order in self.buckets.items()}, "unsynced": unsynced(self.wrappers)}
+        split = {"split": split_of(self.given)} if self.is_resplit else {}
+        return {name: value for name, value in of_ddp.items() if value} | self.rank_state() | split
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
 
@@ -142,7 +152,17 @@ class OwnLoopStartup(Startup):
         placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
         return {"placements": "; ".join(sorted(placements))} if placements else {}
 
+    def _agree_on_length(self) -> None:
+        """If each rank has a dataset of its own length, describe the data by the total, so that all ranks describe it alike."""
+        given = self.source.given
+        lengths = self.exchange.share((given.get("num_samples", -1), given.get("batches", -1)), tuple[int, int])
+        samples, batches = zip(*lengths, strict=True)
+        if len(set(samples)) > 1:
+            common = {"num_samples": sum(samples), "batches": max(batches)}
+            self.source.given = {name: common.get(name, value) for name, value in given.items()}
+
     def _birth_facts(self) -> dict[str, Any]:
+        self._agree_on_length()
         moving = moves_buckets(tuple(model for model in self.wrapped if not can_replay(model)), self.exchange.world_size)
         threads = self.config.threads or torch.get_num_threads()
         facts = super()._birth_facts() | {"threads": threads, "loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS}
@@ -162,3 +182,23 @@ def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
 def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
     """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
     return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
+
+
+def config_of(lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool) -> RunConfig:
+    """Return the options of an external loop. Raises TypeError for those that need `Run`."""
+    for name in _NOT_OURS:
+        if name in options:
+            raise TypeError(f"{name}= belongs to unbroken.Run: here the loop and its reduction are the library's own; leave it out")
+    config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
+    if config.replay is not None:
+        raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop")
+    if config.start_from is not None and goes_on:
+        config = dataclasses.replace(config, start_from=structs.replace(config.start_from, goes_on=True))
+    return config
+
+
+def ranks_per_batch(parts: Parts) -> int:
+    """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
+    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+    depth = 1 if parts.stages is None else parts.stages.num_ranks
+    return depth * sharded.ranks_per_batch(parts.models, world_size // depth)

@@ -19,7 +19,7 @@ from unbroken.training.startup import Startup
 
 MAX_REASON_CHARS = 1000
 
-UNSTORABLE = "Replace that value by tensors or plain values, or give its owner state_dict() and load_state_dict()"
+UNSTORABLE = "Nothing is saved until that value is replaced or left out"
 NO_MEMORY = "Check the job's memory limit and the free space of the run folder"
 STORAGE = "Check that the run folder exists, is writable on all nodes and has free space"
 DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update"

@@ -1,15 +1,30 @@
-"""Give the replicas of an external loop one set of buffers to save, although each computes its own statistics, as BatchNorm does."""
+"""Give the replicas of an external loop one set of buffers to save, although each computes its own statistics, as BatchNorm does.
+
+Only runs of loop version 1 use this, so that they keep their bits. Newer runs never write to a buffer; see `differences`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import torch
 
 from unbroken.state import sharded
 from unbroken.state.model_state import ModelState, form_of
+from unbroken.state.training_state import TrainingState
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.live_buffers import REPLACED, LiveBuffers, as_bytes, from_first_rank
+
+
+def track_buffers(stack: TrainingState, replicas: Exchange, wrappers: Iterable[Any]) -> BroadcastBuffers | OwnBuffers | None:
+    """Choose how the buffers of these DDP wrappers are kept. Call on all ranks."""
+    models, stages = stack.models, stack.parts.stages
+    if stages is not None:
+        replicas = replicas.part([rank for rank, prefix in enumerate(replicas.share(stages.prefix, str)) if prefix == stages.prefix])
+    if replicas.world_size > 1 and any(wrapper.broadcast_buffers for wrapper in wrappers):
+        return BroadcastBuffers(models, replicas)
+    return OwnBuffers(models, replicas) if replicas.world_size > 1 or models.first_ranks_buffers else None
 
 
 class BroadcastBuffers:
@@ -21,7 +36,9 @@ class BroadcastBuffers:
 
     def were_written(self) -> bool:
         """Return True if this rank has changed a buffer in this step. Waits for the device."""
-        self._written = [bool(self._live.replaced()), *map(bool, self._live.changed())]
+        is_replaced = bool(self._live.replaced())
+        changed = [flag.to(self._exchange.device) for flag in self._live.changed()]
+        self._written = [is_replaced, *(torch.stack(changed).tolist() if changed else ())]
         return any(self._written)
 
     def settle(self) -> None:

@@ -438,7 +438,8 @@ class Run:
     def _boundary(self) -> None:
         if self._boundary_open:
             self._boundary_open, last = False, self._at_end()
-            if self._guard.finds_poison(asked=last or self._session.checkpointer.must_wait, bad_norm=self._stepper.has_bad_norm()):
+            is_checked = last and self._session.checkpointer.can_store()
+            if self._guard.finds_poison(asked=is_checked or self._session.checkpointer.must_wait, bad_norm=self._stepper.has_bad_norm()):
                 return
             if self._session.boundary(self._stepper.told, last=last, put_off=self._stepper.was_skipped):
                 self._session.stop_and_exit()

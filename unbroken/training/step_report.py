@@ -2,30 +2,40 @@
 
 A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them up in one all-reduce of a fixed size.
 All summands are integers, so the result does not depend on the order in which the backend adds them.
+
+The losses are written into the message on the device. The host therefore waits for the device only once, to read the result.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from fractions import Fraction
-from typing import NamedTuple
+from itertools import islice
+from typing import Any, NamedTuple
 
+import msgspec
+import numpy as np
 import torch
 from msgspec import Struct
+from numpy.typing import NDArray
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.facts import Flags, from_bits
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.facts import Flags, bits, from_bits
 
 MAX_GATHERED_RANKS = 8
 
 _LIMB_BITS = 32
 """An int64 can add up 2**31 limbs of this size."""
 
-_LOSS_SCALE, _LOSS_LIMBS = 1 << 1074, 66
+_LOSS_BITS = 1074
+_LOSS_SCALE, _LOSS_LIMBS = 1 << _LOSS_BITS, 66
 """Every finite float64 times this scale is an integer of at most this many limbs."""
 
 _DIGEST_LIMBS = 4
+_FIRST_ROW_WORDS = 64
+_NARROW = (torch.float32, torch.bfloat16, torch.float16)
 _NON_FINITE = ("nan", "inf", "-inf")
 
 
@@ -52,29 +62,111 @@ class StepTotal(NamedTuple):
     wrote_buffers: bool
 
 
-def gather_reports(exchange: Exchange, report: StepReport) -> StepTotal:
-    """Combine the reports with a gather, whose cost grows with the world size. Call on all ranks."""
-    ranks: list[StepReport] = exchange.share(report, StepReport)
-    counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
-    units = tuple(digest for rank in ranks for digest in rank.units)
-    return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss))
+class ReportGatherer:
+    """Combines the reports with one gather, whose cost grows with the world size. The rows grow on all ranks when one does not fit."""
+
+    def __init__(self) -> None:
+        self._num_words = _FIRST_ROW_WORDS
+
+    def __call__(self, exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None) -> StepTotal:
+        """Call on all ranks. `losses` is a float32 vector on the device, whose sum stands for `report.loss`."""
+        if exchange.world_size == 1:
+            ranks = [report if losses is None else _with_losses(report, losses.tolist())]
+        else:
+            ranks = self._gather(exchange, msgspec.json.encode(report), losses)
+        counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
+        units = tuple(digest for rank in ranks for digest in rank.units)
+        return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss))
+
+    def _gather(self, exchange: Exchange, text: bytes, losses: torch.Tensor | None) -> list[StepReport]:
+        """A row holds the number of words that it needs, the number of losses, their bits, the report and a checksum."""
+        num_losses = 0 if losses is None else len(losses)
+        words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
+        needed = 2 + num_losses + len(words) + 1
+        while True:
+            fits = needed <= self._num_words
+            own = np.zeros(self._num_words, np.int64)
+            own[:2] = needed, num_losses
+            if fits:
+                own[2 + num_losses : needed - 1] = words
+            row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
+            if fits and losses is not None:
+                row[2 : 2 + num_losses] = losses.view(torch.int32)
+            table = _read(exchange, exchange.gather(_sealed(row), aside=True), self._num_words, 1)
+            if table[:, 0].max() <= self._num_words:
+                return list(map(_decode_row, table))
+            self._num_words = 2 * int(table[:, 0].max())
 
 
-def add_reports(exchange: Exchange, report: StepReport) -> StepTotal:
-    """Combine the reports with an all-reduce of 664 bytes. One digest stands for all micro-batches. Call on all ranks."""
+def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None) -> StepTotal:
+    """Combine the reports with an all-reduce of 672 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
+    if losses is not None:
+        report = _with_losses(report, [0.0])
     loss = from_bits(report.loss) if report.loss else 0.0
     sections: list[list[int]] = [
         _counts(report),
         _split(int(text_digest(str(exchange.rank), *report.units)[:32], 16), _DIGEST_LIMBS),
         _split(int(Fraction(loss) * _LOSS_SCALE) if math.isfinite(loss) else 0, _LOSS_LIMBS),
         [str(loss) == name for name in _NON_FINITE],
+        [0],  # for the checksum
     ]
-    sums = torch.tensor([value for section in sections for value in section], dtype=torch.int64, device=exchange.device)
-    exchange.all_reduce(sums, torch.distributed.ReduceOp.SUM)
-    counts, digest, limbs, non_finite = (part.tolist() for part in torch.split(sums.cpu(), list(map(len, sections))))
+    own = np.array([value for section in sections for value in section], np.int64)
+    row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
+    if losses is not None:
+        row[-(_LOSS_LIMBS + len(_NON_FINITE) + 1) : -1] = _summands(losses)
+    sums = iter(_read(exchange, exchange.add_up(_sealed(row)), len(own), exchange.world_size)[0].tolist())
+    counts, digest, limbs, non_finite, _ = (list(islice(sums, len(section))) for section in sections)
     mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)  # the sum itself could overflow the division
     loss_sum = mean * exchange.world_size + sum(float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count)
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum)
+
+
+def on_device(losses: Sequence[Any], device: torch.device) -> torch.Tensor | None:
+    """Return the losses as one float32 vector, or None unless all are scalars on the device that float32 holds exactly."""
+    if not all(torch.is_tensor(loss) and loss.numel() == 1 and loss.dtype in _NARROW and loss.device == device for loss in losses):
+        return None
+    return torch.stack([loss.reshape(()).float() for loss in losses]) if losses else None
+
+
+def _with_losses(report: StepReport, losses: Sequence[float]) -> StepReport:
+    return msgspec.structs.replace(report, loss=bits(sum(losses)))
+
+
+def _sealed(row: torch.Tensor) -> torch.Tensor:
+    """Set the last word so that the row adds up to -1."""
+    row[-1] = ~row.sum()
+    return row
+
+
+def _read(exchange: Exchange, result: torch.Tensor, num_words: int, num_summands: int) -> NDArray[np.int64]:
+    """Wait for a collective and return its rows. They are checked, because a peer whose collective is aborted may forward garbage."""
+    table = result.cpu().numpy().reshape(-1, num_words)
+    exchange.require_connected()
+    if (table.sum(axis=1) != -num_summands).any():
+        raise ExchangeFailed("a collective returned corrupt data")
+    return table
+
+
+def _decode_row(row: NDArray[np.int64]) -> StepReport:
+    needed, num_losses = row[:2]
+    report = msgspec.json.decode(row[2 + num_losses : needed - 1].tobytes(), type=StepReport)
+    losses = row[2 : 2 + num_losses].astype(np.int32).view(np.float32)
+    return _with_losses(report, losses.tolist()) if num_losses else report
+
+
+def _summands(losses: torch.Tensor) -> torch.Tensor:
+    """Return the limbs of the scaled sum of float32 values, then the counts of `_NON_FINITE`, without reading the device."""
+    raw = losses.view(torch.int32).long()
+    exponent = (raw >> 23) & 0xFF
+    significand = (raw & 0x7FFFFF) | ((exponent > 0).long() << 23)
+    shift = exponent.clamp(min=1) + (_LOSS_BITS - 150)  # a float32 is its significand times 2**(exponent - 150)
+    shifted = significand << (shift % _LIMB_BITS)
+    distance = torch.arange(_LOSS_LIMBS, device=losses.device) - (shift // _LIMB_BITS)[:, None]
+    low, high = shifted & ((1 << _LIMB_BITS) - 1), shifted >> _LIMB_BITS
+    limbs = (distance == 0) * low[:, None] + (distance == 1) * high[:, None]
+    sign = 1 - 2 * (raw < 0).long()
+    non_finite = torch.stack([losses.isnan(), losses == math.inf, losses == -math.inf])
+    return torch.cat([(sign[:, None] * limbs).sum(0), non_finite.sum(1)])
 
 
 def _counts(report: StepReport) -> list[int]:

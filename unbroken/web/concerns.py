@@ -104,6 +104,8 @@ def _about_checkpoints(view: View) -> Iterator[Concern]:
         )
     for event in view.problems:
         reason = event.facts.get("reason", "no reason was recorded")
+        if event.name == "save_failed" and unprotected:
+            continue
         if event.name == "save_failed":
             remedy = "Until the storage works again, a loss of the whole job goes back to the last checkpoint."
             yield Concern("save_failed", f"The checkpoint of step {event.step:,} failed: {reason}.", remedy)

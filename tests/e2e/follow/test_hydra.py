@@ -58,15 +58,23 @@ class Job:
             end_agent(Path(mark["directory"]))
 
 
-def test_I10_a_relative_folder_under_a_new_working_directory_is_refused_with_the_remedy(tmp_path: Path) -> None:
-    job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/${now:%H-%M-%S-%f}")
+def test_a_run_in_a_working_directory_that_is_named_after_the_time_resumes(tmp_path: Path) -> None:
+    """Each rank reads the clock itself, so each start has two such directories."""
+    job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/${now:%Y-%m-%d}/${now:%H-%M-%S-%f}", "+late=0.1", ranks=2)
+    assert job.done.returncode == 0, job.done.stderr
+    assert len({mark["directory"] for mark in job.opened}) == 4
+    assert [mark["done"] >= 2 for mark in job.opened] == [False, False, True, True]
+
+
+def test_I10_a_folder_that_changes_in_another_way_is_refused_with_the_remedy(tmp_path: Path) -> None:
+    job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/try${oc.env:TORCHELASTIC_RESTART_COUNT}")
     assert job.done.returncode == 3, job.done.stderr
     (first,) = job.opened
     assert f"unbroken: {first['directory']}: a fresh start" in job.done.stderr, "the absolute path is shown at the start"
     said = next(line for line in job.done.stderr.splitlines() if "NoCheckpoint: " in line)
     assert "this is restart 1 of a job, but no run is here" in said
     assert f"the attempt before trained in {first['directory']}" in said
-    assert "give an absolute path" in said
+    assert "must be the same at each start" in said
     assert json.loads(job.done.stdout.splitlines()[-1])["exit_code"] == 3
 
 
@@ -86,9 +94,8 @@ def test_I10_a_sweep_goes_on_in_the_job_that_was_killed_and_then_begins_the_next
 
 
 def test_ranks_whose_working_directories_differ_are_told(tmp_path: Path) -> None:
-    """Each rank makes its own folder where the name holds the time."""
-    job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/${now:%H-%M-%S-%f}", "+late=0.1", ranks=2)
+    job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/rank${oc.env:RANK}", ranks=2)
     assert job.done.returncode == 1, job.done.stderr
     assert job.opened == []
     assert "the ranks name 2 run folders" in job.done.stderr
-    assert "give an absolute path" in job.done.stderr
+    assert "must be the same at each start and on all ranks" in job.done.stderr

@@ -13,7 +13,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
+pytestmark = pytest.mark.usefixtures("runtime")
 
 SCRIPT = """
 import sys, torch, torch.distributed as dist, unbroken
@@ -43,13 +43,14 @@ def follow_with(directory, extras, **options):
         yield run
 
 
+@pytest.mark.long
 def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
     (tmp_path / "train.py").write_text(SCRIPT)
     alerts, directory = tmp_path / "alerts", tmp_path / "run"
     environment = {
         "UNBROKEN_HEALTH_NOTIFY": f"tee -a {alerts}",
         "UNBROKEN_HEALTH_INTERVAL_S": "0.5",
-        "UNBROKEN_HEALTH_DIR": str(tmp_path / "h"),
+        "UNBROKEN_HEALTH_DIR": str(tmp_path),
     }
     done = run_python("-m", "unbroken", "run", "--json", "--nproc-per-node", "2", tmp_path / "train.py", directory, env=environment)
     end_agent(directory)

@@ -24,9 +24,10 @@ from unbroken.core.messages import Committed, Failed, Journal, Message, Plan, Re
 from unbroken.core.ports import SystemClock, position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
-from unbroken.training.checkpointer import Checkpointer, LongEvaluations, SnapshotSchedule
+from unbroken.training.checkpointer import Checkpointer
 from unbroken.training.config import resolve
 from unbroken.training.recovery.restore import Counters
+from unbroken.training.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags

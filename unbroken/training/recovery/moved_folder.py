@@ -59,7 +59,7 @@ def agree_on_folder(directory: str, exchange: Exchange) -> str:
     Ranks that have read the clock separately take rank 0's folder. After a restart, all take that of the earlier attempt.
     """
     own = directory, earlier_folder(directory, attempt(), opened_so_far() or ())
-    named = exchange.share(own, tuple[str, str])
+    named: list[tuple[str, str]] = exchange.share(own, tuple[str, str])
     first = named[0][0]
     if any(without_time(folder) != without_time(first) for folder, _ in named):
         return directory  # `Nodes` compares the real folders, and explains a difference

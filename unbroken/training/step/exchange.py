@@ -264,6 +264,12 @@ class Exchange:
             if staged is not tensor:
                 tensor.copy_(staged)
 
+    def add_up(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Sum a tensor over the ranks in place, and return it. Like `gather`, this is only queued on an accelerator."""
+        if self.world_size > 1:
+            self._wait("exchange.all_reduce", lambda group: [group.allreduce([tensor], dist.AllreduceOptions())])
+        return tensor
+
     def share(self, value: Any, as_type: Any) -> list[Any]:
         """Gather a JSON-serialisable value from every rank, in rank order. Use it for start-up and recovery, not in each step.
 
