@@ -22,11 +22,15 @@ from msgspec import Struct
 
 from unbroken.cluster.early_environment import variables_read
 from unbroken.cluster.imports import Import, Loaded, around_each_load, fingerprint, twister_states, variables
+from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.os import die_with_parent, num_threads
 from unbroken.core.preload import ONE_THREAD
 
 SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Variables that keep a server safe to fork. With the last, `torch.cuda.is_available()` does not initialise the driver."""
+
+_SET_BY_ATTACHING = {ATTACHMENT, "PYTHONPATH"}
+"""Variables that `--attach` changes in a worker. Libraries read them only when they go through all variables."""
 
 MAX_PROBES = 1000
 """Each costs a fork. After so many, the remaining imports are left to the workers."""
@@ -182,7 +186,7 @@ class _Checker:
 
     def _difference(self, before: _State, seen: _Seen | None, *, is_complete: bool) -> str:
         """Return why workers must not inherit the module that has just loaded, or ""."""
-        read = self._read - SERVER_ONLY.keys()
+        read = self._read - SERVER_ONLY.keys() - _SET_BY_ATTACHING
         context = next((_seen[name] for name in reversed(self._stack) if name in _seen), None)
         if read and context is not None:
             ours = variables(before.environment)

@@ -116,6 +116,12 @@ def test_the_innermost_module_is_blamed_and_its_importers_other_dependencies_are
     assert job.server.pid == server and len(job.said) == 1, "the next worker's log holds nothing new"
 
 
+def test_a_library_that_looks_at_all_variables_is_preloaded_although_attaching_changes_some(job: Job) -> None:
+    job.run("import os; os.environ['PYTHONPATH'] += ':bootstrap'; import last")
+    job.learn()
+    assert job.run(WARM) == "last" and not job.said
+
+
 def test_a_library_that_depends_on_what_a_skipped_one_did_is_skipped_too(job: Job) -> None:
     job.install(odd="import first, os; os.getenv('RANK'); first.f = lambda: 'patched'", last="from first import f")
     job.run("import odd, last")

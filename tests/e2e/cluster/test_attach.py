@@ -1,0 +1,169 @@
+"""`unbroken run --attach` with real trainers and launchers, on scripts that know nothing of unbroken."""
+
+import json
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+import unbroken
+from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.ports import reserve_port
+from tests.rigs.waiting import wait_for_exit, wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
+
+TRAINER, LIGHTNING = UNMODIFIED / "trainer_script.py", UNMODIFIED / "lightning_script.py"
+ENGINES = Path(sys.prefix, "engines")
+TORCHRUN = ["torchrun", "--nproc-per-node", "3", TRAINER, "out"]
+
+
+def weights(job):
+    return (job.folder / "out" / "model.safetensors").read_bytes()
+
+
+def shell(folder, text):
+    folder.mkdir(exist_ok=True)
+    (folder / "job.sh").write_text(text)
+    return ["sh", "job.sh"]
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    return weights(Job(tmp_path_factory.mktemp("reference"), TORCHRUN).finish())
+
+
+def launchers(port):
+    return {
+        "torchrun": ([], TORCHRUN),
+        "module": ([], ["python", "-m", "torch.distributed.run", *TORCHRUN[1:]]),
+        "legacy": ([], ["python", "-m", "torch.distributed.launch", "--master-port", port, *TORCHRUN[1:]]),
+        "accelerate": ([], ["accelerate", "launch", "--multi_gpu", "--num_processes", "3", "--main_process_port", port, TRAINER, "out"]),
+        "deepspeed": (
+            [],
+            [
+                "python",
+                "-m",
+                "deepspeed.launcher.runner",
+                "--hostfile",
+                "hosts",
+                "--no_ssh_check",
+                "--master_addr",
+                "127.0.0.1",
+                TRAINER,
+                "out",
+            ],
+        ),
+        "ours": (["--nproc-per-node", "3"], [TRAINER, "out"]),
+    }
+
+
+@pytest.mark.parametrize("launcher", launchers(0))
+def test_a_killed_trainer_script_ends_with_the_bits_of_plain_torchrun(tmp_path, reference, launcher):
+    flags, command = launchers(reserve_port())[launcher]
+    (tmp_path / "hosts").write_text("localhost slots=3\n")
+    path = [ENGINES] if launcher == "deepspeed" else []
+    job = Job(tmp_path, command, attach=flags, kills="step:7:1", env={"DS_ACCELERATOR": "cpu"}, path=path).finish()
+    assert weights(job) == reference
+    assert job.steps().count(1) == 1, "the restart resumed"
+    assert (job.outcome["restarts"], job.outcome["directory"]) == (1, str(job.run))
+    assert f"Attached to Trainer of transformers. The run is in {job.run}." in job.errors
+
+
+def test_a_command_without_a_launcher_is_restarted_and_each_training_has_a_run(tmp_path):
+    command = f'test -z "$RANK$LOCAL_RANK$WORLD_SIZE$MASTER_ADDR" && python {TRAINER} out 2 && python {TRAINER} other'
+    plain = Job(tmp_path / "plain", ["python", TRAINER, "out", "2"]).finish()
+    job = Job(tmp_path / "job", shell(tmp_path / "job", command), attach=[], kills="step:7:0").finish()
+    assert weights(job) == weights(plain)
+    assert job.outcome["restarts"] == 1 and job.steps().count(1) == 3
+    assert [unbroken.open(f"{job.run}{suffix}").steps()[-1].step for suffix in ("", "-2", "-3")] == [12, 12, 12]
+
+
+@pytest.mark.parametrize("flags", [[], ["--nproc-per-node", "2"]], ids=["its own ranks", "our ranks"])
+def test_a_lightning_script_survives_kills_in_a_step_an_evaluation_and_a_save(tmp_path, flags):
+    command = ["python", LIGHTNING, "out", "2"]
+    plain = Job(tmp_path / "plain", command).finish()
+    job = Job(tmp_path / "job", command, attach=flags, kills="step:5:1,evaluate:8:1,save:8:0").finish()
+    assert weights(job) == weights(plain)
+    assert job.outcome["restarts"] == 3 and job.steps().count(1) == 1
+
+
+LIGHT_TRAINER = """
+import sitecustomize, torch, unbroken
+from unbroken.worker.trainings import training
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+with training("a trainer that is quick to import", 0) as directory:
+    run = unbroken.follow(directory, model=model, optimizer=optimizer, loader=torch.utils.data.DataLoader(torch.ones(12, 1)))
+    for epoch in run.epochs(1):
+        for batch in run.batches():
+            sitecustomize.reach("step", run.completed + 1)
+            model(batch).sum().backward()
+            optimizer.step()
+            run.step()
+"""
+
+
+@pytest.mark.parametrize("start", ["python", "torchrun"])
+def test_a_stop_signal_reaches_the_trainer_behind_a_shell_which_goes_no_further(tmp_path, start):
+    (tmp_path / "train.py").write_text(LIGHT_TRAINER)
+    job = Job(tmp_path, shell(tmp_path, f"{start} train.py | cat\ntouch merged\n"), attach=[], kills="step:3:0:hold")
+    job.wait_until_held()
+    job.process.send_signal(signal.SIGTERM)
+    job.wait_for(lambda: "workers finish their step" in job.errors, "the signal is passed on")
+    job.release()
+    outcome = job.finish().outcome
+    assert outcome["end_signal"] == "SIGTERM" and outcome["committed"] == job.steps()[-1] < 12
+    assert not (tmp_path / "merged").exists()
+
+
+def test_the_command_dies_with_the_supervisor_and_a_final_error_is_not_retried(tmp_path):
+    (tmp_path / "wait.py").write_text("import os, signal; open('pid', 'w').write(f'{os.getpid()} {os.getppid()} '); signal.pause()")
+    job = Job(tmp_path, shell(tmp_path, "torchrun wait.py; true"), attach=["--preload", ""])
+    pids = wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().split(), "the worker", 300)
+    job.process.kill()
+    wait_for_exit(job.process.pid, *map(int, pids))
+    job.finish(-signal.SIGKILL)
+
+    (tmp_path / "wrong.py").write_text("open('starts', 'a').write('x'); raise SystemExit(4)")
+    job = Job(tmp_path, shell(tmp_path, "torchrun wrong.py || exit 1"), attach=["--preload", ""]).finish(4)
+    assert (tmp_path / "starts").read_text() == "x" and "a restart cannot fix that" in job.outcome["reason"]
+
+
+PROBE = """
+import builtins, json, sys
+ours = [name for name in sys.modules if name.partition(".")[0] in ("unbroken", "torch", "msgspec")]
+import sitecustomize
+print(json.dumps([builtins.SABOTEUR, sitecustomize.__file__, sys.path[1:], ours]))
+"""
+
+LOOP = """
+import sys, torch
+print("hooks:", [name for name in sys.modules if name.startswith("unbroken.worker")] != [])
+optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+optimizer.step(), optimizer.step()
+"""
+
+
+def test_other_python_processes_and_the_users_sitecustomize_are_unaffected(tmp_path):
+    (tmp_path / "probe.py").write_text(PROBE)
+    command = shell(tmp_path, "python probe.py")
+    plain = json.loads(Job(tmp_path, command).finish().output)
+    job = Job(tmp_path, command, attach=[]).finish()
+    assert json.loads(job.output.splitlines()[0]) == plain
+    assert "has opened no run" in job.errors
+
+
+def test_a_plain_loop_is_shown_the_five_lines_and_nothing_is_patched_without_the_flag(tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    job = Job(tmp_path, ["loop.py"], attach=["--preload", ""]).finish()
+    assert job.errors.count(f"unbroken.follow({str(job.run)!r}") == 1 and "hooks: True" in job.output
+    job = Job(tmp_path, ["python", "-m", "unbroken", "run", "--preload", "", "loop.py"]).finish()
+    assert "hooks: False" in job.output and "follow(" not in job.errors
+
+
+def test_check_takes_an_attached_command(tmp_path):
+    job = Job(tmp_path, ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", "torchrun", TRAINER, "out"]).finish()
+    assert job.outcome["verdict"] == "exact" and not job.run.exists()
