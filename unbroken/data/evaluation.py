@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 from unbroken.data.packing import decode, encode
 from unbroken.data.positioned import generators_of
+from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.workers import ResumableWorkers
 
 
@@ -39,7 +40,7 @@ class EvaluationLoaders:
 
         Costs one pass of the garbage collector's C code over the process's containers.
         """
-        known = {id(_base(loader)) for loader in (training_loader, *self._named.values())}
+        known = {id(_base(loader)) for loader in (training_loader, unwrap_ray(training_loader)[0], *self._named.values())}
         found = _find_loaders(known)
         if any(len(alike) > 1 for alike in found.values()):  # some may be left over, as from an earlier run of a notebook cell
             found.clear()

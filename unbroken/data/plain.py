@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.data.positioned import PositionedLoader, warn_of_other_samples
+from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.rng import Streams
 
@@ -37,6 +38,7 @@ class PlainLoader:
     """
 
     def __init__(self, loader: Any, digest_of: Callable[[Any], str]) -> None:
+        loader, self._to_device = unwrap_ray(loader)
         self._loader, self._digest_of = loader, digest_of
         self._position = PositionedLoader(loader, seed=None, rank=0)
         has_workers = self._position.can_skip and loader.num_workers > 0
@@ -151,7 +153,7 @@ class PlainLoader:
                 return
             digest = self._digest_of(batch)
             self._latest = {"streams": before, "digest": digest} if self._is_stream else {}
-            yield batch, digest
+            yield self._to_device(batch), digest
 
     def _read_again(self, batches: Iterator[Any], done: int) -> None:
         """Read an iterable dataset up to the saved position, and compare the last batch with the one that was trained on."""
