@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
@@ -184,12 +183,10 @@ class OptimizerState:
     def _is_per_rank(self) -> bool:
         """All ranks must agree, so this holds for the whole optimizer or not at all."""
         for member in self._members.values():
-            # torchao quantizes a shard only if its size suits, so with uneven shards some ranks may see no quantized state.
-            may_quantize = hasattr(member, "_subclass_zeros") and math.isfinite(vars(member).get("block_size", math.inf))
             for parameter, values in _state_of(member).items():
                 if not (torch.is_tensor(parameter) and isinstance(values, dict) and values):
                     continue
-                if may_quantize and sharded.is_distributed(parameter):
+                if unportable.is_quantized_on_any_rank(member, parameter):
                     return True
                 if not all(unportable.is_portable(parameter, value) for value in values.values()):
                     return True

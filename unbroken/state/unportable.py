@@ -5,6 +5,7 @@ Each rank keeps its own part under /rank_optimizer, together with the boxes of i
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +16,7 @@ from unbroken.state import sharded, wrappers
 
 POINTER = "/rank_optimizer"
 _SHARD = "unbroken.shard"
+_TORCHAO_MIN_ELEMENTS = 4096
 
 
 def is_portable(parameter: torch.Tensor, value: Any) -> bool:
@@ -28,6 +30,22 @@ def is_portable(parameter: torch.Tensor, value: Any) -> bool:
     if not sharded.is_distributed(value):
         return value.shape != parameter.shape
     return value.shape == parameter.shape and sharded.box_of(value) == sharded.box_of(parameter)
+
+
+def is_quantized_on_any_rank(optimizer: Any, parameter: Any) -> bool:
+    """Apply the rule of torchao's low-bit optimizers to every shard. If shards are uneven, some ranks see no quantized state."""
+    if not (hasattr(optimizer, "_subclass_zeros") and sharded.is_distributed(parameter)):
+        return False
+    shapes = {tuple(parameter.shape)}
+    for count, placement in zip(parameter.device_mesh.shape, parameter.placements, strict=True):
+        if (dim := getattr(placement, "dim", None)) is not None:
+            shapes = {(*shape[:dim], length, *shape[dim + 1 :]) for shape in shapes for length in _chunk_lengths(shape[dim], count)}
+    return any(size >= _TORCHAO_MIN_ELEMENTS and size % optimizer.block_size == 0 for size in map(math.prod, shapes))
+
+
+def _chunk_lengths(length: int, count: int) -> set[int]:
+    full = -(-length // count)
+    return {full, length % full} if full else {0}
 
 
 def box_name(parameter: torch.Tensor) -> str:

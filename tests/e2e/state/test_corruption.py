@@ -128,5 +128,5 @@ def test_an_own_loop_restarts_from_the_verified_step(tmp_path, ranks, reduces, e
 
 def test_a_loop_that_never_reduces_is_warned_and_continues(tmp_path):
     output = finish(tmp_path, 2, own_loop=True, reduces=False)
-    assert "all weights differ between the ranks" in output and "silent data corruption" not in output
+    assert "WARNING: weights differ between the ranks" in output and "silent data corruption" not in output
     assert commits(tmp_path)[-1].step == STEPS

@@ -170,6 +170,17 @@ def test_sharded_moments_unlike_their_parameter_are_saved_per_rank(kind):
         stack_of().restore(pieces, own_streams=True)
 
 
+@pytest.mark.parametrize(("rows", "is_per_rank"), [(4, False), (63, False), (64, False), (127, True)])
+def test_all_ranks_agree_on_whether_torchao_quantizes_any_shard(rows, is_per_rank):
+    with fake_world(1, 2):  # of 127 rows, this rank has too few to be quantized
+        model = fully_shard(nn.Linear(64, rows, bias=False))
+        optimizer = torch.optim.SGD(model.parameters())
+        optimizer._subclass_zeros, optimizer.block_size = None, 256
+        optimizer.state[model.weight]["mean"] = torch.zeros_like(model.weight)
+        pieces = pieces_of(TrainingState(Parts({"": model}, {"": optimizer}), Streams(1, CPU)))
+    assert ("/rank_optimizer" in pieces, "/optimizer/state/weight/mean" in pieces) == (is_per_rank, not is_per_rank)
+
+
 def test_a_wrapper_in_any_state_is_filled_in_place():
     saved, target = quantized((3,)), quantized((3,))
     live = {"w": target}

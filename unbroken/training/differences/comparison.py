@@ -176,10 +176,10 @@ class Differences:
         if self._has_told or not names or self._peers.rank != 0:
             return
         self._has_told = True
-        weights = {member.group for member in self._members.values() if member.content == "weights"}
-        if weights and weights <= self.separate:
+        is_unreduced = self._reduced == [] and not self._stack.is_sharded and not self._stack.parts.engines
+        if is_unreduced and any(member.content == "weights" and member.group in self.separate for member in self._members.values()):
             logger.warning(
-                "WARNING: all weights differ between the ranks, so each rank saves its own. If they should be equal, "
+                "WARNING: weights differ between the ranks, so each rank saves its own. If they should be equal, "
                 "seed all ranks alike before building the model, and reduce the gradients"
             )
         else:
