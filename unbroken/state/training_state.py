@@ -178,7 +178,6 @@ class TrainingState:
             items += flatten(other, "/optimizer/other", kind="optimizer_state", shards=by_name)
         if own := {key: found for key, optimizer in optimizers.items() if (found := optimizer.rank_state())}:
             items += flatten(own, unportable.POINTER, kind="optimizer_state", scope="rank")
-        items += [item for one in optimizers.values() if isinstance(one, PartitionedOptimizerState) for item in one.own_items()]
         if parts.schedulers:
             items += flatten(folded({k: s.state_dict() for k, s in parts.schedulers.items()}), "/scheduler", kind="scheduler")
         if parts.scaler is not None:

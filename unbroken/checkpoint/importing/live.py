@@ -168,6 +168,7 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
     live = Live.of(stack, parts.model.keys())
     engines = stack.parts.engines.values()
     found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
+    plan.report["notes"] += into_deepspeed.excuse_frozen(live, found) if engines else []
     if spec.strict or not found.pairs:
         plan.missing += found.missing
         plan.unexpected += found.unexpected

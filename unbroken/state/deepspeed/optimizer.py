@@ -15,13 +15,10 @@ from unbroken.state import names, pointers, tensors
 from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.deepspeed.engine import Engine
 from unbroken.state.deepspeed.partitions import Partition
-from unbroken.state.flatten import Item, flatten
 from unbroken.state.optimizer_state import OptimizerState, members
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 
 MASTER = "master"
-
-_OWN = "/rank_optimizer"
 
 
 class PartitionedOptimizerState(OptimizerState):
@@ -57,17 +54,21 @@ class PartitionedOptimizerState(OptimizerState):
 
     def other(self, *, extended: bool) -> dict[str, Any]:
         """Return what a restart cannot change."""
-        return {"deepspeed": self._layout() | ({} if self._is_elementwise() else {"ranks": dist.get_world_size()})}
+        if self._is_elementwise():
+            return {"deepspeed": self._layout()}
+        return {"deepspeed": self._layout() | {"ranks": dist.get_world_size()}, "per_rank": True}
 
-    def own_items(self) -> list[Item]:
+    def rank_state(self) -> dict[str, Any]:
         """Return the moments that only this rank can load. There are none for element-wise optimizers such as Adam."""
         if self._is_elementwise():
-            return []
+            return {}
         numbers = {id(partition.master): number for number, partition in enumerate(self._engine.partitions)}
-        own = {
+        return {
             path: {numbers.get(id(key), key): values for key, values in optimizer.state.items()} for path, optimizer in self._all().items()
         }
-        return flatten(own, self._own_pointer(), kind="optimizer_state", scope="rank")
+
+    def misfit(self, pieces: Pieces) -> str:
+        return ""  # `check` has compared the world size
 
     def owners(self) -> dict[str, torch.Tensor]:
         templates = self._engine.templates
@@ -99,7 +100,7 @@ class PartitionedOptimizerState(OptimizerState):
         self.restore_options(pieces)
         builder = Builder(pieces)
         restored = [self._restore_partition(builder, partition) for partition in self._engine.partitions]
-        if self._own_pointer() in pieces:
+        if self._rank_pointer in pieces:
             self._restore_own(builder)
             return
         for optimizer in self._all().values():
@@ -130,7 +131,7 @@ class PartitionedOptimizerState(OptimizerState):
 
     def _restore_own(self, builder: Builder) -> None:
         for path, optimizer in self._all().items():
-            top, found = f"{self._own_pointer()}/{pointers.token(path)}", {}
+            top, found = f"{self._rank_pointer}/{pointers.token(path)}", {}
             for key in builder.keys(top):
                 values = builder.build(f"{top}/{pointers.token(key)}")
                 if not isinstance(key, int):
@@ -175,9 +176,6 @@ class PartitionedOptimizerState(OptimizerState):
 
     def _state_pointer(self, parameter: torch.Tensor) -> str:
         return f"{self._pointer('', 'state')}/{pointers.token(self._names[id(parameter)])}"
-
-    def _own_pointer(self) -> str:
-        return f"{_OWN}/{self._key}".rstrip("/")
 
 
 def flat_shapes(models: Mapping[str, nn.Module], engines: Iterable[Engine]) -> dict[str, tuple[int, ...]]:
