@@ -59,7 +59,7 @@ class Parts:
     scheduler_interval: str = "step"
     stages: Stages | None = None
     engines: dict[str, Engine] = field(default_factory=dict)
-    """DeepSpeed engines, by the key of their optimizer. See `deepspeed.adopt`."""
+    """DeepSpeed engines, by the key of their optimizer. See `adopt_engines`."""
 
     def schedulers_per(self, interval: str) -> list[Any]:
         """Return the schedulers that `Run` steps after each "step" or each "epoch"."""

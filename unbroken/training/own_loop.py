@@ -32,7 +32,6 @@ from unbroken.core.errors import GaveUp, SaveWarning, StepLost
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.state import sharded
-from unbroken.state.deepspeed.adopt import adopt_engines
 from unbroken.state.finite import first_poison
 from unbroken.state.rewind import Rewind
 from unbroken.state.rng import Streams
@@ -42,6 +41,7 @@ from unbroken.training.batch_digest import PendingDigest, content_digest
 from unbroken.training.checkpointer import SaveRequest
 from unbroken.training.config import Options
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
+from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.joins import JoinWatcher
 from unbroken.training.own_startup import OwnLoopData, OwnLoopStartup, config_of, ranks_per_batch
 from unbroken.training.recovery.journal_client import JournalClient

@@ -13,8 +13,8 @@ from unbroken.checkpoint.importing.into_deepspeed import _elements
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Refused
 from unbroken.state.deepspeed import parameters, partitions
-from unbroken.state.deepspeed.adopt import adopt_engines
 from unbroken.state.training_state import Parts
+from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.memory_plan import future_moments
 
 
