@@ -15,8 +15,9 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, SequentialSampler
 
+from unbroken.data.order_state import objects_below
 from unbroken.data.packing import decode, encode
 from unbroken.data.positioned import generators_of
 from unbroken.data.ray_loader import unwrap_ray
@@ -38,9 +39,14 @@ class EvaluationLoaders:
     def find(self, training_loader: Any) -> None:
         """Track all loaders that exist now, except the training loader. A restarted script has made the same ones at this point.
 
+        If the training loader is None or no DataLoader, any of them may feed training, and the script or a replay of the epoch puts it in
+        position. Then only the workers of unshuffled loaders are tracked.
+
         Costs one pass of the garbage collector's C code over the process's containers.
         """
-        known = {id(_base(loader)) for loader in (training_loader, unwrap_ray(training_loader)[0], *self._named.values())}
+        training = training_loader, unwrap_ray(training_loader)[0], *objects_below(training_loader)
+        known = {id(_base(loader)) for loader in (*training, *self._named.values())}
+        is_training_known = isinstance(_base(training_loader), DataLoader)
         found = _find_loaders(known)
         if any(len(alike) > 1 for alike in found.values()):  # some may be left over, as from an earlier run of a notebook cell
             found.clear()
@@ -48,8 +54,9 @@ class EvaluationLoaders:
             found = _find_loaders(known)
         for kind, alike in found.items():
             for loader in filter(_has_workers_to_start, alike):
-                self._add(kind, loader)
-            if len(alike) == 1 and generators_of(alike[0]):  # the order in which several are found may change
+                if is_training_known or isinstance(loader.sampler, SequentialSampler):
+                    self._add(kind, loader)
+            if is_training_known and len(alike) == 1 and generators_of(alike[0]):  # the order in which several are found may change
                 self._named.setdefault(kind, alike[0])
 
     def track(self, name: str, loader: Any) -> None:
@@ -113,7 +120,9 @@ def _find_loaders(known: set[int]) -> dict[str, list[Any]]:
     found: dict[str, list[Any]] = defaultdict(list)
     for loader in gc.get_referrers(*_with_subclasses(DataLoader)):  # an instance refers to its class
         is_loader = issubclass(type(loader), DataLoader) and "_iterator" in vars(loader)
-        if is_loader and id(loader) not in known and (_has_workers_to_start(loader) or generators_of(loader)):
+        if not is_loader or id(loader) in known or hasattr(loader, "state_dict"):  # the script restores a stateful one itself
+            continue
+        if _has_workers_to_start(loader) or generators_of(loader):
             found[_describe(loader)].append(loader)
     return found
 

@@ -140,6 +140,11 @@ class OrderState:
         return changed
 
 
+def objects_below(loader: Any) -> list[Any]:
+    """Return the loader and the objects that its attributes lead to."""
+    return list(_search([loader]).values())
+
+
 def _search(roots: list[Any], stop_at: Any = None) -> dict[str, Any]:
     """Find objects through attributes. Keys are class names, because frameworks add wrappers when the number of processes changes."""
     found: dict[str, Any] = {}

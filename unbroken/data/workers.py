@@ -124,7 +124,8 @@ class _Batches:
     def prefetched(self) -> dict[int, bytes]:
         """Wait for the prefetched batches and return the generators after them. The script can still read these batches."""
         inner = self._inner
-        if inner._shutdown or isinstance(inner._dataset, IterableDataset) or not getattr(inner, "_in_order", True):
+        is_plain = getattr(inner, "_in_order", True) and not hasattr(inner, "state_dict")  # torchdata files its batches differently
+        if inner._shutdown or isinstance(inner._dataset, IterableDataset) or not is_plain:
             return {}
         while inner._tasks_outstanding:  # as torch files a batch that arrives out of order
             number, data = inner._get_data()

@@ -121,3 +121,18 @@ def test_I19_three_ranks_end_as_the_plain_script(tmp_path):
     job = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     verdicts = [line for line in job.stdout.splitlines() if "the plain script's weights" in line]
     assert verdicts == [f"{name}: the plain script's weights on {RANKS} ranks" for name in CASES], job.stderr[-4000:]
+
+
+@LONG
+def test_a_loader_inside_the_training_loader_is_not_taken_for_a_validation_loader(directory, monkeypatch):
+    class Wrapper:
+        def __init__(self, loader):
+            self.loader = loader
+
+        def __iter__(self):
+            yield from self.loader
+
+    training = Loading.training
+    monkeypatch.setattr(Loading, "training", lambda self: Wrapper(training(self)))
+    loading = Loading(workers=1, persistent=True)
+    assert after_failures(scripts.follow, directory, loading, [2]) == scripts.follow(None, loading)
