@@ -7,6 +7,7 @@ is refused at any other.
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import count, islice
@@ -188,17 +189,26 @@ def _check_sampler(sampler: Any, rank: int, world_size: int) -> None:
         raise refuse(f"the loader's order comes from {type(sampler).__name__}{random}")
 
 
-def _check_shuffling(dataset: Any) -> None:
-    """Raise ValueError for a Hugging Face stream with a shuffle buffer, which its state_dict omits."""
+def _check_stream(dataset: Any) -> None:
+    """Raise ValueError for a Hugging Face stream whose state_dict omits buffered rows."""
+    kinds = set()
     stages = [getattr(dataset, "_ex_iterable", None)]
     while stages:
-        stage = stages.pop()
-        if type(stage).__name__ == "BufferShuffledExamplesIterable":
+        if (stage := stages.pop()) is not None:
+            kinds.add(type(stage).__name__)
+            stages += [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())]
+    if "BufferShuffledExamplesIterable" in kinds:
+        raise ValueError(
+            f"shuffle() of {type(dataset).__name__} would lose what is in its buffer at each restart: "
+            "shuffle in blocks instead, by the map() that docs/data.md shows, or load it map-style for unbroken.Batches"
+        )
+    if kinds & {"MappedExamplesIterable", "FilteredExamplesIterable"} and any("Arrow" in kind for kind in kinds):
+        version = sys.modules["datasets"].__version__
+        if tuple(map(int, version.split(".")[:2])) < (5, 2):
             raise ValueError(
-                f"shuffle() of {type(dataset).__name__} would lose what is in its buffer at each restart: "
-                "shuffle in blocks instead, by the map() that docs/data.md shows, or load it map-style for unbroken.Batches"
+                f"with datasets {version}, map(), filter() and batch() of a stream that is read from files may lose rows at each restart: "
+                "pip install 'datasets>=5.2', or transform the rows in the loader's collate_fn"
             )
-        stages += [getattr(stage, "ex_iterable", None), *getattr(stage, "ex_iterables", ())] if stage is not None else []
 
 
 class StatefulLoader(_Share):
@@ -211,7 +221,7 @@ class StatefulLoader(_Share):
 
     def __init__(self, loader: Any, *, units: int | None, rank: int, world_size: int) -> None:
         super().__init__(units, rank, world_size)
-        _check_shuffling(getattr(loader, "dataset", loader))
+        _check_stream(getattr(loader, "dataset", loader))
         self._loader = loader
         self._iterator: Iterator[Any] | None = None
         self._step = 1

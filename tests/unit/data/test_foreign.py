@@ -62,8 +62,7 @@ def test_B28_a_stream_of_hugging_faces_is_whole_in_every_pass(make: Callable[[],
     source.close()
     passes = [[row for batch in whole[start : start + PASS] for row in batch] for start in range(0, 3 * PASS, PASS)]
     assert all(sorted(one) == list(range(NUM)) for one in passes)
-    if not datasets.__version__.startswith("4."):  # which may keep the order of the shards
-        assert passes[0] != passes[1] != passes[2]
+    assert passes[0] != passes[1] != passes[2]
     for cut in (7, PASS):
         first = opened(make())
         came_out = rows(first, cut)
@@ -81,3 +80,11 @@ def test_B28_a_shuffle_buffer_would_lose_samples_and_is_refused() -> None:
         with pytest.raises(ValueError, match=r"shuffle\(\) of IterableDataset would lose what is in its buffer"):
             as_source(data, units=1)
     as_source(stream(), units=1)
+
+
+def test_a_transformed_stream_of_an_older_datasets_would_lose_rows_and_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(datasets, "__version__", "4.0.0")
+    for data in (direct(), table().filter(bool)):
+        with pytest.raises(ValueError, match=r"with datasets 4.0.0, map\(\), filter\(\) and batch\(\)"):
+            as_source(data, units=1)
+    assert rows(opened(StatefulDataLoader(table(), batch_size=SIZE)), 1) == [[0, 1, 2, 3]]
