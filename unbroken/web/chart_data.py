@@ -129,8 +129,8 @@ def _metric_chart(name: str, curve: Curve, shown: Range) -> Chart:
 def _line(name: str, points: Points, shown: Range, count: int) -> Line:
     x, low, middle, high = columns(points, *shown, count)
     if np.array_equal(low, high):
-        return Line(name, x.round(3).tolist(), _rounded(middle))
-    return Line(name, x.round(3).tolist(), _rounded(middle), _rounded(low), _rounded(high))
+        return Line(name, x.tolist(), _rounded(middle))
+    return Line(name, x.tolist(), _rounded(middle), _rounded(low), _rounded(high))
 
 
 def _marks(incidents: Sequence[Incident], shown: Range, *, by_time: bool) -> list[Mark]:

@@ -69,6 +69,12 @@ def test_the_last_steps_end_at_the_run_even_for_a_metric_that_is_logged_rarely(r
     assert metric_panel(view_of(run).history, MetricChoice(search="layer", last_steps=5)).range == (65, 70)
 
 
+def test_the_newest_point_is_inside_the_range_of_a_time_axis(run):
+    run.train(1, step_s=0.0006)
+    panel = metric_panel(view_of(run).history, MetricChoice(by_time=True))
+    assert panel.charts[0].lines[0].x[-1] == panel.range[1]
+
+
 def test_metrics_are_filtered_ordered_and_limited(run):
     def names(**choice):
         panel = metric_panel(view_of(run).history, MetricChoice(**choice))
