@@ -12,6 +12,7 @@ OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
 QUANTISERS := $(VENV)/quantisers
 OLDEST := $(VENV)/oldest
+RAY := $(VENV)/ray
 NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
@@ -55,6 +56,11 @@ $(ENGINES) $(QUANTISERS) $(OLDEST): $(VENV)/%: $(STAMP) tests/%.txt
 	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
 	touch $@
 
+$(RAY): $(STAMP)
+	rm -rf $@
+	$(INSTALL) --constraint constraints.txt --target $@ "ray[train]==2.61.0"
+	touch $@
+
 servers: $(SERVERS)/bin/etcd ## Install the S3 and etcd servers for tests from conda-forge (needs micromamba).
 
 $(SERVERS)/bin/etcd: | $(BASE)
@@ -92,7 +98,7 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(PYTEST) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
+test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(RAY) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
 	@failed=; for area in $(AREA); do \
 		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }

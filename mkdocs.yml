@@ -9,7 +9,7 @@ nav:
   - attach.md
   - support.md
   - Training: [porting.md, run.md, data.md, metrics.md]
-  - Frameworks: [huggingface.md, lightning.md, sharding.md, fsdp.md, dcp.md, engines.md, jax.md]
+  - Frameworks: [huggingface.md, lightning.md, sharding.md, fsdp.md, dcp.md, engines.md, ray.md, jax.md]
   - Clusters: [clusters.md, nodes.md, policies.md, slurm.md, kubernetes.md, devices.md, dashboard.md, planning.md, steering.md, corruption.md, health.md, draining.md]
   - Storage: [storage.md, copies.md, importing.md, history.md]
   - troubleshooting.md
