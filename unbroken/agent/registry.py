@@ -336,7 +336,7 @@ class SnapshotRegistry:
                 self._set_fate(stamp, "failed")
                 self._announced.discard(stamp)
                 text = f"rank {rank} disconnected before its snapshot was complete" + (f": {why}" if why else "")
-                self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text))
+                self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text, abandoned=True))
 
     def _set_fate(self, stamp: Stamp, fate: str) -> None:
         self._fates[stamp] = fate

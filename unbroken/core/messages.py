@@ -260,7 +260,8 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     """A snapshot will not become a checkpoint; training goes on. `text` keeps the cause's type and words.
 
     `superseded`: nothing went wrong, a newer snapshot overtook it while it was in memory only. `poisoned`: it holds NaN or infinities.
-    `fenced`: another writer has taken over the run, so training must stop. `diverged`: its replicas differ.
+    `fenced`: another writer has taken over the run, so training must stop. `diverged`: its replicas differ. `abandoned`: a rank left
+    before it had taken its part.
     """
 
     step: int
@@ -271,6 +272,7 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     poisoned: bool = False
     fenced: bool = False
     diverged: bool = False
+    abandoned: bool = False
 
 
 class DamageFound(Struct, frozen=True, kw_only=True, tag="damage_found"):

@@ -81,5 +81,5 @@ class Protection:
             return
         self._unconfirmed = None
         is_settled = failure not in link.failures or link.has_committed(failure.step, False)  # retaken, or followed by a commit
-        if not (failure.poisoned or failure.fenced or is_settled):
+        if not (failure.poisoned or failure.fenced or failure.abandoned or is_settled):
             self.reject(failure.step, failure.text, DIVERGED if failure.diverged else STORAGE)

@@ -436,7 +436,7 @@ def test_B37_a_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, sa
     for rank in (job.ranks[0], job.ranks[2]):
         failed = rank.expect(m.Failed)
         assert (failed.step, failed.superseded) == (1, False)
-        assert "rank 1 disconnected before its snapshot was complete" in failed.text
+        assert "rank 1 disconnected before its snapshot was complete" in failed.text and failed.abandoned
         assert ("OSError: the disk is wet" in failed.text) is says_why
     assert steps(directory) == [0]
 

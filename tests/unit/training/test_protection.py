@@ -35,7 +35,9 @@ def test_I21_a_failed_save_counts_once_training_has_gone_on(cause, remedy):
     protection.stop_if_asked()
 
 
-@pytest.mark.parametrize("failure", [{"step": 20, "poisoned": True}, {"step": 20, "fenced": True}, {"step": 5}])
+@pytest.mark.parametrize(
+    "failure", [{"step": 20, "poisoned": True}, {"step": 20, "fenced": True}, {"step": 20, "abandoned": True}, {"step": 5}]
+)
 def test_a_failure_that_is_handled_elsewhere_or_overtaken_does_not_count(failure):
     protection, link, notes = watch()
     link.failures.append(Failed(generation=0, text="", **failure))
