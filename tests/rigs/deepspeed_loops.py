@@ -74,6 +74,8 @@ class Net(nn.Module):
 def optimizer_of(setup, model):
     trained = [p for p in model.parameters() if p.requires_grad]
     groups = [{"params": trained[::2]}, {"params": trained[1::2], "weight_decay": 0.0}]
+    if "round_robin" in setup:  # it reorders only groups that have more parameters than there are ranks
+        groups = [{"params": trained}]
     if "cpu_adam" in setup:
         return deepspeed.ops.adam.DeepSpeedCPUAdam(groups, lr=0.01)
     return (torch.optim.Adafactor if "adafactor" in setup else torch.optim.AdamW)(groups, lr=0.01)
@@ -82,6 +84,9 @@ def optimizer_of(setup, model):
 def gathered(engine):
     """Return the full parameters, and the full master and moments of the trained ones, by name."""
     found = {}
+    if getattr(engine.optimizer, "round_robin_gradients", False):  # DeepSpeed's gathering functions overlook the order in the flat tensor
+        engine.optimizer.bit16_groups = engine.optimizer.round_robin_bit16_groups
+        engine.optimizer._link_all_hp_params()
     if hasattr(engine.optimizer, "_hp_optimizer_states_linked"):  # DeepSpeed links the moments before the second group has any
         engine.optimizer._hp_optimizer_states_linked = False
         engine.optimizer._lazy_init_hp_params_optimizer_state()
