@@ -99,6 +99,7 @@ def _flags(options):
 
 def trl(inputs, *, zero=0, model=None, **more):
     options = _common(inputs, zero) | {"model_name_or_path": model or inputs / "model", "dataset_name": inputs / "data"}
+    del options["ddp_backend"]  # `trl` parses the options before there are ranks, and would look for their group
     options |= {} if zero else {"use_peft": True, "lora_dropout": 0.1}
     weights = "out/model.safetensors" if zero else "out/adapter_model.safetensors"
     return Recipe("trl", ["trl", "sft", "--nproc_per_node", "2", *_flags(options | more)], weights)
