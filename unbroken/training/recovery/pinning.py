@@ -10,13 +10,15 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Sequence
-
-import torch
+from typing import TYPE_CHECKING
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.slots import Slot
 from unbroken.state.device_copy import PinningFailed, enter_side_thread, pin
+
+if TYPE_CHECKING:
+    import torch
 
 
 class SlotPages:

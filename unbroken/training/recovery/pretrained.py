@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import MutableMapping
 
-import torch
-
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.core.slots import Hashes
@@ -31,7 +29,7 @@ class PretrainedWeights:
     def substitute(self, piece: Piece, data: Buffer, hashes: MutableMapping[str, Hashes]) -> Buffer:
         """Return `data`, or a marker without memory if the live tensor has the hashes of this piece."""
         item = self._live.get(piece)
-        if item is None or not isinstance(item.data, torch.Tensor):
+        if item is None or isinstance(item.data, bytes):
             return data
         if mismatched([item], hashes):
             if not self._kept:  # the script leaves its weights to the restore, so comparing more of them is wasted time

@@ -6,8 +6,8 @@ import threading
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-import torch
 from msgspec import structs
 
 from unbroken.core.errors import SaveWarning, UnbrokenError
@@ -24,6 +24,9 @@ from unbroken.training.memory_plan import MemoryPlan, spare_bytes
 from unbroken.training.recovery.agent_client import AgentClient, Patience
 from unbroken.training.recovery.frozen import FrozenSlot
 from unbroken.training.recovery.pinning import SlotPages, allocate_in_background, pin_in_background
+
+if TYPE_CHECKING:
+    import torch
 
 _MAX_UNUSED_BYTES = 1 << 20
 
