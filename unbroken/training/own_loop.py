@@ -352,6 +352,8 @@ class OwnLoop:
         for request in filter(None, requests):  # a rank without data has not run the code that asked for a save
             checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
         self._boundary_open = bool(max(lengths) or any(is_open)) and not any(has_gradients)
+        if not self._boundary_open:
+            checkpointer.pass_over([self._flags])
         self._is_inside = self._boundary_open or any(has_gradients)
         self._has_voted = False
         if max(lengths):

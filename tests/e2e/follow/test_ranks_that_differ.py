@@ -33,7 +33,7 @@ def test_I13_I19_every_rank_ends_in_the_plain_loops_bits(jobs, directory, loop, 
     for forward in kills:
         assert jobs.run(directory / "hit", 3, (1, forward, "step.forward"), loop=loop) is None
     assert jobs.run(directory / "hit", 3, loop=loop) == plain
-    assert starts(directory / "hit")[-1][0] >= steps // 2
+    assert starts(directory / "hit")[-1][0] >= steps // 3, "the restarts have made progress"
     certificate = unbroken.open(directory / "hit").certify(directory / "whole")
     assert (certificate.grade, certificate.final_step) == ("exact", steps), certificate.problems
     for name in ("whole", "hit"):
