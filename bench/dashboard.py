@@ -74,6 +74,7 @@ def picture(path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="dashboard-") as folder, contextlib.chdir(folder), chromium() as browser:
         run = large_job(Path("runs/llama-70b"), 12_000, 128)
         with dashboard(run.folder, "--price", "$2.50") as (_, url):
+            wait_until(lambda: "unbroken_ettr_ratio" in get(f"{url}/metrics").text, "the history")
             browser.open(f"{url}/?log=loss", height=2600)
             browser.wait_for_charts()
             path.write_bytes(browser.screenshot(until="#ranks"))

@@ -68,6 +68,7 @@ def test_a_large_job(tmp_path, browser):
         assert re.fullmatch(r"[\d-]+ [\d:]+ UTC\nloss: 2\.\d+ \(.+ to .+\), smoothed 2\.\d+", tip_at(browser, f"{LOSS} .u-over"))
         wait_until(lambda: browser.evaluate("location.search") == "?log=loss&smooth=0.99&x=time", "the choices in the address")
 
+        browser.point_at("h1")  # a header shows the value under the mouse, if there is one
         browser.type("[data-key=search]", "GRAD")
         assert titles(browser, "#curve") == ["grad_norm"]
         run.train(1)
