@@ -16,6 +16,7 @@ import pytest
 
 from tests.rigs import threaded_agents
 from tests.rigs.warm_agents import start_warm
+from multiprocessing.process import BaseProcess
 
 TESTS = Path(__file__).resolve().parent
 
@@ -117,11 +118,12 @@ class Guard:
     def __init__(self):
         self.is_active = False
         self.refused = []
-        self._sleep = time.sleep
+        self._sleep, self._start = time.sleep, BaseProcess.start
 
     def install(self):
         sys.addaudithook(self._audit)
         time.sleep = self._guarded_sleep
+        BaseProcess.start = lambda process: self._guarded_start(process)  # spawning raises no audit event
 
     def _refuse(self, what):
         self.refused.append(f"an in-process test {what}: avoid that, or mark the test `long`")
@@ -139,6 +141,11 @@ class Guard:
             self._refuse("starts Python")
         elif event == "os.kill" and args[0] == os.getpid() and _would_end_the_tests(args[1]):
             self._refuse("kills or stops its own process, which is also its agent")
+
+    def _guarded_start(self, process):
+        if self.is_active:
+            self._refuse("starts a process")
+        self._start(process)
 
     def _guarded_sleep(self, seconds):
         if self.is_active:

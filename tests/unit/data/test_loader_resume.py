@@ -51,7 +51,7 @@ def lives(setting: Setting, interrupts: tuple[int, ...], validate_at: tuple[int,
     return came_out, validated
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS, ids=name_of)
 def test_B28_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(setting: Setting) -> None:
     uninterrupted, _, _ = in_new_process(live, Life(setting, 0, 300))
@@ -68,12 +68,14 @@ def test_B28_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(set
     assert (epochs[0] != epochs[1] != epochs[2] != epochs[0]) is (setting.kind != "torchdata-stream")
 
 
+@pytest.mark.long
 def test_B28_workers_and_kinds_change_nothing() -> None:
     plain, _, _ = in_new_process(live, Life(Setting("batches"), 0, 300))
     for setting in (Setting("batches", num_workers=2), Setting("sampler"), Setting("sampler", num_workers=2, persistent=True)):
         assert in_new_process(live, Life(setting, 0, 300))[0] == plain
 
 
+@pytest.mark.long
 def test_B28_a_run_that_was_over_gives_nothing_more() -> None:
     _, state, _ = in_new_process(live, Life(Setting("batches"), 0, 300))
     assert in_new_process(live, Life(Setting("batches"), 300, 400, state))[0] == []
@@ -100,6 +102,7 @@ def resumed_draws(step: int) -> list[int]:
     return draws
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:This DataLoader will create 4 worker processes")
 def test_B24c_forked_workers_draw_differently_and_continue_where_they_were() -> None:
     by_worker, in_order = in_new_process(draws_by_worker, 4)
