@@ -10,13 +10,13 @@ import signal
 import sys
 import threading
 import time
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import pytest
 
 from tests.rigs import threaded_agents
 from tests.rigs.warm_agents import start_warm
-from multiprocessing.process import BaseProcess
 
 TESTS = Path(__file__).resolve().parent
 

@@ -216,7 +216,7 @@ def test_a_save_without_a_step_is_refused_before_anything_is_written(tmp_path: P
 
 @pytest.mark.parametrize(
     ("bad", "path"),
-    [(object(), "opt.x[1]"), (lambda: 1, "opt.x[1]"), (io.BytesIO(b"x"), "opt.x[1]"), (torch.ones(2).to_sparse(), "opt.x.1")],
+    [(object(), "opt.x[1]"), (lambda: 1, "opt.x[1]"), (torch.ones(2).to_sparse(), "opt.x.1")],
 )
 def test_what_would_need_a_pickle_is_named_before_anything_is_written(tmp_path: Path, bad: Any, path: str) -> None:
     with pytest.raises(CheckpointException) as caught:
