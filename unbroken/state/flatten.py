@@ -22,7 +22,6 @@ DEQUE = "py:deque"
 OBJECT = "py:state_dict"
 ALIAS = "alias"
 
-_SERIALISED_BY_USERS = ("module_state", "extra")
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 
@@ -91,6 +90,7 @@ class _Walk:
         self._shards = shards
         self._path: list[Any] = pointers.split(like.pointer)
         self._open: set[int] = set()
+        self._open_objects = 0
         self._views: dict[tensors.View, tuple[str, torch.Tensor]] = {}
 
     def refuse(self, reason: str) -> TypeError:
@@ -109,7 +109,9 @@ class _Walk:
     ) -> None:
         if len(pointer) > MAX_POINTER_CHARS or len(self.items) >= MAX_PIECES:
             raise self.refuse(f"a name of more than {MAX_POINTER_CHARS} characters, or more than {MAX_PIECES} pieces")
-        if self._like.kind in _SERIALISED_BY_USERS and _holds_addresses(data):
+        # Bytes that lie in `extras` as a plain value come back unchanged, so they stay in the root.
+        is_serialised = self._like.kind == "module_state" or (self._like.kind == "extra" and self._open_objects > 0)
+        if is_serialised and _holds_addresses(data):
             kind = OPAQUE
         piece = Piece(
             pointer=pointer,
@@ -203,7 +205,9 @@ class _Walk:
             state = value.state_dict()
             if not isinstance(state, dict):
                 raise self.refuse(f"an object whose state_dict() is a {type(state).__qualname__}; it must be a dict")
+            self._open_objects += 1
             self._dict(state, pointer, OBJECT)
+            self._open_objects -= 1
         else:
             self._dict(self._fields(value), pointer, DICTS[dict])
 

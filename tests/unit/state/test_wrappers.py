@@ -2,6 +2,7 @@
 
 import io
 import pickle
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -229,6 +230,18 @@ def test_the_addresses_in_a_pickle_of_tensors_do_not_change_the_state_root():
     assert pickle.dumps(one) != pickle.dumps(other)
     assert root(pickle.dumps(one)) == root(pickle.dumps(other))
     assert root(pickle.dumps(1)) != root(pickle.dumps(2))
+
+
+def test_a_pickle_among_the_extras_stays_in_the_root_unless_an_object_makes_it():
+    def root(value):
+        return state_root((item.piece, digest(raw(item))) for item in flatten({"a": value}, "/extras", kind="extra"))
+
+    def maker(tensor):
+        return SimpleNamespace(state_dict=lambda: {"scales": pickle.dumps(tensor)}, load_state_dict=lambda _: None)
+
+    one, other = torch.ones(2), torch.ones(2)
+    assert root(pickle.dumps(one)) != root(pickle.dumps(other))
+    assert root(maker(one)) == root(maker(other))
 
 
 def test_a_byte_stream_keeps_its_position():
