@@ -5,6 +5,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from unbroken.core.attachment import ATTACHMENT, Attachment, Roster, attachment_in_force
 from unbroken.core.errors import Refused
@@ -51,7 +52,7 @@ def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(atta
     from unbroken.integrations.huggingface import UnbrokenCallback
 
     class Trainer:
-        args = SimpleNamespace(process_index=0)
+        args = SimpleNamespace(process_index=0, device=torch.device("cpu"))
         add_callback, remove_callback = RealTrainer.add_callback, RealTrainer.remove_callback
 
         def __init__(self, *callbacks):
