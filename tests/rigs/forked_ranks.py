@@ -33,6 +33,9 @@ ROOT = Path(__file__).resolve().parents[2]
 ENGINES = Path(sys.prefix) / "engines"
 QUANTISERS = Path(sys.prefix) / "quantisers"
 
+ANSWER = "answer: "
+"""Tells a job's result from what an engine prints while it is imported."""
+
 
 def engine(package: str) -> str:
     """The search path of a process that imports this engine; without it the test is skipped, in CI it fails."""
@@ -75,7 +78,8 @@ class Jobs:
         print(json.dumps([str(folder), num_ranks, kill, options]), file=self._process.stdin, flush=True)
         self._unanswered += 1
         while self._unanswered:  # a test that timed out has left its answer behind
-            found: str | None = json.loads(self._process.stdout.readline())
+            answer = next(line for line in self._process.stdout if line.startswith(ANSWER))
+            found: str | None = json.loads(answer.removeprefix(ANSWER))
             self._unanswered -= 1
         return found
 
@@ -185,4 +189,4 @@ def serve(train: Callable[..., str]) -> None:
     with os.fdopen(os.dup(1), "w") as answers:
         os.dup2(2, 1)
         for line in sys.stdin:
-            print(json.dumps(_run(train, json.loads(line))), file=answers, flush=True)
+            print(ANSWER + json.dumps(_run(train, json.loads(line))), file=answers, flush=True)

@@ -38,7 +38,7 @@ def stages(monkeypatch):
         ("replicate run copy", "Copying the packs of step 2"),
         ("export run --to out", "Reading step 2"),
         ("quantise run --keep-exact 1", "Quantising checkpoints"),
-        ("simulate --gpus 1024 --days 1 --replications 3", "Simulating incremental on 1,024 GPUs"),
+        ("simulate --gpus 1024 --days 1 --replications 3", "Simulating barrier on 1,024 GPUs"),
     ],
 )
 def test_a_command_counts_its_work_up_to_the_total(command, label, stages, tmp_path, monkeypatch):
