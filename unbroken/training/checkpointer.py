@@ -283,7 +283,7 @@ class Checkpointer:
     def save(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
         """Save now; with `wait`, return when it is durable or raise SaveFailed.
 
-        All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with `wait`: one small gather.
+        All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with `wait`: two small gathers.
         An `explicit` save is the script's own, and raises TypeError for a value that cannot be stored.
         """
         if self._again is not None and not self._again.keeps(self._counters.step):
@@ -300,7 +300,8 @@ class Checkpointer:
 
     def _save_once(self, milestone: bool, wait: bool, explicit: bool) -> None:
         taken = self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=explicit)
-        if wait and not taken:
+        is_incomplete = wait and self._drops_incomplete_snapshot()
+        if is_incomplete or (wait and not taken):
             raise SaveFailed(f"no snapshot of step {self._counters.step} could be taken, see the warning; older checkpoints are untouched")
         if wait and self._unconfirmed is not None:
             step, is_milestone = self._unconfirmed
@@ -466,16 +467,33 @@ class Checkpointer:
     def _look_again(self, milestone: bool, *, wait: bool) -> bool:
         """Check for an agent failure at the final boundary, which no later step would reveal. Returns True if a new agent took over.
 
-        `wait` first waits for the snapshot, as `close` would. Pass False if a stop has yet to be journalled. Costs one small gather.
+        `wait` first waits for the snapshot, as `close` would. Pass False if a stop has yet to be journalled. Costs two small gathers.
         """
         link = self._startup.link
         link.poll()
+        if wait:
+            self._drops_incomplete_snapshot()
         if wait and self._unconfirmed is not None:
             with contextlib.suppress(SaveFailed):  # `close` reports it
                 link.wait_for_step(self._unconfirmed[0], DRAIN_TIMEOUT_S, milestone=self._unconfirmed[1])
         if not self._replaces_agent():
             return False
         self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S)
+        return True
+
+    def _drops_incomplete_snapshot(self) -> bool:
+        """Stop expecting a checkpoint, and return True, if only some ranks have a snapshot of this step. Call on all ranks.
+
+        The others would otherwise wait for a commit that cannot come.
+        """
+        has_snapshot = self._saved_step == self._counters.step
+        try:
+            answers = set(self._startup.exchange.share(has_snapshot, bool))
+        except ExchangeFailed:  # a rank has exited, and the agent fails the checkpoint with that rank's error
+            return False
+        if len(answers) == 1:
+            return False
+        self._unconfirmed = None
         return True
 
     def _replaces_agent(self) -> bool:

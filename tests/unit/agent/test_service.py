@@ -353,6 +353,7 @@ def test_a_run_folder_that_was_removed_is_forgotten_with_its_memory(directory: s
     assert steps(directory) == [1]
 
 
+@pytest.mark.long
 def test_a_removed_run_folder_is_not_made_again_by_an_agent_that_ends(directory: str) -> None:
     job = FakeJob(directory, 1)
     job.start()
