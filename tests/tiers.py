@@ -192,10 +192,10 @@ def pytest_runtest_protocol(item):
     tier = tier_of(item)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SKIP_TEARDOWN", "1" if tier == "real" else "0")  # see rigs/warm_main.py
-        patch.setattr("unbroken.agent.channel.start_module", threaded_agents.start_in_thread if tier == "in-process" else start_warm)
+        patch.setattr("unbroken.agent.channel.start_module", start_warm)
         if tier == "in-process":
             patch.setattr(GUARD, "is_active", True)
-            patch.setattr("unbroken.agent.service.print", lambda *_, **__: None, raising=False)  # the agent's log is not the test's output
+            threaded_agents.use(patch)
         return (yield)
 
 

@@ -12,8 +12,9 @@ from unbroken.training.step.clipping import integer_norm
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.gather import Place, ShardGatherer
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_devices(kind):
     store, whole = dist.HashStore(), torch.arange(6.0)

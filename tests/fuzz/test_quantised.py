@@ -80,6 +80,7 @@ def test_I3_a_broken_file_is_an_error_and_never_other_numbers(data: st.DataObjec
     use(tier(**{path: data.draw(broken(folder()[path]))}), must_be_right=True)
 
 
+@pytest.mark.long
 @fuzz(40)
 @given(st.data())
 def test_I3_a_forged_log_entry_hides_no_loss(data: st.DataObject) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -66,6 +67,7 @@ def test_I3_a_broken_file_is_an_error_and_never_other_bytes(data: st.DataObject)
     assert found.items() <= right().items()
 
 
+@pytest.mark.long
 @fuzz(100)
 @given(st.data())
 def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(data: st.DataObject) -> None:

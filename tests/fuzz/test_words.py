@@ -209,6 +209,7 @@ def test_a_broken_packet_is_damage_or_a_message(raw: bytes) -> None:
     outcome(lambda: channel.decode(raw), Damaged)
 
 
+@pytest.mark.long
 @fuzz(150)
 @given(
     st.sampled_from(TAGS),

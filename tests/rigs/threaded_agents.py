@@ -34,14 +34,21 @@ class ThreadedAgent(threading.Thread):
         assert not self.is_alive(), f"the agent of {self.directory} has not ended"
 
 
-def start_in_thread(module, args, env, log):
-    """A replacement for `start_module`."""
-    directory, lineage, first_rank = args
-    assert first_rank == "0", "the agents of further nodes need real processes: mark the test `long`"
-    agent = ThreadedAgent(directory, lineage)
-    agent.start()
-    _serving.append(agent)
-    return os.getpid()
+def use(patch):
+    """Start agents as threads while this MonkeyPatch lasts."""
+
+    def start(module, args, env, log):
+        directory, lineage, first_rank = args
+        assert first_rank == "0", "the agents of further nodes need real processes: mark the test `long`"
+        # On a busy machine, a writer thread of the lowest priority would keep the GIL from the test, and fall behind its snapshots.
+        patch.setattr(os, "setpriority", lambda *_: None)
+        agent = ThreadedAgent(directory, lineage)
+        agent.start()
+        _serving.append(agent)
+        return os.getpid()
+
+    patch.setattr("unbroken.agent.channel.start_module", start)
+    patch.setattr("unbroken.agent.service.print", lambda *_, **__: None, raising=False)  # the agent's log is not the test's output
 
 
 def stop(directory=None):

@@ -59,6 +59,7 @@ def launchers(port):
     }
 
 
+@pytest.mark.real("torchrun")
 @pytest.mark.parametrize("launcher", launchers(0))
 def test_a_killed_trainer_script_ends_with_the_bits_of_plain_torchrun(tmp_path, reference, launcher):
     flags, command = launchers(reserve_port())[launcher]

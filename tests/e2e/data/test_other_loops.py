@@ -291,7 +291,7 @@ def test_augmentation_that_is_not_keyed_is_graded_by_its_order_only(tmp_path: Pa
     assert options_of(tmp_path / "run")["grade"] == "order-only"
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_B31_the_same_in_one_process(tmp_path: Path, kind: str) -> None:
     whole = train(tmp_path / "whole", STEPS, data=loader(kind))
@@ -346,6 +346,7 @@ def test_B18_several_models_optimizers_and_schedulers_go_on_exactly(tmp_path: Pa
     } <= names
 
 
+@pytest.mark.long
 def test_B18_a_compiled_model_has_the_names_and_bits_of_the_plain_one(tmp_path: Path) -> None:
     """Compiled for three steps, plain for the rest."""
     whole = train(tmp_path / "whole", STEPS)

@@ -13,10 +13,12 @@ import unbroken
 from tests.rigs.hosts import UNSHARE, require
 from tests.rigs.warm import CHECKOUT
 
+pytestmark = pytest.mark.long
+
+
 RAY = Path(sys.prefix) / "ray"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", ["follow", "huggingface", "lightning"])
 def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path):

@@ -22,8 +22,8 @@ LOADERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "accumulation"), [("shuffled", 3), ("workers", 2), *((name, 1) for name in LOADERS)])
-@pytest.mark.matrix(quick=1)
 def test_I13_an_interrupted_loop_has_the_plain_loops_bits(directory, name, accumulation):
     for kill_at in (1, 3, 4, 6, 3, 4, 5, 3, 7):  # counted from each restart: at the start, inside and at the end of epochs
         with pytest.raises(Killed):
@@ -38,6 +38,7 @@ def test_a_finished_run_does_nothing_and_can_be_extended(directory):
     assert epochs(directory, num=2) == epochs(None, num=2)
 
 
+@pytest.mark.long
 def test_early_stopping_is_saved_and_a_restart_by_the_launcher_trains_no_further(directory, monkeypatch):
     stopped = epochs(directory, stop_after=0)
     assert unbroken.open(directory).steps()[-1].step == 7

@@ -17,6 +17,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 import unbroken
 from tests.rigs.plain_loops import Killed
 
+pytestmark = pytest.mark.long
+
+
 EPOCHS, SIZE = 4, 14
 KILLS = ((0, 3), (1, 1), (1, 5), (2, 0), (2, 3), (3, 5))
 
@@ -143,7 +146,6 @@ def pruning(follow):
     return values(model)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("script", [pruning, averaging, gan])
 def test_an_interrupted_script_has_the_plain_scripts_bits(directory, script):
     assert interrupted(script, directory) == script(follower(None))
@@ -282,7 +284,6 @@ def regression(follow, make_loader):
 
 
 @pytest.mark.filterwarnings("ignore:Length of IterableDataset")
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("loader", LOADERS)
 def test_samplers_and_datasets_with_state_of_their_own(directory, loader):
     assert interrupted(regression, directory, LOADERS[loader], kills=KILLS[1:5]) == regression(follower(None), LOADERS[loader])
@@ -297,7 +298,6 @@ class Hidden:
         return (next(self.count) % 13 for _ in range(SIZE))
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("name", "make_loader"),
     [

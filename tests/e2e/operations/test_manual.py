@@ -38,7 +38,6 @@ def execute(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.real
 def test_the_readme_example_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
     (code,) = blocks("README.md", "python")
     plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))

@@ -132,7 +132,7 @@ OWN = [
 ]
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("fields", OWN)
 def test_B38_poison_of_an_update_of_the_loops_own_is_passed_over(directory: Path, fields: dict[str, Any]) -> None:
     """Nothing can be skipped beforehand; so all go back, and the replay passes the step over."""
@@ -186,6 +186,7 @@ def test_B38_I13_three_ranks_go_back_from_an_own_update_like_one(directory: Path
     assert (certificate.grade, certificate.problems) == ("exact", [])
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
 def test_B38_accumulating_two_one_bad_half_takes_the_whole_update(directory: Path, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind}, units=2, unit=1))
@@ -193,6 +194,7 @@ def test_B38_accumulating_two_one_bad_half_takes_the_whole_update(directory: Pat
     assert list(skipped(directory)) == [13]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
 def test_B38_two_bad_batches(directory: Path, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind, 14: kind}))
@@ -354,6 +356,7 @@ def test_a_loss_that_a_plain_loop_does_not_tell_is_not_taken_for_a_bad_one(direc
     assert (life.w, life.counted(), life.anomalies) == (210, (20, 0), [])
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("tells_loss", "kind"), [(True, "loss"), (True, "gradient"), (False, "gradient"), (False, "loss")])
 def test_a_plain_loop_is_guarded_as_far_as_it_tells(directory: Path, tells_loss: bool, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind}, reduce="ring", tells_loss=tells_loss))
@@ -488,6 +491,7 @@ def test_a_window_that_reaches_back_to_the_birth(directory: Path) -> None:
     assert list(skipped(directory)) == list(range(1, 16))
 
 
+@pytest.mark.long
 def test_I13_the_window_is_the_same_wherever_the_run_was_interrupted(directory: Path, tmp_path: Path) -> None:
     """Stopped before, inside and after the window, with a checkpoint there each time."""
     case = spiky("rollback", (10, 13), adam=True)

@@ -449,6 +449,7 @@ def iterates_twice(run: unbroken.Run, batch: Any) -> None:
     forgets_the_step(run, batch)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("mistake", "words"),
     [

@@ -185,6 +185,7 @@ def early_stopping(directory: Path, interrupt_after: int = 0) -> tuple[int, dict
     return done, {"at": run.completed, **extras["patience"]}
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 5])
 def test_B23_c_d_patience_goes_on_counting_and_a_job_that_has_stopped_trains_no_further(tmp_path: Path, k: int) -> None:
     first, _ = early_stopping(tmp_path / "run", interrupt_after=k)
@@ -214,7 +215,7 @@ def mixed(directory: Path, dtype: torch.dtype, stop: int, seen: list[float] | No
     return losses
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("k", [1, 3, 7])
 def test_I13_mixed_precision_with_overflows_goes_on_exactly(tmp_path: Path, dtype: torch.dtype, k: int) -> None:

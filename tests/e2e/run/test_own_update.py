@@ -179,6 +179,7 @@ def test_a_step_without_a_loss_is_certified_and_told_apart_from_nan(tmp_path: Pa
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "run").losses_equal is None
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("inside", [False, True])
 def test_I8_a_failed_collective_in_one_process_loses_the_step_and_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inside: bool
@@ -251,6 +252,7 @@ def test_an_error_before_any_reduction_leaves_the_last_boundary_whole(tmp_path: 
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 2
 
 
+@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize(
     ("body", "words"),
     [

@@ -79,7 +79,7 @@ def rates(directory: Path, stop_after: int | None, steps: int = 10, make: Any = 
     return used
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", range(11))
 def test_B26_rates_after_an_interruption_at_every_step(tmp_path: Path, k: int) -> None:
     used = rates(tmp_path, k) + rates(tmp_path, None)
@@ -190,7 +190,7 @@ def accumulate(directory: Path, samples: int, epochs: int, stop_at: int | None =
     yield float(run.completed)
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", range(24))
 def test_B27_interrupted_at_every_micro_batch(tmp_path: Path, k: int) -> None:
     with pytest.raises(Interrupted):

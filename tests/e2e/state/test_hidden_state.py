@@ -176,6 +176,7 @@ class Owning(torch.optim.SGD):
         self.steps = state_dict["steps"]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", [Warming, Owning])
 def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(tmp_path: Path, kind: type[torch.optim.SGD]) -> None:
     def make() -> Parts:
@@ -258,6 +259,7 @@ def test_plain_values_at_the_top_of_extras_are_saved_and_put_back(tmp_path: Path
     assert made[0] == made[2] and made[0]["seen"] == STEPS
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", ["generator", "value", "history"])
 def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     makers: dict[str, Callable[[], Any]] = {"generator": lambda: torch.Generator().manual_seed(1), "value": lambda: 0, "history": list}

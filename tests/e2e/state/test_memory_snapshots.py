@@ -7,7 +7,7 @@ from tests.rigs.tiny_run import commits, loss_of, open_run
 from tests.rigs.torture_runs import finish, journal, launch, reference
 
 
-@pytest.mark.real
+@pytest.mark.long
 def test_I13_a_killed_worker_resumes_from_a_snapshot_that_was_not_on_disk(tmp_path):
     reference(tmp_path / "whole", 40)
     kill = {"at": "step.forward", "step": 30, "rank": 2, "generation": 0, "action": "kill"}

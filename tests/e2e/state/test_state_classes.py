@@ -115,6 +115,7 @@ def test_counters_are_the_position(tmp_path: Path) -> None:
     assert {"/counters/step", "/counters/samples", "/data/step", "/data/consumed_samples", "/data/seed"} <= names
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("what", ["structure", "versions", "kernels", "variables"])
 def test_I13_a_compared_class_that_changes_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
     train(tmp_path, 2)

@@ -46,6 +46,7 @@ def damaged(tmp_path: Path) -> tuple[Path, CommitEntry, str]:
     return directory, commit, pack
 
 
+@pytest.mark.long
 def test_I3_the_older_good_one_is_used_with_one_warning(
     damaged: tuple[Path, CommitEntry, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -121,7 +121,7 @@ def test_I3_any_changed_byte_that_counts_is_found_and_the_object_named(interrupt
     assert problems(interrupted) == ([], [])
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("command", ["verify", "certify"])
 def test_I3_the_commands_name_the_object_and_exit_1(interrupted: Path, kind: str, command: str) -> None:
@@ -137,6 +137,7 @@ def test_I3_the_commands_name_the_object_and_exit_1(interrupted: Path, kind: str
     assert "error" in report or report["ok" if command == "verify" else "certified"] is False
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("torn", [b'{"chain":"', b"\0" * 40, b"not JSON at all"])
 def test_a_torn_last_line_is_no_tampering(interrupted: Path, torn: bytes) -> None:
     for path in objects(interrupted, "journal"):

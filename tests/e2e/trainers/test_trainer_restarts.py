@@ -55,6 +55,7 @@ def test_hugging_face_hooks_take_effect_once(sampler: type, directory: Path, mon
     assert logged(resumed.state.log_history) == logged(plain.state.log_history)
 
 
+@pytest.mark.long
 def test_hugging_face_finishes_its_epochs_and_schedule_with_a_larger_batch(directory: Path) -> None:
     arguments = {"collate": hf.stacked, "per_device_train_batch_size": 4, "logging_steps": 1}
     plain = hf.make(directory.parent / "plain", **arguments)

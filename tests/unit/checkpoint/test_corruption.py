@@ -107,7 +107,7 @@ def cuts(raw: bytes) -> Iterator[bytes]:
         yield raw[: n * len(raw) // NUM_PLACES]
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "make"),
     [("with one bit flipped", flips), ("cut", cuts), ("with a byte more", lambda raw: iter([raw + b"\0", raw + b"\n", raw + raw[-1:]]))],
@@ -122,6 +122,7 @@ def test_B04_I3_no_harm_to_a_file_is_silent(
     check(folder, right, "nothing")
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("what", ["packs", "manifests", "runs/main/log"])
 def test_B04_I3_a_file_in_the_place_of_another_is_not_taken_for_it(
     folder: Path, right: dict[int, dict[str, bytes]], what: str, tmp_path: Path

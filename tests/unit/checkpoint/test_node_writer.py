@@ -80,6 +80,7 @@ def history(folder: Path, **options: Any) -> Cluster:
     return cluster
 
 
+@pytest.mark.matrix(quick=8)
 @pytest.mark.parametrize("options", [{}, {"peers": False}, {"tiled": True}], ids=["peers", "storage", "tiled"])
 @pytest.mark.parametrize("name", MESHES)
 def test_every_mesh_stores_each_byte_once_under_the_root_of_the_unsharded_state(name: str, options: dict[str, bool]) -> None:

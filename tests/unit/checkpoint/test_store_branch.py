@@ -43,6 +43,7 @@ def scheduled(folder: Path, steps: int, lineage: str = "main") -> tuple[list[flo
     return losses, optimizer.param_groups[0]["lr"]
 
 
+@pytest.mark.long
 def test_I13_an_unchanged_branch_ends_in_the_bits_of_its_parent(run: Path) -> None:
     unbroken.open(run).branch(3, "same")
     ours, theirs = train(run, 7, lineage="same"), train(run, 7)
@@ -53,6 +54,7 @@ def test_I13_an_unchanged_branch_ends_in_the_bits_of_its_parent(run: Path) -> No
     assert unbroken.open(run).certify().branches == []
 
 
+@pytest.mark.long
 def test_a_changed_rate_is_trained_with_and_shown_in_the_certificate(tmp_path: Path) -> None:
     scheduled(tmp_path, 4)
     made = unbroken.open(tmp_path).branch(3, "hot", set={"lr": 1e-4})

@@ -215,6 +215,7 @@ def test_I10_a_lost_log_is_no_fresh_start(copy: tuple[Path, dict[int, list[str]]
         facts.unlink(missing_ok=True)
 
 
+@pytest.mark.long
 def test_I3_a_flipped_byte_never_gives_other_values(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, added = copy
     seen = set()

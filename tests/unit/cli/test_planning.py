@@ -29,6 +29,7 @@ def ask(line: str, code: int = 0) -> Any:
     return json.loads(result.stdout)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("gpus", "params"), [(1, "1B"), (12, "1B"), (64, "8B"), (1024, "70B"), (131072, "1T")])
 def test_the_recommendation_suits_any_script_and_beats_having_no_spare(monkeypatch: pytest.MonkeyPatch, gpus: int, params: str) -> None:
     plan = json.loads(CliRunner().invoke(app, f"plan --params {params} --gpus {gpus} --json".split()).stdout)
@@ -123,7 +124,7 @@ def test_bad_options_are_usage_errors(line: str, message: str) -> None:
     assert message in ask(line, 2)["error"]["text"]
 
 
-@pytest.mark.matrix(quick=4)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("folder", GOLDEN, ids=lambda folder: folder.parent.name)
 def test_released_folders(folder: Path, tmp_path: Path) -> None:
     report = ask(f"report {folder} --price 2 --html {tmp_path}/report.html")

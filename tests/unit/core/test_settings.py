@@ -207,6 +207,7 @@ def test_variables_that_nobody_reads_are_found() -> None:
     assert told_strange({"UNBROKEN_KEEP": "3", "UNBROKEN_STOP_FILE": "x"}, RUN) == ""
 
 
+@pytest.mark.long
 @given(st.text(max_size=80), st.sampled_from(["", "[run]\n", "[run]\nkeep = "]))
 def test_no_text_is_more_than_refused(text: str, head: str) -> None:
     path = f"/tmp/unbroken-settings-{os.getpid()}.toml"

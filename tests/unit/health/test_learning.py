@@ -99,6 +99,7 @@ def test_bad_tables(tmp_path, text, message):
         train(load_dataset([tmp_path]), 0.2)
 
 
+@pytest.mark.long
 def test_recording_is_bounded_across_restarts_and_can_be_loaded(tmp_path):
     for step in range(300):
         if step % 70 == 0:

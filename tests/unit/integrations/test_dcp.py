@@ -423,6 +423,7 @@ def test_B01_a_torn_file_of_the_newest_is_passed_over_with_one_warning(tmp_path:
         shutil.rmtree(tmp_path / "b")
 
 
+@pytest.mark.long
 def test_B04_I3_no_changed_bit_of_any_file_is_read_silently(tmp_path: Path) -> None:
     save(tmp_path / "a", 10, 20)
     for path in files(tmp_path / "a"):

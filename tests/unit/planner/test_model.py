@@ -39,6 +39,7 @@ def test_the_binomial_rule() -> None:
     assert [binomial_spares(400, mean, 0.99) for mean in (0, 9.3, 400)] == [0, 17, 400]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("policy", "recall"), [*((policy, 0) for policy in POLICIES), ("barrier", 0.5)])
 def test_the_simulator_agrees_with_the_closed_form_on_independent_failures(policy: str, recall: float) -> None:
     scenario = build_scenario(INDEPENDENT | {"gpus": 65536, "recall": recall})

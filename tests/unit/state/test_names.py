@@ -51,6 +51,7 @@ def world_of_one() -> Iterator[None]:
     dist.destroy_process_group()
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     "wrap",
     [

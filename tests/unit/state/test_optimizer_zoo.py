@@ -68,7 +68,7 @@ ARGUMENTS = {
 SCHEDULERS = subclasses(lr_scheduler, lr_scheduler.LRScheduler) | {"SWALR": swa_utils.SWALR}
 
 
-@pytest.mark.matrix(quick=8)
+@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_torch_scheduler(name: str) -> None:
     kind = SCHEDULERS[name]

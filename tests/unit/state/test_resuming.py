@@ -19,7 +19,7 @@ from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.state.portable import state_dicts
 
 
-@pytest.mark.matrix(quick=13)
+@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize("driver", ["run", "own loop"])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_restarts_change_nothing(name: str, driver: str) -> None:

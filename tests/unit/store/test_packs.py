@@ -72,7 +72,7 @@ def test_no_chunks_make_no_pack() -> None:
     assert (refs, tier.snapshot()) == ({}, ())
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("mask", [0x01, 0x80])
 def test_I3_every_changed_byte_of_a_pack_is_found(mask: int) -> None:
     tier, _ = one_pack(os.urandom(300), b"x" * 5000)

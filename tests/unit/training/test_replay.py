@@ -185,6 +185,7 @@ def test_B38_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypa
     assert (again.proof().parted, again.kept()[-1]) == (None, 14)
 
 
+@pytest.mark.long
 def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)

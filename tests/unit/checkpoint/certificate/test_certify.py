@@ -257,6 +257,7 @@ def flip(path: Path, position: int) -> None:
     path.write_bytes(raw)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("folder", ["packs", "manifests", "runs/main/log", "runs/main/journal"])
 def test_I3_one_changed_byte_anywhere_is_named(folder: str, tmp_path: Path) -> None:
     uninterrupted(DiskTier(str(tmp_path)), 6)

@@ -12,6 +12,7 @@ from unbroken.core.order.ledger import describe, digests
 from unbroken.core.order.units import SampleOrder
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None)
 @given(
     num_samples=st.integers(3, 60),

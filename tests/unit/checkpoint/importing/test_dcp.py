@@ -186,6 +186,7 @@ def test_B04_torn_folders_are_errors_by_name(folder: Path) -> None:
             read_dcp(str(folder))
 
 
+@pytest.mark.long
 def test_B04_a_flipped_bit_in_the_items_is_an_error_or_changes_nothing(folder: Path) -> None:
     path, expected, num_refused = folder / "__0_0.distcp", state(), 0
     raw = path.read_bytes()

@@ -22,6 +22,7 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
     return tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes()
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("dtype", [name for name in FLOATS if DTYPES[name].itemsize <= 2])
 def test_B38_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtype: str) -> None:
     width = DTYPES[dtype].itemsize

@@ -67,6 +67,7 @@ def patterns(dtype: str) -> st.SearchStrategy[bytes]:
     return st.tuples(many, st.integers(1, 40)).map(lambda pair: pair[0] * pair[1])
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.data(), st.sampled_from(sorted(DTYPES)), st.sampled_from(SCHEMES), st.sampled_from(DOMAINS))
 def test_every_element_of_any_bits_is_within_the_bound(data: st.DataObject, dtype: str, scheme: Scheme, domain: Domain) -> None:
@@ -92,7 +93,7 @@ def test_numbers_like_those_of_a_training_are_within_the_bound(
     assert_kept(tensor.tobytes(), dtype, scheme, domain, base.tobytes())
 
 
-@pytest.mark.matrix(quick=46)
+@pytest.mark.matrix(quick=12)
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("dtype", sorted(DTYPES))
 @pytest.mark.parametrize("count", [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 5])
@@ -142,6 +143,7 @@ def test_fp8_is_e4m3_as_torch_has_it() -> None:
     assert (quantised._fp8_codes(numbers.astype(np.float32).astype(np.float64)) == theirs).all()
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_errors_do_not_add_up_over_a_long_history(scheme: Scheme) -> None:
     """Differences are taken from what was restored, so that each checkpoint has the error of one rounding, however many came before."""

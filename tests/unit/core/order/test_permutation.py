@@ -72,6 +72,7 @@ def test_B28_epoch_orders_and_seeds_differ() -> None:
     assert len(set(orders)) == len(orders)
 
 
+@pytest.mark.long
 def test_every_order_of_four_samples_comes_equally_often() -> None:
     num_orders, epochs = 24, 2400
     seen = Counter(tuple(whole(4, 7, epoch)) for epoch in range(epochs))

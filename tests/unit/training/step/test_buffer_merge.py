@@ -53,6 +53,7 @@ LIKE_PLAIN = {name: SCRIPTS[name] for name in ("expert counts", "sparse Adam", "
 EXACT = LIKE_PLAIN | {"lazy": lambda: script(nn.LazyLinear(4), nn.LazyBatchNorm1d())}
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", EXACT)
 def test_same_bits_at_every_world_size(name: str) -> None:
     """One of five ranks has no unit."""
