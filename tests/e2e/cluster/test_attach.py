@@ -39,7 +39,8 @@ def launchers(port):
         "torchrun": ([], TORCHRUN),
         "module": ([], ["python", "-m", "torch.distributed.run", *TORCHRUN[1:]]),
         "legacy": ([], ["python", "-m", "torch.distributed.launch", "--master-port", port, *TORCHRUN[1:]]),
-        "accelerate": ([], ["accelerate", "launch", "--multi_gpu", "--num_processes", "3", "--main_process_port", port, TRAINER, "out"]),
+        # The `accelerate` program itself imports timm, which is installed here without torchvision.
+        "accelerate": ([], ["accelerate-launch", "--multi_gpu", "--num_processes", "3", "--main_process_port", port, TRAINER, "out"]),
         "deepspeed": (
             [],
             [
