@@ -146,7 +146,7 @@ def _end_own_workers(iterator: Any, owner: int) -> None:
 
 
 class ResumableWorkers:
-    """Starts the workers of a DataLoader between `attach` and `remove`, whoever iterates over it.
+    """Starts the workers of a DataLoader between `attach` and `remove`, whichever code iterates over it.
 
     Persistent workers are always tracked. Others are tracked only in the iteration that follows `begin`.
     """
