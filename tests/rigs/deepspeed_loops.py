@@ -71,6 +71,19 @@ class Net(nn.Module):
         return nn.functional.cross_entropy(logits.float(), ids * 5 % NUM)
 
 
+class Blockwise(torch.optim.Optimizer):
+    """Keeps one scale for each block of a tensor, as 8-bit optimizers do. Adafactor is element-wise on DeepSpeed's flat masters."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for parameter in (one for one in group["params"] if one.grad is not None):
+                blocks = list(zip(parameter.view(-1).split(16), parameter.grad.view(-1).split(16), strict=True))
+                scales = self.state[parameter].setdefault("scales", torch.ones(len(blocks)))
+                for scale, (values, gradient) in zip(scales, blocks, strict=True):
+                    values -= group["lr"] * gradient / scale.lerp_(gradient.norm(), 0.3)
+
+
 def optimizer_of(setup, model):
     trained = [p for p in model.parameters() if p.requires_grad]
     groups = [{"params": trained[::2]}, {"params": trained[1::2], "weight_decay": 0.0}]
@@ -78,6 +91,8 @@ def optimizer_of(setup, model):
         groups = [{"params": trained}]
     if "cpu_adam" in setup:
         return deepspeed.ops.adam.DeepSpeedCPUAdam(groups, lr=0.01)
+    if "blockwise" in setup:
+        return Blockwise(groups, {"lr": 0.01})
     return (torch.optim.Adafactor if "adafactor" in setup else torch.optim.AdamW)(groups, lr=0.01)
 
 

@@ -27,7 +27,6 @@ def jobs() -> Iterator[Jobs]:
     found.close()
 
 
-@pytest.mark.real("2")
 @pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.slow), 2, 3])
 def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_number_of_ranks_loads_them(
     jobs: Jobs, tmp_path: Path, stage: int

@@ -52,6 +52,7 @@ def assert_exported_as_gathered(folder):
             assert torch.equal(moments[f"state.{numbered.index(name)}.{key}"], expected), label
 
 
+@pytest.mark.real("trainer-zero3 lora")
 @pytest.mark.parametrize(
     ("loop", "setup"),
     [
@@ -106,9 +107,11 @@ def test_another_stage_is_refused_with_a_remedy_that_works(run, tmp_path, before
     assert run(tmp_path / "new", "follow", f"{after} idle", start_from=str(tmp_path / "run"))["weights"] == trained["weights"]
 
 
-def test_state_that_is_not_elementwise_keeps_its_world_size(run, tmp_path):
-    run(tmp_path / "run", "follow", "zero2 adafactor", ranks=2)
-    run(tmp_path / "run", "follow", "zero2 adafactor", refused="cannot be resharded")
+def test_state_that_is_not_elementwise_resumes_exactly_and_keeps_its_world_size(run, tmp_path):
+    plain = run(tmp_path / "plain", "follow", "zero2 blockwise")
+    run(tmp_path / "run", "follow", "zero2 blockwise", kill_in=5)
+    run(tmp_path / "run", "follow", "zero2 blockwise", ranks=2, refused="cannot be resharded")
+    assert run(tmp_path / "run", "follow", "zero2 blockwise")["weights"] == plain["weights"]
 
 
 @pytest.mark.parametrize("setup", ["zero3 saves", "zero2 lora saves", "zero2 configured saves"])

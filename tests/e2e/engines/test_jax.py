@@ -64,7 +64,6 @@ def test_three_processes_save_their_shares_and_two_restore_them(tmp_path):
     run_job(2, tmp_path, "load")
 
 
-@pytest.mark.real
 def test_I13_the_example_killed_three_times_ends_in_the_bits_of_plain_jax(tmp_path):
     source = (ROOT / EXAMPLE).read_text().replace("step % 100 == 0", "True")  # print every loss
     lines, example = source.splitlines(keepends=True), tmp_path / "example.py"
@@ -109,6 +108,7 @@ with unbroken.Store("torch") as store:
 """
 
 
+@pytest.mark.real
 def test_the_launcher_restarts_a_jax_script_and_torch_reads_its_checkpoint(tmp_path):
     import torch
 
