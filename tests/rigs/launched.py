@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from typing import Any
 import psutil
 
 from tests.rigs.waiting import wait_until
-from tests.rigs.warm import unbroken_run
+from tests.rigs.warm import search_path, unbroken_run
 from unbroken.cluster.settings import PRELOAD
 
 MARK = """
@@ -54,6 +55,8 @@ class Launched:
         self.script.write_text(MARK + script)
         (folder / "marks.jsonl").touch()
         env = {"TMPDIR": str(folder)} | (env or {})
+        if "PYTHONPATH" in env:  # the toy imports the rigs
+            env["PYTHONPATH"] += os.pathsep + search_path()
         self.process = unbroken_run("--json", *COLD, *flags, self.script, env=env, folder=folder)
 
     def wait(self, timeout_s: float = 60.0) -> int:
