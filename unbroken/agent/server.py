@@ -96,8 +96,8 @@ class Server:
         return self._wake_out.fileno()
 
     def wake(self) -> None:
-        """Wake `turn`. Safe in any thread."""
-        with contextlib.suppress(BlockingIOError):  # enough wake-ups are waiting then
+        """Wake `turn`. Safe in any thread, also after `close`."""
+        with contextlib.suppress(OSError):  # enough wake-ups are waiting, or nobody waits any more
             self._wake_out.send(b"\0")
 
     def turn(self, timeout_s: float) -> None:

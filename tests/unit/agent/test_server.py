@@ -89,6 +89,12 @@ def test_what_a_client_said_before_it_ended_is_heard_although_it_cannot_be_answe
     assert rig.gone == [client]
 
 
+def test_a_thread_that_wakes_a_closed_server_gets_no_error(rig: Rig) -> None:
+    rig.server.close()
+    rig.server.wake()
+    assert rig.server.wake_fd == -1
+
+
 def test_bye_ends_a_connection(rig: Rig) -> None:
     channel, client = rig.join()
     channel.send(Bye())
