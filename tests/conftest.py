@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import importlib.util
 import os
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+import typer.testing
 from hypothesis import HealthCheck, settings
 
 from tests.rigs.pinned import Pinned
@@ -37,6 +39,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Typer would build all commands again for each call, which takes longer than most of them run.
+    typer.testing._get_command = functools.cache(typer.testing._get_command)
     # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a handler, but not SIG_IGN.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:

@@ -19,6 +19,7 @@ from tests.rigs import threaded_agents
 from tests.rigs.warm_agents import start_warm
 
 TESTS = Path(__file__).resolve().parent
+PRODUCT = TESTS.with_name("unbroken")
 
 AREAS = {
     "storage": ("unit/checkpoint", "unit/store", "golden"),
@@ -32,7 +33,7 @@ AREAS = {
 """The areas of the folders outside tests/e2e, where each folder is an area. What is not listed belongs to "operations"."""
 
 LONGEST_POLL_S = 0.1
-"""The product and its libraries may poll for a condition in steps of this length. The tests' own code may not sleep at all."""
+"""The product may poll for a condition in steps of this length. The tests' own code may not sleep at all."""
 
 
 def all_areas():
@@ -149,8 +150,10 @@ class Guard:
 
     def _guarded_sleep(self, seconds):
         if self.is_active:
+            # Whether a library waits for one of its own threads is a matter of chance, so its sleeps pass.
+            caller = _caller("ports.py")
             is_main = threading.current_thread() is threading.main_thread()
-            if _caller("ports.py").is_relative_to(TESTS) or (is_main and seconds > LONGEST_POLL_S):
+            if caller.is_relative_to(TESTS) or (caller.is_relative_to(PRODUCT) and is_main and seconds > LONGEST_POLL_S):
                 self._refuse(f"sleeps for {seconds:g} s")
         self._sleep(seconds)
 
@@ -194,7 +197,9 @@ def pytest_runtest_protocol(item):
         patch.setenv("SKIP_TEARDOWN", "1" if tier == "real" else "0")  # see rigs/warm_main.py
         patch.setattr("unbroken.agent.channel.start_module", start_warm)
         if tier == "in-process":
+            patch.setattr(GUARD, "refused", [])  # a fixture that failed may have left some
             patch.setattr(GUARD, "is_active", True)
+            patch.setattr(os, "fsync", os.fstat)  # only the crash area can cut the power, and here flushing would take a tenth of the time
             threaded_agents.use(patch)
         return (yield)
 

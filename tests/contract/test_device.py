@@ -160,6 +160,7 @@ def test_a_step_waits_for_the_device_once(device: torch.device, directory: Path)
     assert train(directory, device, 4, model) == [device.type != "cpu"] * 4
 
 
+@pytest.mark.long
 def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(device: torch.device, directory: Path) -> None:
     """With batch statistics, for which a step waits once per unit and once more."""
     waits = train(directory / "whole", device, 6)
@@ -224,6 +225,7 @@ def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
     assert all(map(torch.equal, resumed.parameters(), trained.parameters()))
 
 
+@pytest.mark.long
 def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, directory: Path) -> None:
     dataset = samples()
     with device:

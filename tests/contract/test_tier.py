@@ -134,6 +134,7 @@ def race(tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[byt
     return won
 
 
+@pytest.mark.matrix(quick=5)
 def test_B12_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, request: pytest.FixtureRequest) -> None:
     is_slow = "s3" in request.node.callspec.id and "bare" not in request.node.callspec.id
     paths = [f"race/{n:02d}" for n in range(5 if is_slow else NUM_RACES)]
@@ -209,6 +210,7 @@ def test_an_append_without_data_makes_an_empty_object_and_changes_none(tier: Tie
     assert (tier.read("j/one"), tier.size("j/one"), tier.list("j")) == (b"a", 1, ["j/one"])
 
 
+@pytest.mark.matrix(quick=5)
 def test_an_appended_object_is_one_object_in_every_call(tier: Tier) -> None:
     for data in (b"", b"abc", b"d", b"efghijk"):
         tier.append("runs/j.jsonl", data)

@@ -123,6 +123,7 @@ def test_B12_two_at_once_one_does_it_and_none_harms(tmp_path: Path) -> None:
     assert_completed(tier)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("seed", [1, 3, 7, 9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 60))])
 def test_I2_I3_whatever_the_history_every_checkpoint_of_every_lineage_keeps_its_bits(tmp_path: Path, seed: int) -> None:
     dice = random.Random(seed)

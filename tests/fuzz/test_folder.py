@@ -172,6 +172,7 @@ def _name_anew(tier: Watched, path: str, raw: bytes) -> None:
             tier.create(entry, [sealed_again("log", dumped(body))])
 
 
+@pytest.mark.long
 @fuzz(150)
 @given(st.sampled_from(sorted(KINDS)), values | st.binary(max_size=200) | st.just(json.loads(DEEP[:1500] + "1" + "}" * 300)))
 def test_I3_nothing_but_damaged_comes_out_of_a_made_up_sealed_file(kind: str, body: Any) -> None:
@@ -179,6 +180,7 @@ def test_I3_nothing_but_damaged_comes_out_of_a_made_up_sealed_file(kind: str, bo
     outcome(lambda: unseal(kind, raw, KINDS[kind], "file"), UnbrokenError)
 
 
+@pytest.mark.long
 @fuzz(60)
 @given(st.data())
 def test_I3_a_broken_or_made_up_squeezed_body_is_an_error_or_the_same(data: st.DataObject) -> None:
@@ -242,6 +244,7 @@ def test_I3_a_made_up_journal_record_is_an_error_or_a_record(record: Any) -> Non
     outcome(lambda: durable_head(tier, "main", 0, nonce), UnbrokenError)
 
 
+@pytest.mark.long
 @fuzz(200)
 @given(
     st.text(max_size=80)

@@ -28,6 +28,9 @@ from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal
 from unbroken.store.tiers.memory import MemoryTier
 
+pytestmark = pytest.mark.long
+
+
 GOLDEN = Path(__file__).parents[1] / "golden"
 
 
@@ -67,7 +70,6 @@ def test_I3_a_broken_file_is_an_error_and_never_other_bytes(data: st.DataObject)
     assert found.items() <= right().items()
 
 
-@pytest.mark.long
 @fuzz(100)
 @given(st.data())
 def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(data: st.DataObject) -> None:

@@ -70,6 +70,7 @@ def test_a_broken_settings_file_is_a_value_error_or_settings(raw: bytes) -> None
 SETTING_VALUES = st.sampled_from(["-1", "1e400", "nan", "inf", "[" * 2000, "1979-05-27", "0x" + "f" * 200, "9" * 4400, "true", '""', "{}"])
 
 
+@pytest.mark.long
 @fuzz(100)
 @given(
     st.sampled_from(RUN.names),
@@ -81,6 +82,7 @@ def test_any_value_of_any_setting_is_a_value_error_or_a_setting(name: str, value
         assert "unbroken.toml" in str(found)
 
 
+@pytest.mark.long
 @fuzz(150)
 @given(words | st.from_regex(r"\s*[0-9]{1,400}(\.[0-9]{1,400})?\s*(s|min|h|steps)", fullmatch=True))
 def test_an_interval_is_a_value_error_or_an_interval(text: str) -> None:
@@ -126,6 +128,7 @@ def test_a_url_is_a_value_error_or_a_place_and_no_secret_is_repeated(url: str) -
 # JSON pointers
 
 
+@pytest.mark.long
 @fuzz(300)
 @given(
     words
@@ -151,6 +154,7 @@ keys = st.recursive(
 )
 
 
+@pytest.mark.long
 @fuzz(200)
 @given(keys)
 def test_every_key_comes_back_from_its_token(key: Any) -> None:

@@ -210,7 +210,7 @@ def test_journal_order(pinned, directory, driver, interruption):
     pinned.check_order("journal_order", story(directory), f"{driver} after {interruption}: ")
 
 
-@pytest.mark.real
+@pytest.mark.long
 def test_the_launchers_json_keys_exit_codes_and_journal_order(pinned, directory, tmp_path):
     fault = {"at": "step.backward", "step": 3, "rank": 1, "generation": 0}
     arguments = ["--nproc-per-node", "2", torture_runs.SCRIPT, directory, "5", "1"]

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.rigs.waiting import wait_until
+from tests.rigs.waiting import Gate, wait_until
 
 UNMODIFIED = Path(__file__).parent / "unmodified"
 ROOT = Path(__file__).parents[2]
@@ -76,7 +76,7 @@ class Job:
         assert condition(), f"the job has ended before {what}:\n{self.errors[-6000:]}"
 
     def wait_until_held(self):
-        self.wait_for(lambda: any(what == "hold" for what, *_ in self.events()), "it is held")
+        self.wait_for(Gate(self.folder).is_reached, "it is held")
 
     def release(self):
-        (self.folder / "release").touch()
+        Gate(self.folder).release()

@@ -62,8 +62,11 @@ class Gate:
         (self._folder / "gate.reached").touch()
         wait_until((self._folder / "gate.released").exists, "the test releases the gate")
 
+    def is_reached(self):
+        return (self._folder / "gate.reached").exists()
+
     def wait_until_reached(self):
-        wait_until((self._folder / "gate.reached").exists, "the process reaches the gate")
+        wait_until(self.is_reached, "the process reaches the gate")
 
     def release(self):
         (self._folder / "gate.released").touch()

@@ -31,7 +31,8 @@ def shell(folder, text):
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    return weights(Job(tmp_path_factory.mktemp("reference"), TORCHRUN).finish())
+    command = ["python", UNMODIFIED / "forked.py", 3, TRAINER, "out"]
+    return weights(Job(tmp_path_factory.mktemp("reference"), command, env={"MASTER_PORT": str(reserve_port())}).finish())
 
 
 def launchers(port):
@@ -62,7 +63,7 @@ def launchers(port):
 
 @pytest.mark.real("torchrun")
 @pytest.mark.parametrize("launcher", launchers(0))
-def test_a_killed_trainer_script_ends_with_the_bits_of_plain_torchrun(tmp_path, reference, launcher):
+def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(tmp_path, reference, launcher):
     flags, command = launchers(reserve_port())[launcher]
     (tmp_path / "hosts").write_text("localhost slots=3\n")
     path = [ENGINES] if launcher == "deepspeed" else []

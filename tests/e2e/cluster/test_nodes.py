@@ -79,7 +79,6 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
     return alone.stderr
 
 
-@pytest.mark.real
 def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp_path, whole):
     lose_worker_then_each_node_then_all(tmp_path, whole)
 

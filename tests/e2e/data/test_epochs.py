@@ -55,7 +55,7 @@ def train(directory, num, drop_last, interval, kill_at=0):
     return bits(run.model)
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("drop_last", "interval"), [(True, "epoch"), (False, "epoch"), (False, "manual")])
 def test_interrupted_and_extended_epochs_equal_plain_pytorch(directory, drop_last, interval):
     for kill_at in (2, 3, 2, 3):

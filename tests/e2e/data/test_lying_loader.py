@@ -79,7 +79,7 @@ def judge(directory: Path, bend: str, units: list[int]) -> None:
     assert unbroken.open(directory).verify().ok, "nothing stored was changed: only the ledger can tell"
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("how", ["Batches", "DataLoader"])
 @pytest.mark.parametrize("bend", BENDS)
 def test_I8_a_loader_that_lies_once_is_found(tmp_path: Path, how: str, bend: str) -> None:

@@ -291,7 +291,7 @@ def test_augmentation_that_is_not_keyed_is_graded_by_its_order_only(tmp_path: Pa
     assert options_of(tmp_path / "run")["grade"] == "order-only"
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_B31_the_same_in_one_process(tmp_path: Path, kind: str) -> None:
     whole = train(tmp_path / "whole", STEPS, data=loader(kind))
@@ -331,6 +331,7 @@ def two_models(directory: Path, steps: int) -> list[float]:
     return losses
 
 
+@pytest.mark.long
 def test_B18_several_models_optimizers_and_schedulers_go_on_exactly(tmp_path: Path) -> None:
     whole = two_models(tmp_path / "whole", STEPS)
     assert two_models(tmp_path / "parts", CUT) + two_models(tmp_path / "parts", STEPS) == whole

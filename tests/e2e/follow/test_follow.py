@@ -33,6 +33,7 @@ def test_I13_an_interrupted_loop_has_the_plain_loops_bits(directory, name, accum
     assert (certificate.grade, certificate.final_step, certificate.superseded_equal) == ("sequence", 3 * (7 // accumulation), True)
 
 
+@pytest.mark.long
 def test_a_finished_run_does_nothing_and_can_be_extended(directory):
     assert epochs(directory, num=1) == epochs(directory, num=1) == epochs(None, num=1)
     assert epochs(directory, num=2) == epochs(None, num=2)

@@ -27,6 +27,7 @@ def train(directory, *, kill_at=None, declared=None, update=True):
     return first, bits(model)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("declared", [None, True])
 def test_I13_updates_that_are_noticed_or_declared_are_saved(directory, declared):
     with pytest.raises(Killed):

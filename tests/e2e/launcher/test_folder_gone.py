@@ -41,6 +41,7 @@ def kill_agent(directory: Path) -> None:
     kill(pid)
 
 
+@pytest.mark.real("gone")
 @pytest.mark.parametrize("then", ["gone", "empty", "another run"])
 def test_I10_a_folder_that_is_gone_is_not_filled_anew_by_another_agent(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], then: str

@@ -162,7 +162,7 @@ mark("last")
         assert job.marks("last")
 
 
-@pytest.mark.long
+@pytest.mark.real("4")
 @pytest.mark.parametrize("code", [3, 4])
 def test_a_final_exit_code_is_kept_and_not_tried_again(tmp_path: Path, code: int) -> None:
     with launched(tmp_path, f"sys.exit({code})", "--nproc-per-node", "2") as job:

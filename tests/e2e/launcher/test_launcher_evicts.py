@@ -43,6 +43,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
     return last_root(folder / "run")
 
 
+@pytest.mark.real("spare")
 @pytest.mark.parametrize(
     ("workers", "devices", "after"), [("1:3", "a,b,c", ["a", "c"]), ("3", "a,b,c,d", ["a", "c", "d"])], ids=["fewer", "spare"]
 )

@@ -116,6 +116,7 @@ def test_no_sink_is_a_choice_and_the_rows_can_be_had_later(directory: Path) -> N
     assert [row["twice"] for row in rows_of(directory)] == [2, 4]
 
 
+@pytest.mark.long
 def test_I13_after_a_damaged_checkpoint_the_rows_are_those_of_an_undisturbed_run(directory: Path, tmp_path: Path) -> None:
     def log(run: unbroken.Run) -> None:
         weight(run)
@@ -215,6 +216,7 @@ def test_a_cell_that_is_run_twice_goes_on_in_the_same_file(directory: Path) -> N
     assert all("weight" in row for row in rows)
 
 
+@pytest.mark.long
 def test_a_row_that_was_not_written_when_the_run_ended_is_written_at_the_next_start(directory: Path) -> None:
     train(directory, 3, weight)
     whole = (directory / "metrics.jsonl").read_bytes()

@@ -104,6 +104,7 @@ def test_B38_after_going_back_batches_are_there_once_each(directory: Path) -> No
     assert back["step"] == 14 and "/model/parameters/w holds NaN" in back["facts"]["reason"]
 
 
+@pytest.mark.long
 def test_B38_B23_everything_goes_back_together(directory: Path, tmp_path: Path) -> None:
     """Weights, optimizer, EMA, rate, random streams and data: the end has the bits of a run that saw the poison at once."""
     late = Life(directory, Case(bad={13: "gradient"}, adam=True))
@@ -132,7 +133,7 @@ OWN = [
 ]
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("fields", OWN)
 def test_B38_poison_of_an_update_of_the_loops_own_is_passed_over(directory: Path, fields: dict[str, Any]) -> None:
     """Nothing can be skipped beforehand; so all go back, and the replay passes the step over."""
@@ -186,7 +187,7 @@ def test_B38_I13_three_ranks_go_back_from_an_own_update_like_one(directory: Path
     assert (certificate.grade, certificate.problems) == ("exact", [])
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
 def test_B38_accumulating_two_one_bad_half_takes_the_whole_update(directory: Path, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind}, units=2, unit=1))
@@ -367,6 +368,7 @@ def test_a_plain_loop_is_guarded_as_far_as_it_tells(directory: Path, tells_loss:
 # -- beside other things ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_loop_that_waits_for_its_checkpoints_goes_back_instead_of_failing(directory: Path) -> None:
     case = Case(bad={13: "gradient"}, waits_for_agent=False)
     extras: dict[str, Any] = {}

@@ -252,6 +252,7 @@ def test_a_store_that_holds_the_folder_is_named(tmp_path: Path) -> None:
         assert f"process {os.getpid()} on {hostname()}" in said.splitlines()[-1], said
 
 
+@pytest.mark.long
 def test_a_notebook_takes_over_its_own_run(tmp_path: Path) -> None:
     """The cell is run again: the first Run was left in mid-step by an error and still lives."""
     first = open_run(tmp_path / "run", total_steps=4)
@@ -449,7 +450,7 @@ def iterates_twice(run: unbroken.Run, batch: Any) -> None:
     forgets_the_step(run, batch)
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "words"),
     [

@@ -51,7 +51,7 @@ class Failing(Dataset[Any]):
         return self.inner[index]
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")  # a snapshot that the next one overtook may be called lost when the loop ended
 @pytest.mark.parametrize("at", [1, 8, 9, 13, 17])
 def test_a_loop_that_an_item_has_ended_is_begun_again_and_does_not_take_that_for_the_datas_end(tmp_path: Path, at: int) -> None:

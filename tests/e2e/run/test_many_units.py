@@ -30,6 +30,7 @@ def test_a_step_may_have_more_digests_than_fit_a_message(directory: Path) -> Non
     assert certificate.certified and certificate.samples_exactly_once
 
 
+@pytest.mark.long
 def test_a_journal_that_lists_all_units_continues_and_equals_a_new_one(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(ledger, "MAX_LISTED_UNITS", 2048)

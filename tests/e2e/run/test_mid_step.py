@@ -63,7 +63,7 @@ def life(directory: Path, steps: int, leave_at: str = "", *, own: bool = True) -
     return losses
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("own", [True, False], ids=["Batches", "stateful"])
 @pytest.mark.parametrize("place", PLACES)
 def test_I13_a_run_closed_inside_a_step_goes_on_as_if_the_step_had_never_begun(tmp_path: Path, place: str, own: bool) -> None:

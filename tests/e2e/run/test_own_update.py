@@ -124,7 +124,7 @@ def own_loop(directory: Path, steps: int, *, inside: bool, **options: Any) -> li
     return losses
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("inside", "options"), [(False, {}), (True, {}), (True, {"reduce": "ring", "units": 1})])
 def test_I13_one_pass_by_hand_is_what_run_step_does(tmp_path: Path, inside: bool, options: dict[str, Any]) -> None:
     whole = train(tmp_path / "whole", 5, **options)
@@ -154,6 +154,7 @@ def lbfgs(directory: Path, steps: int) -> list[float]:
     return losses
 
 
+@pytest.mark.long
 def test_I13_lbfgs_goes_on_exactly(tmp_path: Path) -> None:
     whole = lbfgs(tmp_path / "whole", 4)
     assert lbfgs(tmp_path / "run", 2) + lbfgs(tmp_path / "run", 4) == whole
@@ -179,7 +180,7 @@ def test_a_step_without_a_loss_is_certified_and_told_apart_from_nan(tmp_path: Pa
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "run").losses_equal is None
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("inside", [False, True])
 def test_I8_a_failed_collective_in_one_process_loses_the_step_and_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inside: bool
@@ -218,6 +219,7 @@ def test_a_scheduler_that_was_stepped_in_a_block_that_failed_does_not_hide_the_e
         run.close()
 
 
+@pytest.mark.long
 def test_an_error_after_a_reduction_is_a_step_left_half_way(tmp_path: Path) -> None:
     train(tmp_path / "whole", 4)
     own_loop(tmp_path / "run", 2, inside=True)

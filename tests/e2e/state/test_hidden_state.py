@@ -124,6 +124,7 @@ def test_I14_a_buffer_bound_anew_starts_each_unit_from_the_steps_beginning(tmp_p
     assert model.count.item() == STEPS
 
 
+@pytest.mark.long
 def test_I13_a_cache_made_while_training_is_no_obstacle_to_a_resume(tmp_path: Path) -> None:
     def evaluate(parts: Parts, run: unbroken.Run) -> None:
         model = parts["model"]
@@ -245,6 +246,7 @@ def test_weights_loaded_between_run_and_loop_are_refused(tmp_path: Path) -> None
 # -- extras --------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_plain_values_at_the_top_of_extras_are_saved_and_put_back(tmp_path: Path) -> None:
     def count(parts: Parts, run: unbroken.Run) -> None:
         parts["extras"]["seen"] += 1
@@ -305,6 +307,7 @@ def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed
 # -- evaluation ----------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_I13_an_evaluation_leaves_no_trace(tmp_path: Path) -> None:
     """Whatever it draws, whichever modes the modules were in, wherever in the step it happens, and if it fails."""
 
@@ -444,6 +447,7 @@ def test_I13_an_option_changed_in_mid_run_is_a_difference_at_the_next_start(tmp_
         life(tmp_path / "run", 3, lambda: {"model": Tiny()})
 
 
+@pytest.mark.long
 def test_I13_a_dropout_rate_changed_in_mid_run_is_restored(tmp_path: Path) -> None:
     def more(parts: Parts, run: unbroken.Run) -> None:
         parts["model"].body[2].p += 0.1

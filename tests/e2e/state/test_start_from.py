@@ -84,6 +84,7 @@ def test_a_fresh_run_begins_with_it_and_a_resume_says_that_it_does_not(
     assert [(event["step"], event["facts"]["format"]) for event in events(directory)] == [(0, "torch")]
 
 
+@pytest.mark.long
 def test_the_same_source_gives_the_same_run(directory: Path, source: Path, tmp_path: Path) -> None:
     train(directory, 2, start_from=source, init_seed=3)
     train(tmp_path / "other", 2, start_from=source, init_seed=4)

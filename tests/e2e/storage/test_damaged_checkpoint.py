@@ -92,6 +92,7 @@ def test_I2_I3_what_was_condemned_is_written_anew_and_its_pack_goes(damaged: tup
     assert bad.manifests[0].path not in files_of(directory)
 
 
+@pytest.mark.long
 def test_I2_the_condemned_pack_goes_and_nothing_reachable_with_it(damaged: tuple[Path, CommitEntry, str]) -> None:
     """Nothing is removed before something newer is there; afterwards just what nobody needs."""
     directory, bad, pack = damaged
@@ -110,6 +111,7 @@ def test_I2_the_condemned_pack_goes_and_nothing_reachable_with_it(damaged: tuple
     assert unbroken.open(directory).verify().ok
 
 
+@pytest.mark.long
 def test_I3_two_bad_ones_in_a_row_are_both_passed_over(damaged: tuple[Path, CommitEntry, str], capsys: pytest.CaptureFixture[str]) -> None:
     directory, _, pack = damaged
     third = commits(directory)[-2].manifests[0].path
@@ -137,6 +139,7 @@ def alternate(directory: Path, steps: int) -> None:
     end_agent(directory)
 
 
+@pytest.mark.long
 def test_I2_I3_a_condemned_pack_is_not_stood_on_even_if_older_checkpoints_do(tmp_path: Path) -> None:
     """The first pack holds what never changes and what is there after even steps; the latter is damaged, the former good.
 

@@ -121,7 +121,7 @@ def test_I3_any_changed_byte_that_counts_is_found_and_the_object_named(interrupt
     assert problems(interrupted) == ([], [])
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("command", ["verify", "certify"])
 def test_I3_the_commands_name_the_object_and_exit_1(interrupted: Path, kind: str, command: str) -> None:
@@ -137,7 +137,7 @@ def test_I3_the_commands_name_the_object_and_exit_1(interrupted: Path, kind: str
     assert "error" in report or report["ok" if command == "verify" else "certified"] is False
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("torn", [b'{"chain":"', b"\0" * 40, b"not JSON at all"])
 def test_a_torn_last_line_is_no_tampering(interrupted: Path, torn: bytes) -> None:
     for path in objects(interrupted, "journal"):
@@ -152,6 +152,7 @@ def test_a_torn_last_line_is_no_tampering(interrupted: Path, torn: bytes) -> Non
         (interrupted / path).write_bytes(before)
 
 
+@pytest.mark.long
 def test_a_last_line_that_no_checkpoint_counts_may_be_cut_anywhere(interrupted: Path) -> None:
     """The last generation has saved nothing: the end of its journal may have been lost with the process."""
     path = interrupted / objects(interrupted, "journal")[-1]
@@ -163,6 +164,7 @@ def test_a_last_line_that_no_checkpoint_counts_may_be_cut_anywhere(interrupted: 
     path.write_bytes(before)
 
 
+@pytest.mark.long
 def test_what_only_condemned_checkpoints_need_may_change_or_go(interrupted: Path, tmp_path: Path) -> None:
     state = Repository.open(DiskTier(str(interrupted))).log.state
     (condemned,) = [commit for commit in state.commits if commit.step == 6]
@@ -197,6 +199,7 @@ def refused(interrupted: Path, other: Path) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.long
 def test_one_bit_of_one_loss_denies_the_certificate(interrupted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     genuine = JournalClient.step
 

@@ -311,6 +311,7 @@ def test_B39_e_a_size_that_lies_is_an_error_before_memory_is_set_aside(folder: P
             assert whole(unbroken.Store(folder).load()) == 1
 
 
+@pytest.mark.long
 def test_B39_e_a_file_that_is_too_large_to_be_ours_is_not_read(folder: Path) -> None:
     entry = folder / "runs/main/log/00000001.json"
     with open(entry, "r+b") as file:

@@ -47,7 +47,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.real
+@pytest.mark.long
 def test_I13_a_killed_trainer_on_two_ranks_ends_in_the_same_bits(job: Path) -> None:
     certificate = unbroken.open(job / "hit").certify(job / "whole")
     assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
@@ -130,6 +130,7 @@ def test_a_run_adopts_a_trainers_checkpoint_in_mid_run_and_ends_as_that_trainer_
     assert any(f"checkpoint-{step} (huggingface, step {step} there)" in text for text in certificate.differences)
 
 
+@pytest.mark.long
 def test_a_run_that_adopts_tells_what_the_source_lacks(plain: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     source = tmp_path / "checkpoint-4"
     shutil.copytree(checkpoint(plain, 4), source)
@@ -146,6 +147,7 @@ def test_a_run_that_adopts_tells_what_the_source_lacks(plain: Any, tmp_path: Pat
     assert adopted.state.global_step == STEPS
 
 
+@pytest.mark.long
 def test_a_run_is_born_from_what_a_trainer_has_resumed_by_itself(plain: Any, tmp_path: Path) -> None:
     with pytest.raises(ArithmeticError):
         train(tmp_path / "run", Breaks(5), resume_from=checkpoint(plain, 4), collate=stacked)
@@ -188,6 +190,7 @@ def test_training_that_a_callback_has_ended_early_is_not_taken_up_again(tmp_path
     assert weights(again.model) == weights(first.model)
 
 
+@pytest.mark.long
 def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(tmp_path: Path) -> None:
     arguments = {"collate": stacked, "lr_scheduler_type": "constant"}
     whole = train(tmp_path / "whole", max_steps=8, **arguments)
@@ -214,6 +217,7 @@ def test_another_seed_is_refused_by_name(tmp_path: Path) -> None:
         train(tmp_path / "run", max_steps=2, collate=stacked, seed=4)
 
 
+@pytest.mark.long
 def test_what_a_subclass_keeps_is_state_where_it_is_given(tmp_path: Path) -> None:
     class Counts(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:

@@ -68,6 +68,7 @@ def broken(directory: Path, after: int, *callbacks: Callback, **arguments: Any) 
     return train(directory, *fresh, **arguments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("after", [5, 11, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 25))])
 def test_I8_each_sample_comes_once_in_each_pass_wherever_a_fit_is_left(plain: Any, after: int, tmp_path: Path) -> None:
     again = broken(tmp_path / "run", after)
@@ -168,7 +169,7 @@ class Counts(Callback):
         torch.nn.init.constant_(pl_module.body[0].bias, self.count)
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("callbacks", "arguments"),
     [
@@ -194,6 +195,7 @@ class Stream(IterableDataset[Any]):
         return map(Numbers(NUM).__getitem__, torch.randperm(NUM).tolist())
 
 
+@pytest.mark.long
 def test_a_stream_is_read_again_up_to_the_place_and_that_limits_the_claim(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     arguments = {"data": Stream(), "loader": {"shuffle": False}}
     whole = fit(**arguments)
@@ -202,7 +204,7 @@ def test_a_stream_is_read_again_up_to_the_place_and_that_limits_the_claim(tmp_pa
     assert "the data set is iterable" in capfd.readouterr().err
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [{}, {"net": Measured, "limit_train_batches": 9}, {"data": Stream(), "loader": {"shuffle": False}}],
@@ -227,6 +229,7 @@ class Lazy(Average):
             super().setup(trainer, pl_module, "fit")
 
 
+@pytest.mark.long
 def test_models_of_callbacks_that_cannot_be_kept_are_told_by_name(tmp_path: Path) -> None:
     with pytest.warns(unbroken.SaveWarning, match="Lazy mean"):
         train(tmp_path / "lazy", Lazy(), max_steps=2)
@@ -235,6 +238,7 @@ def test_models_of_callbacks_that_cannot_be_kept_are_told_by_name(tmp_path: Path
         train(tmp_path / "run", max_steps=4)
 
 
+@pytest.mark.long
 def test_a_refused_update_is_journalled_and_the_loss_scale_kept(tmp_path: Path) -> None:
     def half() -> list[MixedPrecision]:
         return [MixedPrecision("16-mixed", "cpu", scaler=torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=4))]
@@ -260,6 +264,7 @@ def watched(folder: Path) -> dict[str, Any]:
     return {"enable_checkpointing": True, "default_root_dir": folder}
 
 
+@pytest.mark.long
 def test_lightnings_own_checkpoints_and_their_metric_go_on_in_their_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     keep = {"milestones": True, "keep": 1, "lose_at_most": "2 steps"}
@@ -320,6 +325,7 @@ def test_a_run_is_born_from_what_lightning_has_resumed_at_the_very_batch(
     assert any("step=8.ckpt (lightning, step 8 there)" in text for text in certificate.differences)
 
 
+@pytest.mark.long
 def test_another_batch_split_continues_at_the_same_sample(tmp_path: Path) -> None:
     first = train(tmp_path / "run", max_steps=2)
     with pytest.warns(unbroken.EnvironmentChanged, match="batch size 2 -> 1, accumulation 2 -> 4"):

@@ -74,6 +74,7 @@ def test_a_run_that_was_created_with_seeded_fetches_keeps_them(driver, directory
     assert after_failures(driver, directory, Loading(), [7]) == whole != driver(None, Loading())
 
 
+@pytest.mark.long
 def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
     def script(directory, fails):
         scripts.seed()

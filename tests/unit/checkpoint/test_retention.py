@@ -208,6 +208,7 @@ def test_a_rule_for_milestones_counts_steps(text: Any) -> None:
     assert parse_interval("3 steps").steps == 3
 
 
+@pytest.mark.long
 def test_B10_d_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more(tmp_path: Path) -> None:
     counts, sizes = [], []
     run = open_run(tmp_path, total_steps=8, width=5000)
@@ -223,6 +224,7 @@ def test_B10_d_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more
     assert max(sizes[4:]) <= 1.05 * sizes[3], sizes
 
 
+@pytest.mark.long
 def test_B10_e_a_smaller_keep_of_a_run_counts_from_the_next_checkpoint_on(tmp_path: Path) -> None:
     train(tmp_path, 6, keep=5)
     assert held(tmp_path) == [2, 3, 4, 5, 6]
@@ -261,6 +263,7 @@ def logging(directory: Path, steps: int, losses: dict[int, float], **options: An
         run.save(wait=True)
 
 
+@pytest.mark.long
 def test_B10_b_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_its_rules(tmp_path: Path) -> None:
     rule = {"keep": 1, "keep_best": "val_loss min 2"}
     logging(tmp_path, 5, {1: 0.5, 2: float("nan"), 3: 0.7, 4: 0.6}, **rule)

@@ -70,6 +70,7 @@ def test_a_changed_rate_is_trained_with_and_shown_in_the_certificate(tmp_path: P
     assert not unbroken.open(tmp_path, "hot").certify(tmp_path).certified
 
 
+@pytest.mark.long
 def test_a_weight_decay_that_was_0_may_become_a_fraction(tmp_path: Path) -> None:
     """By torch's default it is the integer 0."""
 
@@ -113,6 +114,7 @@ def test_birth_facts_are_those_of_the_folder(run: Path) -> None:
         train(run, 5, lineage="hot", units=4)
 
 
+@pytest.mark.long
 def test_two_runs_of_one_process_train_two_lineages_in_turns(run: Path) -> None:
     unbroken.open(run).branch(3, "hot")
     runs = [open_run(run, total_steps=7), open_run(run, total_steps=7, lineage="hot")]
@@ -275,6 +277,7 @@ def test_a_branch_that_is_there_is_exit_4_and_one_in_the_making_names_its_maker(
     assert Fenced.exit_code == 4
 
 
+@pytest.mark.long
 def test_two_branches_take_the_bytes_of_what_they_change(tmp_path: Path) -> None:
     """Beside a part that does not learn: less than 5 % of the folder, with a checkpoint of each."""
     folder, frozen = tmp_path / "run", {"frozen": torch.randn(1 << 22)}

@@ -126,6 +126,7 @@ def test_show_names_what_a_copy_is_made_of(tmp_path: Path) -> None:
     assert "of /masters/body.0.weight" in line
 
 
+@pytest.mark.long
 def test_I13_a_run_in_half_precision_goes_on_from_the_disk_to_the_same_bits(tmp_path: Path) -> None:
     def life(folder: str, steps: int) -> list[float]:
         torch.manual_seed(3)

@@ -121,6 +121,7 @@ def test_B01_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) ->
     assert "damaged" in done.stdout
 
 
+@pytest.mark.long
 def test_B01_verify_reads_the_branches_too(run: Path) -> None:
     unbroken("branch", run, "6", "hot")
     both = json_of("verify", run)

@@ -97,6 +97,7 @@ def test_markup_and_escape_characters_are_printed_literally(tmp_path: Path, caps
     assert capsys.readouterr().err == "unbroken: a\\x1b[2J\\rb\nc\n"
 
 
+@pytest.mark.long
 def test_commands_accept_dir_at_branch(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path) as store:
         store.save(1, {"step": 1})

@@ -108,6 +108,7 @@ def test_a_sweep_writes_a_plot(tmp_path: Path) -> None:
     assert (tmp_path / "plot.html").read_text().count("<polyline") == 5
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     ("line", "message"),
     [

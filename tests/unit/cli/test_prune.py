@@ -75,6 +75,7 @@ def test_B12_refused_with_exit_code_4_while_somebody_writes_and_3_where_nothing_
     assert not (tmp_path / "nowhere").exists()
 
 
+@pytest.mark.long
 def test_I3_compact_says_what_it_does_and_then_there_is_nothing_to_do(tmp_path: Path) -> None:
     tier = DiskTier(str(tmp_path / "run"))
     trainer = start(tier, nonces=SystemNonces(), encoding=Encoding(max_depth=9))
@@ -93,6 +94,7 @@ def test_I3_compact_says_what_it_does_and_then_there_is_nothing_to_do(tmp_path: 
     assert json_of("verify", tier.root)["ok"] and [one["step"] for one in json_of("ls", tier.root)] == [5, 6]
 
 
+@pytest.mark.long
 def test_a_branch_is_removed_after_a_look_and_what_one_removed_by_hand_has_left_is_found(tier: DiskTier) -> None:
     for name in ("hot", "cold"):
         unbroken("branch", tier.root, "3", name)

@@ -127,6 +127,7 @@ def test_without_a_run_nothing_is_known(tmp_path: Path, monitor: ProgressMonitor
         assert one.progress() == Progress()
 
 
+@pytest.mark.long
 def test_I11_an_agent_that_says_nothing_does_not_block_a_restart(serve: Serve, monitor: ProgressMonitor) -> None:
     serve(lambda message: [])
     assert monitor.progress() == Progress()

@@ -144,6 +144,7 @@ def test_a_task_that_ends_before_it_has_connected_tries_once_more(tasks, tmp_pat
     assert results(first) == [False]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [0, 1], ids=["alone", "unreachable"])
 def test_I11_a_task_stops_waiting_for_others_that_open_no_run(tasks, tmp_path, number):
     assert results(tasks(number, (tmp_path, "main"), timeouts=Timeouts(0.5))) == [False]

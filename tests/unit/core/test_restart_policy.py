@@ -245,6 +245,7 @@ def play(guilty: Guilty, luck: list[tuple[int, int]], options: Options, num_devi
     return decisions, history
 
 
+@pytest.mark.long
 @given(
     guilty=st.one_of(st.builds(Guilty, device=st.sampled_from("012")), st.builds(Guilty, step=st.integers(1, 9)), st.just(Guilty())),
     luck=st.lists(st.tuples(st.integers(1, 10**6), st.integers(0, 9)), min_size=8, max_size=40),

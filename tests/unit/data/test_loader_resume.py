@@ -113,6 +113,7 @@ def test_B24c_forked_workers_draw_differently_and_continue_where_they_were() -> 
     assert in_new_process(draws_by_worker, 0)[1] == in_order
 
 
+@pytest.mark.long
 def test_B27_optimizer_steps_are_no_batch_counts() -> None:
     source = make(Setting("distributed", num_samples=100, global_batch=4, units=4, epochs=None))
     assert isinstance(source, IndexedLoader)

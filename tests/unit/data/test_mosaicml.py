@@ -61,6 +61,7 @@ def stream(shards: str) -> Any:
     return StreamingDataLoader(StreamingDataset(local=shards, batch_size=SIZE, shuffle=True), batch_size=SIZE)
 
 
+@pytest.mark.long
 def test_B28_a_stream_goes_on_where_it_was(shards: str) -> None:
     source = opened(stream(shards))
     whole = rows(source, 2 * PASS)

@@ -69,7 +69,7 @@ def train(sampler: Any, fetch: Callable[..., Any], peeks: bool, *, is_tracked: b
     return seen, checkpoints
 
 
-@pytest.mark.matrix(quick=8)
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("peeks", [False, True])
 @pytest.mark.parametrize("fetch", [iter, one_ahead])
 @pytest.mark.parametrize("sampler", SAMPLERS)

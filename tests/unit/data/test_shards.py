@@ -20,7 +20,7 @@ from tests.unit.data.test_foreign import shuffled
 from tests.unit.data.test_stripes import UNITS, lives
 from unbroken.data.stripes import Stripes
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")  # in torchdata's own constructor
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")]
 NUM_SHARDS, ROWS, SIZE = 8, 12, 4
 NUM = NUM_SHARDS * ROWS
 
@@ -51,7 +51,6 @@ def loader(num_workers: int) -> Callable[[IterableDataset], Any]:
     return lambda rows: StatefulDataLoader(rows.with_format("torch"), batch_size=SIZE, num_workers=num_workers)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "write", "batches"),
     [("json", write_json, plain), ("parquet", write_parquet, loader(0)), ("webdataset", write_tar, loader(1))],

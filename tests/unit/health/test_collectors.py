@@ -64,6 +64,7 @@ def test_a_lost_gpu_is_a_fault_and_a_forbidden_one_is_not(node, nvml):
     assert [(event.device, event.severity) for event in node()().events] == [("gpu1", "failing")]
 
 
+@pytest.mark.long
 def test_I17_a_source_that_hangs_or_crashes_costs_only_its_own_readings():
     release, calls = threading.Event(), []
 

@@ -50,12 +50,14 @@ def test_train_evaluate_and_apply(tmp_path):
         Model.load(path)
 
 
+@pytest.mark.long
 def test_failures_without_a_warning_are_not_predicted(tmp_path):
     data = load(fleet(0), tmp_path)
     score = evaluate(train(data, 0.2), data)
     assert (score.recall, score.precision) == (0, None)
 
 
+@pytest.mark.long
 def test_training_and_evaluation_share_no_data(tmp_path):
     table = fleet(15)
     model = train(load(table, tmp_path), 0.2)

@@ -287,6 +287,7 @@ def test_a_folder_that_was_removed_meanwhile_begins_anew(tmp_path: Path) -> None
     assert load(tmp_path / "c") == 5 and unbroken.open(tmp_path / "c").verify().ok
 
 
+@pytest.mark.long
 def test_many_small_tensors_and_values_cost_in_proportion(tmp_path: Path) -> None:
     def save_and_load(num: int) -> None:
         folder = tempfile.mkdtemp(dir=tmp_path)

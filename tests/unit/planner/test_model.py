@@ -58,6 +58,7 @@ def test_the_simulator_agrees_with_the_plan_on_waiting_for_repairs(policy: str, 
     assert simulate(scenario, policy, replications=200).ettr == pytest.approx(forecast.ettr, abs=forecast.waiting / 4)
 
 
+@pytest.mark.long
 def test_spares_are_bought_only_where_waiting_costs_more() -> None:
     def plan(**inputs: float) -> tuple[int, float]:
         made = make_plan(build_scenario({"gpus": 256} | inputs), Money(1))

@@ -48,7 +48,7 @@ def lbfgs() -> Script:
     return made
 
 
-@pytest.mark.matrix(quick=7)
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("name", subclasses(torch.optim, torch.optim.Optimizer))
 def test_torch_optimizer(name: str) -> None:
     kind = getattr(torch.optim, name)

@@ -30,6 +30,7 @@ def test_restarts_change_nothing(name: str, driver: str) -> None:
         assert_same_model(resumed, expected)
 
 
+@pytest.mark.matrix(quick=8)
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_rollback_in_the_same_process(name: str) -> None:
     process = Process(build(SCRIPTS[name]))
@@ -76,6 +77,7 @@ LOOKS_EDITED = {"parameter appears", "group extended"}
 BREAKS_STATE_DICT = {"parameter grows", "group removed"}  # torch raises KeyError for state of a parameter that is in no group
 
 
+@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize("name", sorted(SCRIPTS.keys() - NOT_IN_STATE_DICT - LOOKS_EDITED - BREAKS_STATE_DICT))
 def test_store_resumes(tmp_path: Path, name: str) -> None:
     assert_same_model(through_store(tmp_path, build(SCRIPTS[name]), build(SCRIPTS[name])), plain(SCRIPTS[name]))

@@ -111,6 +111,7 @@ def test_any_state_comes_back_as_it_was_and_saves_to_the_same_bytes_again(state:
     assert stored(flatten(back)) == first
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(KEYS, KEYS)
 def test_tokens_are_one_to_one(a: Any, b: Any) -> None:

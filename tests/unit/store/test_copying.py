@@ -445,6 +445,7 @@ def of_branch(source: Tier, there: Tier, *, is_back: bool) -> Carrier:
 POINTS = ("", "copying.followed", "copying.begotten", "copying.pack", "copying.objects", "copying.before_commit", "copying.committed")
 
 
+@pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize("is_back", [False, True])
 @pytest.mark.parametrize("point", POINTS)
 def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(tmp_path: Path, point: str, is_back: bool) -> None:

@@ -198,6 +198,7 @@ def test_what_a_reader_does_to_a_master_does_not_reach_the_copy() -> None:
             assert bytes(data) == half_of(floats(0)).tobytes()
 
 
+@pytest.mark.long
 def test_masters_stored_as_differences_over_generations() -> None:
     tier = MemoryTier()
     trainer = start(tier, encoding=Encoding(max_depth=3))

@@ -17,6 +17,9 @@ from unbroken.store.copies.fetch import PROBE_S, bring_back
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.disk import DiskTier
 
+pytestmark = pytest.mark.long
+
+
 pytest.importorskip("obstore", reason="obstore is not installed: pip install 'unbroken[object]'")
 
 URL = "s3://bucket/run"
@@ -40,7 +43,6 @@ def dead(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
         yield
 
 
-@pytest.mark.matrix(quick=1)
 def test_a_start_that_has_a_checkpoint_waits_only_shortly_for_a_dead_copy_and_says_so(
     folder: RunFolder, dead: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

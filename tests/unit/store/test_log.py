@@ -216,6 +216,7 @@ def test_a_newer_entry_is_refused_not_passed_over() -> None:
         Log.open(MemoryTier(tuple(objects.items())))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mask", [0x01, 0x20])
 def test_I3_a_changed_byte_of_any_entry_is_found_by_the_audit(mask: int) -> None:
     tier, _ = log_of(opens(0), commit(10), condemn(10), prune((10, 0)))

@@ -460,6 +460,7 @@ def test_a_manifest_that_another_process_wrote_on_withdrawn_chunks_is_refused() 
         _commit(again.repository, written)
 
 
+@pytest.mark.long
 def test_many_small_pieces_take_time_in_proportion() -> None:
     def save_and_load(num: int) -> None:
         tier = MemoryTier()
@@ -494,6 +495,7 @@ def test_reading_and_verifying_write_nothing() -> None:
     assert tier.snapshot() == before
 
 
+@pytest.mark.long
 def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(tmp_path: Path) -> None:
     size = 16 << 20
     big = [part(f"/w{i}", os.urandom(size)) for i in range(4)]

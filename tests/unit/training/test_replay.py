@@ -115,6 +115,7 @@ def test_the_last_step_alone_is_kept_and_nothing_else_is_told_or_done(directory:
     assert unbroken.open(directory).steps()[-1].step == 7, "the run itself goes on from where it was"
 
 
+@pytest.mark.long
 def test_I3_what_no_loss_shows_is_found_by_the_root_and_nothing_of_it_is_kept(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     averaged(directory, 6)
     again = Again(directory, 5, monkeypatch)

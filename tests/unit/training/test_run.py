@@ -36,6 +36,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
     return train(open_run(tmp_path_factory.mktemp("clean"), total_steps=STEPS))
 
 
+@pytest.mark.long
 def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Path, expected: dict[str, bytes]) -> None:
     run = open_run(directory, total_steps=STEPS)
     with pytest.raises(RuntimeError, match="after 0 of 2 units"):

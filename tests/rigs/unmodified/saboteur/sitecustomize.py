@@ -32,7 +32,7 @@ def reach(moment, step):
         if plan.split(":")[:3] == [moment, str(step), rank] and not os.path.exists(fired):
             open(fired, "w").close()
             if plan.endswith(":hold"):
-                hold(step)
+                hold()
             else:
                 record("kill", step)
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -40,11 +40,11 @@ def reach(moment, step):
         time.sleep(float(os.environ["SABOTAGE_STEP_S"]))
 
 
-def hold(step):
+def hold():
     """Wait until the test has done its part."""
-    record("hold", step)
-    while not os.path.exists(os.path.join(os.environ["SABOTAGE_DIR"], "release")):
-        time.sleep(0.01)
+    from tests.rigs.waiting import Gate
+
+    Gate(os.environ["SABOTAGE_DIR"]).hold()
 
 
 def before(owner, name, moment, step_of):

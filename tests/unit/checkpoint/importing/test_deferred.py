@@ -77,6 +77,7 @@ def test_boxes_of_deepspeed_partitions(stage):
         assert torch.equal(lazy[name][box], full[name][box])
 
 
+@pytest.mark.long
 def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path, tmp_path_factory):
     def weights(step):
         return {f"{rank}.weight": torch.full((300, 200), 10.0 * step + rank) for rank in range(3)}

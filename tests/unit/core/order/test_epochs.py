@@ -19,6 +19,7 @@ def walk(num: int, *skipped: int, shuffle: bool = True) -> Epochs:
     return Epochs(num, seed=3, shuffle=shuffle, skips=Skips(np.array(sorted(skipped), dtype=np.int64)))
 
 
+@pytest.mark.long
 @given(num=st.integers(2, 300), data=st.data(), shuffle=st.booleans())
 def test_the_others_keep_order_and_places(num: int, data: st.DataObject, shuffle: bool) -> None:
     skipped = data.draw(st.sets(st.integers(0, num - 1), max_size=num - 1))

@@ -171,6 +171,7 @@ def test_a_step_stored_before_we_came_needs_no_news(known: object, returns: bool
 IDLE = StatusReply(phase="idle", facts={})
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     ("news", "words"),
     [
@@ -205,6 +206,7 @@ def test_I11_an_agent_that_says_nothing_is_waited_for_as_long_as_was_said(ends: 
         ends[0].wait_for_step(7, 0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("answers", [0, 1])
 def test_I11_an_agent_that_does_not_answer_is_told_of_and_given_up_in_time(
     answers: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

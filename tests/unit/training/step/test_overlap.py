@@ -86,6 +86,7 @@ def test_I14_a_rank_whose_last_unit_has_no_samples_sends_nothing_early() -> None
     assert all(same_bits(state, alone) for state, _ in two_steps(3, weights=weights))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("world_size", [2, 3, 5, 7])
 def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(world_size: int) -> None:
     """Two passes with an optimizer after each, token weights of many powers of two, one of them 0."""

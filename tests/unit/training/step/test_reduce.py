@@ -228,6 +228,7 @@ def test_I8_after_a_failed_collective_the_same_units_can_be_sent_again() -> None
     assert all_ranks(3, rank) == [bits_of(reference(like, step))] * 3
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("num_units", "world_size", "interleave"), [(3, 3, 1), (2, 3, 1), (7, 3, 1), (11, 4, 2), (10, 10, 1), (23, 5, 1)])
 def test_I14_gradients_are_divided_and_rounded_once_into_aligned_and_reused_memory(
     num_units: int, world_size: int, interleave: int

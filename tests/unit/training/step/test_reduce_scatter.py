@@ -59,6 +59,7 @@ def check_step(schedule, shard_size):
     return traffic
 
 
+@pytest.mark.matrix(quick=10)
 @pytest.mark.parametrize("num_units", [1, 2, 7, 16, 45])
 @pytest.mark.parametrize(("replicas", "shards", "per_host"), [(1, 3, 3), (1, 7, 1), (1, 6, 3), (3, 4, 2), (6, 2, 4), (1, 20, 1)])
 def test_I14_any_mesh_gives_the_bits_of_one_rank(num_units, replicas, shards, per_host):

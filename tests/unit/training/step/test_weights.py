@@ -90,6 +90,7 @@ def exact_bits(gradients: list[torch.Tensor | None]) -> list[bytes | None]:
     return [None if g is None else g.numpy().tobytes() for g in gradients]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("full", [0, 8, 3 * 2**20])
 def test_I14_token_weights_give_the_gradient_of_one_large_batch_at_every_world_size(dtype: torch.dtype, full: int) -> None:
