@@ -72,7 +72,7 @@ class Jobs:
     def run(self, folder: Path, num_ranks: int, kill: tuple[Any, ...] | None = None, **options: Any) -> str | None:
         """Return the result of rank 0, or None if a rank failed.
 
-        `kill=(rank, n)` kills that rank at its n-th forward pass or failpoint. A third element counts only the failpoint of that name.
+        `kill=(rank, n)` kills that rank at its n-th forward pass or failpoint. A third element counts only "forward" or one failpoint.
         """
         assert self._process.stdin is not None and self._process.stdout is not None
         print(json.dumps([str(folder), num_ranks, kill, options]), file=self._process.stdin, flush=True)
@@ -139,7 +139,7 @@ def _kill_at(last: int, point: str = "") -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     ports._armed = {point: pass_one} if point else _Everywhere(pass_one)
-    if not point:
+    if point in ("", "forward"):
         register_module_forward_hook(pass_one)
 
 

@@ -43,4 +43,4 @@ def test_a_job_in_progress_switches_from_torchtitans_own_checkpoints(jobs, tmp_p
     assert end and jobs.run(switched, 2, memory=memory) == end
     saved = Repository.open(DiskTier(str(switched / "checkpoint/unbroken"))).log.state.commits
     assert min(commit.step for commit in saved) > 6 and (switched / "checkpoint/step-6/.metadata").exists()
-    assert jobs.run(switched, 2, (0, 1), memory=memory) == end, "it continues from step 12, so it runs no forward pass"
+    assert jobs.run(switched, 2, (0, 1, "forward"), memory=memory) == end, "it continues from step 12, so it runs no forward pass"
