@@ -197,6 +197,7 @@ def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_di
     assert torch.equal(trained(directory / "copy"), whole)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_load_code", [False, True])
 def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
     device: torch.device, directory: Path, has_load_code: bool, monkeypatch: pytest.MonkeyPatch

@@ -134,7 +134,7 @@ def race(tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[byt
     return won
 
 
-@pytest.mark.matrix(quick=5)
+@pytest.mark.matrix(quick=1)
 def test_B12_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, request: pytest.FixtureRequest) -> None:
     is_slow = "s3" in request.node.callspec.id and "bare" not in request.node.callspec.id
     paths = [f"race/{n:02d}" for n in range(5 if is_slow else NUM_RACES)]
@@ -179,6 +179,7 @@ def test_reads_end_where_the_object_does(tier: Tier) -> None:
     assert tier.read("a", 0, 1 << 62) == b"0123456789"
 
 
+@pytest.mark.matrix(quick=10)
 @pytest.mark.parametrize("call", ["read", "size"])
 def test_what_is_not_there_is_said_so(tier: Tier, call: str) -> None:
     tier.create("a", [b"x"])
@@ -278,6 +279,7 @@ def test_ranges_of_a_large_object(make: Maker) -> None:
         assert tier.read("a", offset, length) == data[offset : offset + length]
 
 
+@pytest.mark.matrix(quick=17)
 @pytest.mark.parametrize("name", ODD)
 def test_odd_names_are_kept(make: Maker, name: str) -> None:
     tier = make()
@@ -306,6 +308,7 @@ def test_list_is_sorted_recursive_and_by_folder(tier: Tier) -> None:
     assert tier.list("absent") == []
 
 
+@pytest.mark.matrix(quick=65)
 @pytest.mark.parametrize("path", ESCAPES)
 def test_no_path_leaves_the_root(tier: Tier, path: str, tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"outside")

@@ -137,6 +137,7 @@ def test_I2_a_removal_killed_at_a_named_place_is_finished_by_the_next(tmp_path: 
     assert_tidy(tier, ["main", "hot"])
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("place", REMOVAL)
 def test_while_a_branch_is_being_removed_it_is_neither_trained_nor_made_anew(
     tmp_path: Path, place: str, strike: Callable[[str, Callable[[], None]], None]
@@ -169,6 +170,7 @@ def beget(tier: DiskTier) -> None:
     make_branch(Repository.open(tier, "hot"), tier, 2, "cool", {}, clock=SystemClock(), nonces=SystemNonces())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["branch.pinned", "branch.before_commit"])
 def test_I2_a_branch_of_it_that_is_being_born_stops_the_removal(
     tmp_path: Path, place: str, strike: Callable[[str, Callable[[], None]], None]

@@ -204,6 +204,7 @@ def test_I3_depth_without_end_is_damage_in_every_file() -> None:
             assert isinstance(error, UnbrokenError)
 
 
+@pytest.mark.long
 @fuzz(60)
 @given(st.data())
 def test_I3_a_broken_pack_is_an_error(data: st.DataObject) -> None:
@@ -231,6 +232,7 @@ def test_I3_a_broken_journal_is_an_error_or_cut_short(data: st.DataObject) -> No
     outcome(lambda: durable_head(tier, "main", generation, nonce), UnbrokenError)
 
 
+@pytest.mark.long
 @fuzz(80)
 @given(values | st.sampled_from([json.loads(DEEP[:1500] + "1" + "}" * 300)]))
 def test_I3_a_made_up_journal_record_is_an_error_or_a_record(record: Any) -> None:

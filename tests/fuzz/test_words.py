@@ -162,6 +162,7 @@ def test_every_key_comes_back_from_its_token(key: Any) -> None:
     assert repr(again) == repr(key)
 
 
+@pytest.mark.long
 @fuzz(100)
 @given(st.lists(words).map("/".join))
 def test_any_pointer_can_be_shown(pointer: str) -> None:
@@ -207,6 +208,7 @@ EXAMPLES = [
 TAGS = sorted({kind.__struct_config__.tag for kind in messages.Message.__args__})
 
 
+@pytest.mark.long
 @fuzz(150)
 @given(st.sampled_from(EXAMPLES).flatmap(lambda message: broken(channel.encode(message))) | st.binary(max_size=100))
 def test_a_broken_packet_is_damage_or_a_message(raw: bytes) -> None:

@@ -99,6 +99,7 @@ def global_batches(world_size: int, first: int, last: int, **options: Any) -> li
     return [[i for unit in range(given["units"]) for i in found.get((step, unit), [])] for step in range(first, last + 1)]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ranks", [4, 2, 1, 3, 8])
 def test_B31_a_saved_on_four_ranks_and_resumed_on_others_then_changed_again(ranks: int) -> None:
     whole = global_batches(4, 1, 6)
@@ -169,6 +170,7 @@ def counting(directory: Path, steps: int) -> unbroken.Run:
     )
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("consumed", WIDE)
 def test_B32_a_counter_of_any_width_is_exact_after_a_start(tmp_path: Path, consumed: int) -> None:
     run = counting(tmp_path, 1)

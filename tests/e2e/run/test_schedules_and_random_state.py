@@ -201,7 +201,7 @@ def test_B27_interrupted_at_every_micro_batch(tmp_path: Path, k: int) -> None:
     assert unbroken.open(str(tmp_path)).certify().samples_exactly_once
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("k", [3, 9, 10, 11, 17])
 def test_B27_a_window_that_crosses_the_epoch(tmp_path: Path, k: int) -> None:
     expected = list(accumulate(tmp_path / "whole", 10, 2))

@@ -106,6 +106,7 @@ class Caching(Tiny):
         return super().forward(x) * self.table[1]
 
 
+@pytest.mark.long
 def test_I13_a_modules_extra_state_comes_back(tmp_path: Path) -> None:
     def grow(parts: Parts, run: unbroken.Run) -> None:
         parts["model"].factor *= 0.5
@@ -113,6 +114,7 @@ def test_I13_a_modules_extra_state_comes_back(tmp_path: Path) -> None:
     resumes(tmp_path, lambda: {"model": Scaled()}, after=grow)
 
 
+@pytest.mark.long
 def test_I13_a_buffer_that_is_bound_anew_in_each_forward_is_a_part_of_the_step(tmp_path: Path) -> None:
     resumes(tmp_path, lambda: {"model": Rebinding()})
 
@@ -177,7 +179,7 @@ class Owning(torch.optim.SGD):
         self.steps = state_dict["steps"]
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Warming, Owning])
 def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(tmp_path: Path, kind: type[torch.optim.SGD]) -> None:
     def make() -> Parts:
@@ -220,6 +222,7 @@ def test_optimizers_are_left_as_they_were_found(tmp_path: Path) -> None:
 # -- gradients and weights -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_I14_gradients_of_the_users_own_do_not_enter_a_step(tmp_path: Path) -> None:
     def probe(parts: Parts, run: unbroken.Run) -> None:
         run.model(torch.ones(2, 4)).sum().backward()
@@ -261,7 +264,7 @@ def test_plain_values_at_the_top_of_extras_are_saved_and_put_back(tmp_path: Path
     assert made[0] == made[2] and made[0]["seen"] == STEPS
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["generator", "value", "history"])
 def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     makers: dict[str, Callable[[], Any]] = {"generator": lambda: torch.Generator().manual_seed(1), "value": lambda: 0, "history": list}

@@ -56,6 +56,7 @@ def train(folder, format, steps):
     return model.weight
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("format", ["pickle", "stream", "stamped"])
 def test_a_resume_ends_in_the_bits_of_plain_pytorch(tmp_path, format):
     train(tmp_path, format, 2)

@@ -97,7 +97,7 @@ def _forget(place: str) -> Callable[..., None]:
     return restore
 
 
-@pytest.mark.matrix(quick=4)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("place", RESTORED)
 def test_I3_a_restored_class_that_is_left_out_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     train(tmp_path, 4)

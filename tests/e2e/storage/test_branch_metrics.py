@@ -30,6 +30,7 @@ def rows(path: Path) -> list[tuple[int, float]]:
     return [(row["step"], row["rate"]) for row in map(json.loads, path.read_text().splitlines())]
 
 
+@pytest.mark.long
 def test_a_branch_shows_its_own_steps_once_and_leaves_the_runs_alone(tmp_path: Path) -> None:
     directory = tmp_path / "run"
     train(directory, 5)

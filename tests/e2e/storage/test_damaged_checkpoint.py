@@ -71,6 +71,7 @@ def test_I3_the_older_good_one_is_used_with_one_warning(
     assert pack not in capsys.readouterr().err, "what is behind the run is not told at every start"
 
 
+@pytest.mark.long
 def test_I2_I3_what_was_condemned_is_written_anew_and_its_pack_goes(damaged: tuple[Path, CommitEntry, str]) -> None:
     directory, bad, pack = damaged
     old = manifest_of(directory, 4)
@@ -166,6 +167,7 @@ def test_I2_I3_a_condemned_pack_is_not_stood_on_even_if_older_checkpoints_do(tmp
     assert [unbroken.open(directory).load(step)["counters"]["step"] for step in (4, 5, 6)] == [4, 5, 6]
 
 
+@pytest.mark.long
 def test_I3_a_shared_pack_that_is_bad_takes_all_that_need_it(tmp_path: Path) -> None:
     """The first pack holds what never changes: every checkpoint needs it, and none may be used."""
     directory = tmp_path / "run"
@@ -208,6 +210,7 @@ def condemned(directory: Path) -> list[int]:
     return [entry.step for entry in repository(directory).log.state.condemned]
 
 
+@pytest.mark.long
 def test_I3_what_a_device_refuses_to_give_is_passed_over_and_not_condemned(
     unreadable: tuple[Path, str], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -80,6 +80,7 @@ def test_a_run_with_differences_ends_in_the_same_bits_from_any_of_its_checkpoint
     assert written(tmp_path / "run") < 0.6 * written(tmp_path / "plain")
 
 
+@pytest.mark.long
 def test_a_milestone_stands_alone(tmp_path: Path) -> None:
     train(tmp_path / "run", 6, full_every="100 steps", milestone_every="4 steps")
     end_agent(tmp_path / "run")

@@ -184,6 +184,7 @@ def test_what_only_condemned_checkpoints_need_may_change_or_go(interrupted: Path
     assert unbroken.open(copy).load()["counters"]["step"] == 5
 
 
+@pytest.mark.long
 def test_a_reference_with_the_same_bits_certifies(interrupted: Path, reference: Path) -> None:
     certificate = unbroken.open(interrupted).certify(reference)
     assert (certificate.certified, certificate.grade, certificate.final_step) == (True, "exact", 5), certificate.problems

@@ -91,6 +91,7 @@ def test_the_bomb_goes_off_when_it_is_unpickled(tmp_path: Path) -> None:
     assert (tmp_path / "marker").exists()
 
 
+@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("kind", ["run.json", "manifest", "pack", "log", "journal"])
 def test_B39_a_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_path: Path, kind: str) -> None:
     patterns = {"manifest": "manifests/*", "pack": "packs/*/*", "log": "runs/main/log/*", "journal": "runs/main/journal/*"}
@@ -170,7 +171,7 @@ def test_B39_b_a_runs_random_states_survive_a_start_with_the_defaults(folders: d
 OUTSIDE = ["../../x", "/x", "packs/../../x.pack", "packs/aa/../../../x", "manifests/../x.json"]
 
 
-@pytest.mark.matrix(quick=5)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", [*OUTSIDE, "absolute"])
 @pytest.mark.parametrize("where", ["pack", "manifest"])
 def test_B39_c_a_name_that_leads_outside_is_refused_for_load_and_for_delete(folder: Path, tmp_path: Path, name: str, where: str) -> None:

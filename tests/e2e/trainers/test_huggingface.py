@@ -181,6 +181,7 @@ def test_the_trainers_saves_and_its_best_metric_choose_checkpoints(tmp_path: Pat
     assert [one.step for one in unbroken.open(tmp_path / "worse").steps()] == [at, STEPS], "a rate of 10 makes the loss rise"
 
 
+@pytest.mark.long
 def test_training_that_a_callback_has_ended_early_is_not_taken_up_again(tmp_path: Path) -> None:
     arguments = {"collate": stacked, "learning_rate": 10.0, "eval_steps": 2}
     first = train(tmp_path / "run", EarlyStoppingCallback(1), **arguments)
@@ -211,6 +212,7 @@ def test_a_callbacks_state_that_would_come_back_as_text_is_refused(tmp_path: Pat
         train(tmp_path / "run", Exports(), collate=stacked)
 
 
+@pytest.mark.long
 def test_another_seed_is_refused_by_name(tmp_path: Path) -> None:
     train(tmp_path / "run", max_steps=1, collate=stacked)
     with pytest.raises(unbroken.LayoutMismatch, match="seed"):

@@ -276,6 +276,7 @@ def test_lightnings_own_checkpoints_and_their_metric_go_on_in_their_folder(tmp_p
     assert any(steps.values())
 
 
+@pytest.mark.long
 def test_training_that_a_callback_has_ended_early_is_not_taken_up_again(tmp_path: Path) -> None:
     first, again = (train(tmp_path / "run", EarlyStopping("val_loss", patience=1, min_delta=10.0)) for _ in range(2))
     assert first.global_step == again.global_step < STEPS

@@ -87,6 +87,7 @@ class Edits(lightning_run.Net):
         self.loaded = checkpoint["hyper_parameters"]["width"], checkpoint["state_dict"].pop("average").item()
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch")
 def test_lightnings_hooks_see_every_key_and_get_their_edits_back(directory, tmp_path):
     from unbroken.integrations.lightning import UnbrokenCallback

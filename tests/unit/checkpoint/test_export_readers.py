@@ -32,6 +32,7 @@ def exported(folder: Path, state: Any = None) -> Any:
     return torch.load(folder / "out.pt", weights_only=True)
 
 
+@pytest.mark.matrix(quick=6)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_every_dtype_keeps_its_bytes(tmp_path: Path, dtype: str) -> None:
     raw = torch.arange(32, dtype=torch.uint8) % 2

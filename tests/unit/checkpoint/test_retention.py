@@ -181,6 +181,7 @@ def test_B10_b_a_runs_milestone_stays_beside_the_newest(tmp_path: Path) -> None:
     assert held(tmp_path) == [1, 3]
 
 
+@pytest.mark.long
 def test_B10_b_a_rule_makes_milestones(tmp_path: Path) -> None:
     """Also where no snapshot would have been due."""
     run = open_run(tmp_path, keep=1, total_steps=7, milestone_every="3 steps", lose_at_most="5 steps")

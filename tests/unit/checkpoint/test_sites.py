@@ -144,6 +144,7 @@ def test_retention_removes_the_files_of_a_failed_copy() -> None:
     assert {*b.list("packs"), *b.list("manifests")} == objects_of(trainer.repository, [newest])
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("restarts", [0, 1, 3])
 def test_failback_cut_at_any_write_keeps_both_histories(restarts: int) -> None:
     a, b, trainer = two_sites()

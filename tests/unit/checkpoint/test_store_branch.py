@@ -108,6 +108,7 @@ def test_I10_a_branch_is_never_begun_afresh(run: Path) -> None:
         train(run, 5, lineage="hot")
 
 
+@pytest.mark.long
 def test_birth_facts_are_those_of_the_folder(run: Path) -> None:
     unbroken.open(run).branch(3, "hot")
     with pytest.raises(LayoutMismatch, match="units: created with 2, now 4"):

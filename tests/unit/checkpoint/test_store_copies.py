@@ -109,6 +109,7 @@ def test_I9_a_slow_place_stalls_no_save(folder: Path, url: str, place: Place) ->
     assert steps(url)[-1] == 3
 
 
+@pytest.mark.long
 def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(folder: Path, url: str, place: Place) -> None:
     place.is_off = True
     place.gate.clear()  # a copy fails between two saves, never before the first of them has looked for notes
@@ -161,6 +162,7 @@ def test_I11_close_waits_for_a_slow_place_so_long_and_says_so(
     unbroken.Store(folder).save(2, state(2), wait=True)  # the folder was let go
 
 
+@pytest.mark.long
 def test_I10_a_folder_that_is_gone_comes_back(folder: Path, url: str) -> None:
     saved(folder, url, 1, 2)
     shutil.rmtree(folder)
@@ -174,6 +176,7 @@ def test_I10_a_folder_that_is_gone_comes_back(folder: Path, url: str) -> None:
     assert unbroken.open(folder).verify().ok
 
 
+@pytest.mark.long
 def test_an_older_folder_gets_what_the_copy_has(folder: Path, url: str, tmp_path: Path) -> None:
     saved(folder, url, 1)
     shutil.copytree(folder, tmp_path / "earlier")
@@ -210,6 +213,7 @@ def test_I10_nothing_here_and_a_copy_that_cannot_be_asked_is_no_fresh_start(
         unbroken.Store(folder, copy_to=url).latest()
 
 
+@pytest.mark.long
 def test_damage_is_repaired_from_the_copy_and_not_condemned(folder: Path, url: str) -> None:
     saved(folder, url, 1, 2)
     damage(folder)
@@ -219,6 +223,7 @@ def test_damage_is_repaired_from_the_copy_and_not_condemned(folder: Path, url: s
     assert unbroken.open(folder).verify().ok
 
 
+@pytest.mark.long
 def test_damage_in_both_places_is_passed_over_as_without_a_copy(folder: Path, url: str, tmp_path: Path) -> None:
     saved(folder, url, 1, 2)
     damage(folder, tmp_path / "copy")
@@ -226,6 +231,7 @@ def test_damage_in_both_places_is_passed_over_as_without_a_copy(folder: Path, ur
         assert unbroken.Store(folder, copy_to=url).load()["k"] == 1
 
 
+@pytest.mark.long
 def test_repair_works_with_the_copy_of_a_store(folder: Path, url: str) -> None:
     saved(folder, url, 1, 2)
     damage(folder)

@@ -116,6 +116,7 @@ def test_a_branch_is_removed_after_a_look_and_what_one_removed_by_hand_has_left_
     assert "belong to no lineage" not in unbroken("prune", tier.root, "--keep", "2").stdout
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     ("words", "code"),
     [

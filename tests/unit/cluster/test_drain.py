@@ -106,6 +106,7 @@ def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     assert "is no run folder" in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("options", "actions"),
     [

@@ -55,6 +55,7 @@ def test_a_verdict_survives_restarts_and_reaches_the_planner(job, capsys):
     assert [one["nodes"] for one in plan["jobs"]] == [["n0", "n2"], ["n1"]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("successor", "state"), [("n2", "probation"), ("spare", "failing")])
 def test_failures_become_labels_but_errors_of_the_script_do_not(job, successor, state):
     job.sample(Failure(at_s=0, codes=((1, 1),), rank=1, error="exit code 1: KeyError"))

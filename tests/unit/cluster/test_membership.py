@@ -85,6 +85,7 @@ def test_the_job_ends_only_when_all_nodes_have_finished():
     assert (job.run(2).phase, job.run(2).exit_code) == ("ended", 0)
 
 
+@pytest.mark.matrix(quick=6)
 @pytest.mark.parametrize("seed", range(20))
 def test_after_any_series_of_losses_the_job_runs_again_with_sticky_indexes(seed):
     job, dice = Job(options=Options(same_step=100)), random.Random(seed)

@@ -98,6 +98,7 @@ def test_a_replacement_does_not_wait_for_a_node_that_has_finished():
     assert job.run(2).round >= 1
 
 
+@pytest.mark.matrix(quick=6)
 @pytest.mark.parametrize("seed", range(20))
 def test_after_overlapping_losses_exactly_one_round_trains(seed):
     job, dice = job_of("abcde", options=Options(same_step=100)), random.Random(seed)

@@ -38,6 +38,7 @@ def test_what_is_wrong_is_said(shape: tuple[int, ...], boxes: list[tuple[tuple[i
     assert re.search(reason, found) if reason else found == ""
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.tuples(SMALL, SMALL), st.lists(st.tuples(SMALL, SMALL, SMALL, SMALL), max_size=5))
 def test_it_is_right_as_counting_elements_is(shape: tuple[int, int], drawn: list[tuple[int, int, int, int]]) -> None:

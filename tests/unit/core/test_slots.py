@@ -196,6 +196,7 @@ def test_I3_a_scribbled_header_is_damage(offset: int, raw: bytes) -> None:
     slot.close()
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(junk=st.binary(min_size=1, max_size=200), offset=st.integers(0, HEADER_BYTES + 400))
 def test_I3_any_scribble_over_header_or_index_is_damage_or_harmless(junk: bytes, offset: int) -> None:

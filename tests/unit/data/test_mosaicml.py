@@ -47,6 +47,7 @@ def has_all(units: list[list[int]]) -> bool:
     return sorted(chain.from_iterable(units)) == list(range(NUM))
 
 
+@pytest.mark.long
 def test_B28_B31_by_index_each_sample_comes_once_at_any_number_of_ranks(shards: str) -> None:
     def batches() -> Batches:
         return Batches(LocalDataset(shards), global_batch=2 * SIZE, seed=7)

@@ -46,6 +46,7 @@ def read(loader: Any, placed: PositionedLoader, num: int = BATCHES) -> list[list
     return found
 
 
+@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize("is_skipped_here", [True, False])
 @pytest.mark.parametrize("own", [True, False])
 @pytest.mark.parametrize("done", range(1, BATCHES))

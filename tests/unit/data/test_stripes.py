@@ -68,6 +68,7 @@ def lives(*worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripe
     return sorted(came_out)
 
 
+@pytest.mark.long
 def test_I7_B31_a_stream_goes_on_at_any_number_of_ranks() -> None:
     whole = lives((1, 30))
     assert [(step, unit) for step, unit, _ in whole] == [(step, unit) for step in range(1, 31) for unit in range(UNITS)]

@@ -119,6 +119,7 @@ def test_harmless_errors_are_listed_and_ordinary_lines_are_not():
     assert report(*ORDINARY).events == []
 
 
+@pytest.mark.long
 @given(*[st.lists(st.sampled_from([*FAILING, *SUSPECT, *LISTED * 3, *ORDINARY * 3]), min_size=1, max_size=4)] * 2, st.randoms())
 def test_more_lines_never_give_a_better_verdict(lines, more, random):
     longer = random.sample(lines + more, len(lines + more))

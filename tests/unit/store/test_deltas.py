@@ -192,6 +192,7 @@ class Flaky(MemoryTier):
         return flipped(data, len(data) // 2) if self.left == 0 else data
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("nth", [1, 2, 3, 4])
 def test_I3_a_read_of_a_chain_that_goes_wrong_once_is_made_again(nth: int) -> None:
     """Only the end of a chain is verified at first; where that is wrong each of it is."""
@@ -206,6 +207,7 @@ def test_I3_a_read_of_a_chain_that_goes_wrong_once_is_made_again(nth: int) -> No
     assert tier.left < 0 and data == expected(4)["/w"]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("which", range(4))
 def test_I3_whichever_of_a_chain_is_damaged_is_named(which: int) -> None:
     tier = MemoryTier()

@@ -100,6 +100,7 @@ def test_I5_a_set_of_manifests_that_is_no_consistent_cut_is_refused() -> None:
         check_cut([])
 
 
+@pytest.mark.long
 def test_each_chunk_is_read_once_though_many_pieces_share_it() -> None:
     reads: list[tuple[str, int]] = []
 
@@ -152,6 +153,7 @@ def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(parti
     assert tables < 0.001 * 40 * size
 
 
+@pytest.mark.long
 def test_only_large_manifests_are_squeezed_and_they_read_the_same() -> None:
     tier = MemoryTier()
     trainer = start(tier)

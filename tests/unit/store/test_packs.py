@@ -157,6 +157,7 @@ def test_a_pack_under_another_generations_name_is_refused() -> None:
         audit_pack(MemoryTier(((other, tier.read(PATH)),)), other)
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200), st.integers(0, 4300), st.integers(0, 300), st.booleans())
 def test_fuzz_packs_raise_our_errors_only(data: bytes, at: int, drop: int, as_footer: bool) -> None:

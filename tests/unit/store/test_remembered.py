@@ -102,7 +102,7 @@ def read_back_bytes() -> int:
     return stored_bytes(run(4, None))
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_I3_memory_that_was_altered_gets_into_no_chain_and_is_told(seed: int) -> None:
     """Wherever a stray write strikes between the commit and the next save, though the memory says that it is what it was."""

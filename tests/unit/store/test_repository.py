@@ -203,6 +203,7 @@ def test_uncommitted_chunks_are_not_reused() -> None:
     assert not {c.pack for c in first.chunks} & {c.pack for c in second.chunks}
 
 
+@pytest.mark.long
 def test_B12_b_all_ranks_may_commit_the_same_checkpoint() -> None:
     tier = MemoryTier()
     trainer = start(tier)

@@ -132,6 +132,7 @@ class _Any(Struct):
     x: dict[str, int] = msgspec.field(default_factory=dict)
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(
     st.one_of(

@@ -141,6 +141,7 @@ def test_I3_where_no_root_is_recorded_only_the_last_step_is_kept_and_said_to_be_
     assert (proof.parted, proof.steps, proof.roots, proof.by_root) == (None, 3, 0, False)
 
 
+@pytest.mark.long
 def test_I8_other_samples_are_found_where_they_begin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Birth facts are compared at the start; this loader says the same and gives others."""
     averaged(directory, 5)
@@ -202,6 +203,7 @@ def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(directory: Pa
     assert lineages == {"main": None, "again": 4, "on": None}
 
 
+@pytest.mark.long
 def test_I10_a_run_in_another_folder_is_not_trained(directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
@@ -245,6 +247,7 @@ def test_what_cannot_be_made_again_is_said_before_anything_is_done(directory: Pa
     assert sorted(path for path in directory.rglob("*")) == before
 
 
+@pytest.mark.long
 def test_ls_tells_what_can_be_made_again(directory: Path) -> None:
     from typer.testing import CliRunner
 

@@ -38,6 +38,7 @@ def client(watcher: Watcher, token: str | None = None) -> TestClient:
     return TestClient(make_app(watcher, token, SystemClock()), base_url="http://localhost")
 
 
+@pytest.mark.long
 def test_without_a_token_only_loopback_names_are_answered(watcher) -> None:
     hosts = {"localhost:1": 200, "127.0.0.1": 200, "[::1]:80": 200, "localhost.example": 403, "[": 403, "": 403}
     for path in ("/", "/metrics", "/charts/metrics", "/static/live.js"):

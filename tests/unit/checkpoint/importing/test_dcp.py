@@ -169,6 +169,7 @@ def test_B39_items_that_share_their_bytes_or_lie_about_them(folder: Path) -> Non
             read_dcp(str(folder))
 
 
+@pytest.mark.long
 def test_B04_torn_folders_are_errors_by_name(folder: Path) -> None:
     path = folder / "__0_0.distcp"
     raw, metadata = path.read_bytes(), (folder / ".metadata").read_bytes()

@@ -235,6 +235,7 @@ def test_B39_many_views_of_one_storage_are_refused_when_they_would_unfold(tmp_pa
         read_torch_file(str(path))
 
 
+@pytest.mark.long
 def test_B39_a_compressed_member_is_refused_unread(tmp_path: Path) -> None:
     path = torch_zip(tmp_path / "a.pt", b"\x80\x02}.", {"a/data/0": bytes(100 << 20)}, zipfile.ZIP_DEFLATED)
     assert path.stat().st_size < 1 << 20

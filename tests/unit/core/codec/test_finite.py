@@ -22,7 +22,7 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
     return tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes()
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [name for name in FLOATS if DTYPES[name].itemsize <= 2])
 def test_B38_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtype: str) -> None:
     width = DTYPES[dtype].itemsize
@@ -43,6 +43,7 @@ def test_B38_one_element_among_many_is_found_wherever_it_is(dtype: str, value: f
     assert fault(dtype, bytes_of(tensor)) == fault_of(tensor) == ("NaN" if math.isnan(value) else "inf")
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.floats(width=32), max_size=40))
 def test_any_numbers_are_judged_as_python_judges_them(values: list[float]) -> None:

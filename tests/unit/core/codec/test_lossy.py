@@ -18,6 +18,7 @@ WEIGHTS = RNG.normal(0, 0.02, 3000).astype("<f4").tobytes()
 BASE = (np.frombuffer(WEIGHTS, "<f4") + np.float32(1e-3)).tobytes()
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None)
 @given(
     raw=st.binary(min_size=0, max_size=400),

@@ -37,6 +37,7 @@ def test_every_value_comes_back_as_it_was(values: dict[str, Any]) -> None:
             assert found[name] == value or (math.isnan(value) and math.isnan(found[name]))
 
 
+@pytest.mark.long
 @given(st.dictionaries(st.text('añ/"\\ 字', min_size=1, max_size=9), VALUES, min_size=1))
 def test_a_size_estimate_is_never_too_small(values: dict[str, Any]) -> None:
     raw = msgspec.json.encode(encode(values))

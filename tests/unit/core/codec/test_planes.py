@@ -36,6 +36,7 @@ def back(data: bytes, width: int, base: bytes | None = None) -> int:
     return encoded.codec
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(
     data=st.binary(max_size=3000),
@@ -105,6 +106,7 @@ def test_hostile_bytes_are_refused(stored: bytes, size: int, codec: int, with_ba
         assert len(decode(codec, stored, size, bytes(size) if with_base else None)) == size
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(at=st.integers(0, 10_000), to=st.integers(0, 255), cut=st.integers(0, 10_000))
 def test_one_changed_byte_is_refused_or_gives_as_many_bytes(at: int, to: int, cut: int) -> None:

@@ -11,6 +11,7 @@ from unbroken.core.order.epochs import Span
 from unbroken.core.order.units import SampleOrder, blocks, default_units
 
 
+@pytest.mark.long
 @given(num_units=st.integers(1, 200), world_size=st.integers(1, 200))
 def test_B31_blocks_are_contiguous_and_differ_by_at_most_one(num_units: int, world_size: int) -> None:
     found = blocks(num_units, world_size)

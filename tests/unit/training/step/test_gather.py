@@ -42,6 +42,7 @@ def part(value: torch.Tensor, box: Box) -> torch.Tensor:
     return value[box.slices(whole(tuple(value.shape)))].contiguous()
 
 
+@pytest.mark.long
 @settings(max_examples=40)
 @given(st.lists(st.lists(st.integers(1, 9), min_size=1, max_size=3).map(tuple), min_size=1, max_size=5), st.sampled_from([1, 2, 3, 4]))
 @pytest.mark.parametrize("cut", [rows, columns])

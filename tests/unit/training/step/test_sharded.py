@@ -142,6 +142,7 @@ class PeakMemory(TorchDispatchMode):
         return result
 
 
+@pytest.mark.long
 def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> None:
     gather = mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(8, 0))
     with fake_world(0, 8), gather:
