@@ -40,7 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     # Typer would build all commands again for each call, which takes longer than most of them run.
-    typer.testing._get_command = functools.cache(typer.testing._get_command)
+    typer.main.get_command = typer.testing._get_command = functools.cache(typer.main.get_command)
     # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a handler, but not SIG_IGN.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
