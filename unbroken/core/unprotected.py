@@ -10,6 +10,9 @@ from msgspec import Struct
 EVENT = "unprotected"
 """Names the journal event, and the entry in the agent's status."""
 
+STORAGE = "Check that the run folder exists, is writable on all nodes and has free space"
+"""The remedy for a checkpoint that could not be written."""
+
 
 class Unprotected(Struct, frozen=True, kw_only=True):
     """Why a run's newest steps are in no checkpoint.

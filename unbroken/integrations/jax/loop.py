@@ -68,8 +68,8 @@ def follow(
             hold two states in device memory.
         lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". The default is "60s".
         resume: "auto" (default), "must" or "never".
-        **options: The options of `unbroken.Store`, such as `keep`, `full_every` and `copy_to`. Like the two above, those that are not
-            given come from the environment or from unbroken.toml.
+        **options: `if_unprotected`, and the options of `unbroken.Store`, such as `keep`, `full_every` and `copy_to`. Like the two
+            above, those that are not given come from the environment or from unbroken.toml.
 
     Returns:
         The run, and the state to continue from.
@@ -83,6 +83,8 @@ def follow(
     interval, resume = options.pop("lose_at_most"), options.pop("resume")
     if resume not in ("auto", "must", "never"):
         raise ValueError(f'resume={resume!r}: pass "auto", "must" or "never"')
+    if options["if_unprotected"] not in ("continue", "stop"):
+        raise ValueError(f'if_unprotected={options["if_unprotected"]!r}: pass "continue" or "stop"')
     use_exit_codes()
     if replay_in_force() is not None:
         raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a JAX loop")
@@ -96,7 +98,7 @@ def _with_settings(given: dict[str, Any]) -> dict[str, Any]:
     stored = {name: found[name].given for name in inspect.signature(Store).parameters if name in found and found[name].is_foreign}
     loss = found["lose_at_most"]
     interval = loss.setting.default if isinstance(loss.value, AutoInterval) else loss.given  # only torch runs tune it
-    return stored | {"lose_at_most": interval, "resume": found["resume"].value} | given
+    return stored | {"lose_at_most": interval} | {name: found[name].value for name in ("resume", "if_unprotected")} | given
 
 
 class _Step(NamedTuple):

@@ -17,14 +17,16 @@ from unbroken.checkpoint import reader
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.store import Store
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed
+from unbroken.core import unprotected
 from unbroken.core.codec import metrics
 from unbroken.core.codec.losses import loss_bits
-from unbroken.core.errors import EnvironmentChanged, NoCheckpoint, Refused, SaveWarning, UnbrokenError
+from unbroken.core.errors import EnvironmentChanged, GaveUp, NoCheckpoint, Refused, SaveWarning, UnbrokenError
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.once import OnceKeys
 from unbroken.core.ports import SystemClock, Tier
 from unbroken.core.records import CommitEntry, EventRecord, StepRecord
+from unbroken.core.unprotected import Unprotected
 from unbroken.integrations.jax.flatten import environment
 from unbroken.integrations.jax.pytrees import Pytrees
 from unbroken.state.jax_pieces import MARKER
@@ -86,8 +88,9 @@ class RunStore(Store):
     _kind = "jax"
     _facts = MappingProxyType({"loop": "foreign", "units": 1, "data": {"kind": "foreign", "ids": "content"}})
 
-    def __init__(self, url: str | os.PathLike[str], **options: Any) -> None:
+    def __init__(self, url: str | os.PathLike[str], *, if_unprotected: str = "continue", **options: Any) -> None:
         super().__init__(url, **options)
+        self._if_unprotected = if_unprotected
         self.pytrees = _JournalledPytrees(self._tier, self._lineage)
         self._clock = SystemClock()
         self._once: OnceKeys | None = None
@@ -161,8 +164,18 @@ class RunStore(Store):
         return self.pytrees
 
     def _raise_failures(self) -> None:
+        """Warn of failed saves. Process 0 also journals that the run is not protected (I21), and raises GaveUp if asked to."""
         while self._failures:
-            warnings.warn(f"{save_failed(*self._failures.pop(0))}; training continues", SaveWarning, stacklevel=2)
+            step, cause = self._failures.pop(0)
+            text = str(save_failed(step, cause))
+            if self._saving is not None:
+                last = self._saving.last
+                problem = Unprotected(since=0 if last is None else last.step, step=step, reason=text, remedy=unprotected.STORAGE)
+                self.pytrees.waiting.append(EventRecord(name=unprotected.EVENT, step=step, facts=structs.asdict(problem)))
+                text = str(problem)
+                if self._if_unprotected == "stop":
+                    raise GaveUp(text) from cause
+            warnings.warn(f"{text}; training continues", SaveWarning, stacklevel=2)
 
     def _take_folder(self, resume: str) -> bool:
         """Take the lease. Returns True if there is a checkpoint to resume from."""
