@@ -16,6 +16,7 @@ from unbroken.health.xids import RECOVERY_ACTION, xid_event
 
 SOURCE = "NVML"
 MAX_EVENTS_PER_SAMPLE = 10_000
+_RECOVERY_ACTION_FIELD = 230  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py has from 12.570
 _CORRECTED, _UNCORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
 
 
@@ -79,7 +80,7 @@ def _newer(name: str, gpu: Any) -> Any:
 QUERIES: dict[str, Callable[[Any], float]] = {
     "temp_c": lambda gpu: nvml.nvmlDeviceGetTemperature(gpu, nvml.NVML_TEMPERATURE_GPU),
     "mem_temp_c": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_MEMORY_TEMP),
-    "temp_margin_c": nvml.nvmlDeviceGetMarginTemperature,
+    "temp_margin_c": lambda gpu: _newer("nvmlDeviceGetMarginTemperature", gpu),
     "slowdown_temp_c": lambda gpu: nvml.nvmlDeviceGetTemperatureThreshold(gpu, nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN),
     "power_w": lambda gpu: nvml.nvmlDeviceGetPowerUsage(gpu) / 1000,
     "power_limit_w": lambda gpu: nvml.nvmlDeviceGetEnforcedPowerLimit(gpu) / 1000,
@@ -101,7 +102,7 @@ QUERIES: dict[str, Callable[[Any], float]] = {
     "remap_failed": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_REMAPPED_FAILURE),
     "retired_pages": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_RETIRED_SBE, nvml.NVML_FI_DEV_RETIRED_DBE),
     "retirement_pending": nvml.nvmlDeviceGetRetiredPagesPendingStatus,
-    "reset_required": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION) != 0,
+    "reset_required": lambda gpu: _field(gpu, _RECOVERY_ACTION_FIELD) != 0,
     "nvlinks_up": _links_up,
     "nvlink_crc_errors": lambda gpu: _link_errors(
         gpu,
