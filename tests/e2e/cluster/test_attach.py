@@ -92,27 +92,9 @@ def test_a_lightning_script_survives_kills_in_a_step_an_evaluation_and_a_save(tm
     assert job.outcome["restarts"] == 3 and job.steps().count(1) == 1
 
 
-LIGHT_TRAINER = """
-import sitecustomize, torch, unbroken
-from unbroken.worker.trainings import training
-
-model = torch.nn.Linear(1, 1)
-optimizer = torch.optim.SGD(model.parameters())
-with training("a trainer that is quick to import", 0) as directory:
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, loader=torch.utils.data.DataLoader(torch.ones(12, 1)))
-    for epoch in run.epochs(1):
-        for batch in run.batches():
-            sitecustomize.reach("step", run.completed + 1)
-            model(batch).sum().backward()
-            optimizer.step()
-            run.step()
-"""
-
-
 @pytest.mark.parametrize("start", ["python", "torchrun"])
 def test_a_stop_signal_reaches_the_trainer_behind_a_shell_which_goes_no_further(tmp_path, start):
-    (tmp_path / "train.py").write_text(LIGHT_TRAINER)
-    job = Job(tmp_path, shell(tmp_path, f"{start} train.py | cat\ntouch merged\n"), attach=[], kills="step:3:0:hold")
+    job = Job(tmp_path, shell(tmp_path, f"{start} {UNMODIFIED}/light_trainer.py | cat\ntouch merged\n"), attach=[], kills="step:3:0:hold")
     job.wait_until_held()
     job.process.send_signal(signal.SIGTERM)
     job.wait_for(lambda: "workers finish their step" in job.errors, "the signal is passed on")

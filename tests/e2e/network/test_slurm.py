@@ -8,6 +8,7 @@ import pytest
 
 import unbroken
 from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, starts, whole  # noqa: F401
+from tests.rigs.attached import UNMODIFIED
 from tests.rigs.slurm import slurm_cluster
 from tests.rigs.torture_runs import ROOT, SCRIPT, journal
 from tests.rigs.warm import run_python
@@ -77,6 +78,14 @@ def test_I13_the_example_is_requeued_if_it_cannot_do_without_a_node(slurm, tmp_p
 def test_one_task_per_gpu_shares_a_launcher(slurm):
     shown = slurm.run("srun", "--nodes=2", "--ntasks-per-node=2", "--gpus-per-node=2", "unbroken", "run", "--nnodes=2", *SHOW)
     assert sorted(shown.splitlines()) == [f"rank {rank}/4 local {rank % 2} n{1 + rank // 2} gpus 0,1" for rank in range(4)]
+
+
+def test_an_attached_command_trains_as_one_job_and_resumes(slurm, tmp_path):
+    saboteur = ["env", f"PYTHONPATH={UNMODIFIED}/saboteur:{ROOT}", "SABOTAGE=step:7:1", f"SABOTAGE_DIR={tmp_path}"]
+    attach = ["UNBROKEN_LOSE_AT_MOST=2 steps", "unbroken", "run", "--attach", tmp_path / "run", "--nnodes=2"]
+    slurm.run("srun", "--nodes=2", *saboteur, *attach, "--", "torchrun", UNMODIFIED / "light_trainer.py")
+    assert starts(tmp_path) == [("fresh", 2), ("memory", 2)]
+    assert unbroken.open(tmp_path / "run").certify().final_step == 12
 
 
 SWEEP = """
