@@ -142,7 +142,7 @@ def update(run: unbroken.Run, batch: Any, case: Case) -> bool:
 
 def is_idle(run: unbroken.Run) -> bool:
     try:
-        return status(run._session.startup.directory, run._session.startup.config.lineage).phase == "idle"
+        return status(run._session.context.directory, run._session.context.config.lineage).phase == "idle"
     except ConnectionError:  # the test has killed it
         return True
 

@@ -11,7 +11,7 @@ from torch import nn
 
 import unbroken
 from tests.contract.test_device import Waits
-from unbroken.training import own_startup
+from unbroken.training import own_data
 
 
 def waits_per_step(folder, device, accumulation):
@@ -40,7 +40,7 @@ if __name__ == "__main__":
     device = torch.device(torch.accelerator.current_accelerator().type, rank)
     dist.init_process_group(dist.get_default_backend_for_device(device))
     found = {"gathered": waits_per_step(f"{sys.argv[1]}/gathered", device, 1)}
-    own_startup.MAX_GATHERED_RANKS = 1
+    own_data.MAX_GATHERED_RANKS = 1
     found["added"] = waits_per_step(f"{sys.argv[1]}/added", device, 2)
     print(json.dumps(found), flush=True)
     dist.barrier()

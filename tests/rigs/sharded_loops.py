@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import unbroken
 from tests.rigs.forked_ranks import serve
 from unbroken.state import freeze
-from unbroken.training import own_startup
+from unbroken.training import own_data
 from unbroken.training.batch_digest import content_digest
 
 NUM, EPOCHS, ACCUMULATION = 72, 2, 2
@@ -178,7 +178,7 @@ def job(loops, folder, loop, layout, batch=2, attempt=0, kill_in=0):
     """Run one rank. A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step `kill_in`."""
     faults = [{"at": "step.applied", "step": kill_in, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt}]
     os.environ |= {"UNBROKEN_KEEPER_PID": str(os.getppid()), "UNBROKEN_FAULTS": json.dumps(faults if kill_in else [])}
-    own_startup.MAX_GATHERED_RANKS = 2  # so that three ranks report their steps as a large job does
+    own_data.MAX_GATHERED_RANKS = 2  # so that three ranks report their steps as a large job does
     freeze.LARGE_BYTES = 64  # and so that replicas divide these small tensors among their slots
     return loops[loop](None if Path(folder).name == "plain" else folder, layout, batch, Observer(folder, attempt))
 

@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from unbroken.training import checkpointer
+from unbroken.training.session import checkpointer
 
 if __name__ == "__main__":
     if sys.argv[2:]:

@@ -19,11 +19,11 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
-from unbroken.training.checkpointer import Checkpointer
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.verifier import Coverage
 from unbroken.training.recovery.collective import together
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.restore import Counters
 from unbroken.training.step.anomalies import Action, Anomalies, Window, judge, window_of
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.reduce import Reduced
@@ -63,11 +63,11 @@ class AnomalyGuard:
         self._best = -1
         self._warned: set[str] = set()
 
-    def enter(self, startup: Startup, counters: Counters, checkpointer: Checkpointer) -> None:
+    def enter(self, context: RunContext, counters: Counters, checkpointer: Checkpointer) -> None:
         """Attach to a new generation, at startup or after a rollback."""
-        self._startup, self._counters, self._checkpointer = startup, counters, checkpointer
+        self._context, self._counters, self._checkpointer = context, counters, checkpointer
         if not self._keeps_coverage:  # a new rank may have joined, and all ranks must schedule the same checks
-            self.coverage = Coverage(startup.config.verify or 0.0)
+            self.coverage = Coverage(context.config.verify or 0.0)
         elif self.coverage.verified_step is not None:
             self.coverage.verified_step = min(self.coverage.verified_step, counters.step)
         self._keeps_coverage = False
@@ -147,7 +147,7 @@ class AnomalyGuard:
         first = flags.poisoned or (step - 1 if flags.bad_norm else 0)
         if self.rules.nan == "ignore" or not first:
             return False
-        reason = self._startup.link.poison or f"the gradient or the state of step {first} was not finite"
+        reason = self._context.link.poison or f"the gradient or the state of step {first} was not finite"
         self._plan_back(Rollback(step, first - 1, reason))
         return True
 
@@ -163,7 +163,7 @@ class AnomalyGuard:
         watch.streak += 1
         if watch.streak > self.rules.max_skipped:
             self._give_up(f"{watch.streak} steps in a row could not be applied, the last is step {step}: {applied.reason}")
-        if self._startup.stack.parts.scaler is not None and not math.isfinite(applied.loss):
+        if self._context.stack.parts.scaler is not None and not math.isfinite(applied.loss):
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
         self._say(f"step {step} is not applied: {applied.reason}. Weights stay, its data count as used ({most})", "skipped")
@@ -203,7 +203,7 @@ class AnomalyGuard:
 
     def go_back(self) -> tuple[Plan, Counters]:
         """Restore the newest state before the anomaly, in a new generation on all ranks. Raises GaveUp if rollbacks do not help."""
-        back, startup = self._back, self._startup
+        back, context = self._back, self._context
         failpoint("rollback.begin")
         self._keeps_coverage = True
         if (corruption := self._checkpointer.integrity.corruption) is not None:
@@ -214,8 +214,8 @@ class AnomalyGuard:
         if back is None:
             return self._go_back_as_precaution()
         try:
-            known = startup.link.committed
-            committed = startup.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
+            known = context.link.committed
+            committed = context.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
             if committed > self._best:
                 self._best, self._num_back = committed, 0
             self._num_back += 1
@@ -224,9 +224,9 @@ class AnomalyGuard:
             if self._num_back > self.rules.max_rollbacks:
                 self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
             self._checkpointer.note("rollback", step=back.seen, reason=back.reason, at_most=str(back.at_most))
-            plan, counters = startup.go_back(max(back.at_most, 0))
+            plan, counters = context.go_back(max(back.at_most, 0))
             while self.rules.nan != "ignore" and self._poison_anywhere(counters):  # it may have been committed unchecked
-                plan, counters = startup.go_back(plan.step - 1)
+                plan, counters = context.go_back(plan.step - 1)
         except ExchangeFailed as error:
             raise StepLost(f"the run could not go back from step {back.seen}: {error}") from error
         except NoCheckpoint as error:
@@ -236,7 +236,7 @@ class AnomalyGuard:
         windows = [*self._planned, back.window] if back.window is not None else self._planned
         self._planned = [window for window in windows if window.last > plan.step]
         self._back, self._distrusted = None, 0
-        if startup.exchange.rank == 0:
+        if context.exchange.rank == 0:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {plan.step}")
         return plan, counters
 
@@ -246,9 +246,9 @@ class AnomalyGuard:
         self._checkpointer.note("rollback", step=step, reason="steering: a device has reported memory errors", at_most=str(at_most))
         try:
             try:
-                return self._startup.go_back(at_most)
+                return self._context.go_back(at_most)
             except NoCheckpoint:
-                return self._startup.go_back(step)
+                return self._context.go_back(step)
         except ExchangeFailed as error:
             raise StepLost(f"the run could not roll back from step {step}: {error}") from error
 
@@ -259,9 +259,9 @@ class AnomalyGuard:
 
     def _poison_anywhere(self, counters: Counters, found: str = "") -> str:
         """Describe the non-finite state on the lowest rank that has any, or return "". Costs one scan and two small gathers."""
-        startup = self._startup
-        mine = together(startup.exchange, lambda: found or first_poison(startup.pieces(counters)))  # a state_dict of the user's may raise
-        told = startup.exchange.share(mine, str)
+        context = self._context
+        mine = together(context.exchange, lambda: found or first_poison(context.pieces(counters)))  # a state_dict of the user's may raise
+        told = context.exchange.share(mine, str)
         return next((f"{text} on rank {rank}" if not all(told) else text for rank, text in enumerate(told) if text), "")
 
     def _give_up(self, why: str) -> None:
@@ -270,7 +270,7 @@ class AnomalyGuard:
 
     def _say(self, text: str, kind: str) -> None:
         """Warn once per kind of anomaly. The journal records every occurrence."""
-        if self._startup.exchange.rank == 0 and kind not in self._warned:
+        if self._context.exchange.rank == 0 and kind not in self._warned:
             self._warned.add(kind)
             warnings.warn(f"{text}; further ones are journalled without a warning", AnomalyWarning, stacklevel=5)
 

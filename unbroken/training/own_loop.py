@@ -38,16 +38,16 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.batch_digest import PendingDigest, content_digest
-from unbroken.training.checkpointer import SaveRequest
 from unbroken.training.config import Options
+from unbroken.training.context import device_of
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.joins import JoinWatcher
-from unbroken.training.own_startup import OwnLoopData, OwnLoopStartup, config_of, ranks_per_batch
+from unbroken.training.own_data import OwnLoopData, OwnLoopStartup, config_of, ranks_per_batch
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.replica_buffers import track_buffers
-from unbroken.training.session import DriverHooks, Session
-from unbroken.training.startup import device_of
+from unbroken.training.session.checkpointer import SaveRequest
+from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.update import Applied
@@ -124,13 +124,13 @@ class OwnLoop:
         if self._ranks_per_batch > 1:
             data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
         data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
-        startup = OwnLoopStartup(directory, self._config, self._stack, data, device, self._clock, moments)
-        startup.wrapped, startup.origin = tuple(self._wrappers.values()), dict(origin or {})
+        context = OwnLoopStartup(directory, self._config, self._stack, data, device, self._clock, moments)
+        context.wrapped, context.origin = tuple(self._wrappers.values()), dict(origin or {})
         hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
-        self._session = Session(startup, hooks)
+        self._session = Session(context, hooks)
         seeded = self.streams.read()
         self._session.open()
-        self.split_change = startup.split_change
+        self.split_change = context.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
@@ -190,7 +190,7 @@ class OwnLoop:
     @property
     def rank_state(self) -> dict[str, Any]:
         """What `OwnLoopData.state` gave on this rank when the state was saved; {} for a fresh run."""
-        return self._session.startup.start.loader_state
+        return self._session.context.start.loader_state
 
     @property
     def streams(self) -> Streams:
@@ -212,7 +212,7 @@ class OwnLoop:
 
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
-        rewind = _LoopRewind(self._stack, self._session.startup.start.source())
+        rewind = _LoopRewind(self._stack, self._session.context.start.source())
         skipping = unsynced(self._wrappers)
 
         def undo_more() -> None:
@@ -321,7 +321,7 @@ class OwnLoop:
     def _require_sound(self) -> None:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
-            self._give_up(self._session.startup.link.poison or "an earlier state was not finite")
+            self._give_up(self._session.context.link.poison or "an earlier state was not finite")
 
     def _all_go_on(self, *, goes_on: bool) -> bool:
         """Inside `Join`, ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
@@ -363,7 +363,7 @@ class OwnLoop:
         """After a restart, lower the certificate's grade if any rank could not reproduce its data."""
         plan, self._unchecked, exchange = self._unchecked, None, self._session.exchange
         if plan is not None and (reason := max(exchange.share(self._data.mismatch(), str))):
-            journal = JournalClient(self._session.startup.link, plan, exchange.rank, exchange.world_size)
+            journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
             journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
 
     def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
@@ -408,7 +408,7 @@ class OwnLoop:
         if is_checked and self.completed:  # no later step would carry the comparison
             self._require_intact(self._session.checkpointer.integrity.inspect)
         if (is_checked or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
-            found = first_poison(self._session.startup.pieces(self._session.counters))
+            found = first_poison(self._session.context.pieces(self._session.counters))
             if found:
                 self._give_up(found)
         with Interrupt().waiting():  # or the agent's pending reply would answer the next request
@@ -437,7 +437,7 @@ class OwnLoop:
     def once(self, key: str) -> bool:
         """See `Run.once`."""
         self._require_open()
-        return self._session.startup.once(key)
+        return self._session.context.once(key)
 
     def evaluating(self) -> AbstractContextManager[None]:
         """See `Run.eval`."""
@@ -477,7 +477,7 @@ class OwnLoop:
 
     def leave(self, error: BaseException) -> None:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
-        self._session.startup.leave(error)
+        self._session.context.leave(error)
 
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""

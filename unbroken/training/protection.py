@@ -14,8 +14,8 @@ from unbroken.core.errors import GaveUp
 from unbroken.core.log import logger
 from unbroken.core.messages import Failed, Note
 from unbroken.core.unprotected import EVENT, Unprotected
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.agent_client import AgentLost
-from unbroken.training.startup import Startup
 
 MAX_REASON_CHARS = 1000
 
@@ -29,24 +29,24 @@ class Protection:
     """Watches the outcomes of one rank's snapshots. Uses no collectives.
 
     Args:
-        startup: The run's connections and options.
+        context: The run's connections and options.
         base_step: The step that this generation began with.
     """
 
-    def __init__(self, startup: Startup, base_step: int) -> None:
-        self._startup = startup
+    def __init__(self, context: RunContext, base_step: int) -> None:
+        self._context = context
         self._base_step = base_step
         self._problem: Unprotected | None = None
-        self._newest_failure: Failed | None = next(reversed(startup.link.failures), None)
+        self._newest_failure: Failed | None = next(reversed(context.link.failures), None)
         self._unconfirmed: tuple[Failed, int] | None = None
         """A failure that the agent has reported, and the step at which this rank heard of it."""
 
     def reject(self, step: int, reason: str, remedy: str) -> None:
         """Report that the state of `step` cannot be saved."""
-        link, is_new = self._startup.link, self._problem is None
+        link, is_new = self._context.link, self._problem is None
         since = self._base_step if link.committed is None else link.committed.step
         self._problem = Unprotected(since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy)
-        if is_new or self._startup.exchange.rank == 0:
+        if is_new or self._context.exchange.rank == 0:
             logger.warning(f"WARNING: {self._problem}")
         if link.lost is None:
             with contextlib.suppress(AgentLost):  # the log has it, and the next snapshot tries a new agent
@@ -54,21 +54,21 @@ class Protection:
 
     def review(self, step: int, *, last: bool) -> None:
         """Take in the agent's news at the boundary of `step`."""
-        if self._startup.exchange.rank == 0:  # all ranks hear the same from the agent
+        if self._context.exchange.rank == 0:  # all ranks hear the same from the agent
             self._review_failures(step, last=last)
-        committed = self._startup.link.committed
+        committed = self._context.link.committed
         if self._problem is not None and committed is not None and committed.step >= self._problem.step:
             self._problem = None
-            if self._startup.exchange.rank == 0:
+            if self._context.exchange.rank == 0:
                 logger.info(f"protected again: step {committed.step} is committed")
 
     def stop_if_asked(self) -> None:
         """Raise GaveUp if the run is not protected and must not continue so."""
-        if self._problem is not None and self._startup.config.if_unprotected == "stop":
+        if self._problem is not None and self._context.config.if_unprotected == "stop":
             raise GaveUp(str(self._problem))
 
     def _review_failures(self, step: int, *, last: bool) -> None:
-        link = self._startup.link
+        link = self._context.link
         newest = next(reversed(link.failures), None)
         if self._unconfirmed is None and newest is not None and newest != self._newest_failure:
             self._newest_failure, self._unconfirmed = newest, (newest, step)

@@ -15,8 +15,8 @@ from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.records import StepRecord
 from unbroken.core.replay import Replay
 from unbroken.store.repository import Repository
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.context import RunContext
+from unbroken.training.session.restore import Counters
 from unbroken.training.step.global_digests import global_root
 from unbroken.training.step.update import Applied
 
@@ -27,9 +27,9 @@ class ReplayChecker:
     It reads the journal twice and costs 20 us per step. A step with a recorded state root also hashes the whole state.
     """
 
-    def __init__(self, startup: Startup, replay: Replay, step: int) -> None:
-        self._startup, self._replay = startup, replay
-        self._check = Check(Repository.open(startup.start.tier, replay.source), step, replay.step)
+    def __init__(self, context: RunContext, replay: Replay, step: int) -> None:
+        self._context, self._replay = context, replay
+        self._check = Check(Repository.open(context.start.tier, replay.source), step, replay.step)
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:
         """Check an applied or skipped step against the journal. Raises Refused if it differs."""
@@ -50,9 +50,9 @@ class ReplayChecker:
         """Raise Refused if this step has a recorded state root and the live state differs from it."""
         root = None
         if self._check.wants_root(counters.step):
-            self._startup.differences.compare_live(items := self._startup.pieces(counters))
-            stored = self._startup.differences.as_stored(items)
-            root = global_root(self._startup.exchange, ((item.piece, item.data, "") for item in stored))
+            self._context.differences.compare_live(items := self._context.pieces(counters))
+            stored = self._context.differences.as_stored(items)
+            root = global_root(self._context.exchange, ((item.piece, item.data, "") for item in stored))
         if not self._check.boundary(counters.step, root):
             self._part()
 
@@ -63,8 +63,8 @@ class ReplayChecker:
     def _part(self) -> NoReturn:
         found = self._check.found
         assert found is not None
-        found = msgspec.structs.replace(found, differences=self._startup.start.differences)
-        if self._startup.exchange.rank == 0:
+        found = msgspec.structs.replace(found, differences=self._context.start.differences)
+        if self._context.exchange.rank == 0:
             with open(self._replay.report, "wb") as file:
                 file.write(msgspec.json.encode(found))
         raise Refused(f"{found}: this is not the run that was recorded, and nothing of it is kept")

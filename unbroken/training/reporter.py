@@ -12,20 +12,20 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Committed, Plan
 from unbroken.loggers.feed import Feed
 from unbroken.loggers.sink import RunInfo
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.journal_client import JournalClient
-from unbroken.training.startup import Startup
 from unbroken.training.step.metrics import Metrics
 
 
 class Reporter:
     """Sends rank 0's metrics to the sinks, which run in background threads. Other ranks only validate their metrics."""
 
-    def __init__(self, startup: Startup, plan: Plan, rank: int) -> None:
+    def __init__(self, context: RunContext, plan: Plan, rank: int) -> None:
         self._rank = rank
-        self._clock = startup.clock
+        self._clock = context.clock
         self._metrics = Metrics()
-        wanted = startup.config.log_to if rank == 0 else ()
-        self._feeds = [Feed(target, RunInfo(plan.run_id, startup.directory, plan.step, startup.config.lineage)) for target in wanted]
+        wanted = context.config.log_to if rank == 0 else ()
+        self._feeds = [Feed(target, RunInfo(plan.run_id, context.directory, plan.step, context.config.lineage)) for target in wanted]
         self._told: set[str] = set()
         self._newest = -1 if plan.source != "fresh" else 0  # after a restart the sinks may lack what was committed before
         self._has_ended = False

@@ -36,12 +36,12 @@ from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.config import Options, configure
+from unbroken.training.context import device_of, refuse_metric_schedulers, refuse_sync_batch_norm
 from unbroken.training.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.policies.base import FirstAttempt
 from unbroken.training.policies.choose import choose_policy, startup_type
 from unbroken.training.schedulers import check_interval, describe_scheduler
-from unbroken.training.session import DriverHooks, Session
-from unbroken.training.startup import device_of, refuse_metric_schedulers, refuse_sync_batch_norm
+from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.micro import Batch
 
 __all__ = ["EnvironmentChanged", "Run", "SaveWarning", "StepLost"]
@@ -128,7 +128,7 @@ class Run:
         )
         self._policy = choose_policy(self._session)
         first = self._policy.open()
-        self._directory = self._session.startup.directory if config.trial is None else self._directory
+        self._directory = self._session.context.directory if config.trial is None else self._directory
         self._is_joining = first is not None  # the other ranks are already inside their loops
         if first is not None:
             self._make_stepper(first)
@@ -176,7 +176,7 @@ class Run:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
                 repeats_start = self._is_joining or not self._is_epoch_start()
-                self._rewind = Rewind(self._stack, self._session.startup.start.source()) if repeats_start else None
+                self._rewind = Rewind(self._stack, self._session.context.start.source()) if repeats_start else None
                 position = self.completed, self._session.checkpointer
                 self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
                 yield self._epoch
@@ -218,7 +218,7 @@ class Run:
                     self._boundary()
                 self._interrupt.release()
         except Exception as error:  # re-raised; other ranks must neither wait for this one nor continue without it
-            self._session.startup.leave(error)
+            self._session.context.leave(error)
             raise
         finally:
             self._looping = False
@@ -296,7 +296,7 @@ class Run:
         """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
         versions, self._versions = self._versions, None
         if versions is not None and versions != self._stack.versions():
-            changed = self._session.startup.changed_parameters()
+            changed = self._session.context.changed_parameters()
             if changed:
                 raise RuntimeError(
                     f"{len(changed)} parameters changed between Run(...) and the loop, first {changed[0]!r}: load or draw weights "
@@ -407,7 +407,7 @@ class Run:
             ValueError: The key is invalid, or the run has too many keys.
         """
         self._require_open()
-        return self._session.startup.once(key)
+        return self._session.context.once(key)
 
     # -- boundaries and snapshots -------------------------------------------------------------------------------------------
 
@@ -490,7 +490,7 @@ class Run:
 
     def _make_stepper(self, first: FirstAttempt) -> None:
         session = self._session
-        self._guard.enter(session.startup, session.counters, session.checkpointer)
+        self._guard.enter(session.context, session.counters, session.checkpointer)
         self._stepper: ManualStepper = ManualStepper(session, self._guard, self._policy, first)
 
     def _leave_loop(self) -> None:

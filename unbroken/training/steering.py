@@ -21,9 +21,9 @@ from unbroken.health.verdicts import unix_time
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.session.restore import Counters
 from unbroken.training.timing import Timings
 
 PERIOD_S = 30.0
@@ -56,12 +56,12 @@ class Steering:
         verify_ppm, distrusted: The standing requests, for `Flags`.
     """
 
-    def __init__(self, startup: Startup, plan: Plan, counters: Counters, timings: Timings) -> None:
+    def __init__(self, context: RunContext, plan: Plan, counters: Counters, timings: Timings) -> None:
         self.verify_ppm = self.distrusted = 0
-        self._startup, self._counters, self._timings, self._run_id = startup, counters, timings, plan.run_id
-        self._local = local_folder(absolute(startup.directory), plan.run_id)
-        self._path = job_directory(self._local, startup.config.lineage) / HISTORY_FILE
-        self._recovery_s = startup.clock.monotonic() - startup.moments["process"]
+        self._context, self._counters, self._timings, self._run_id = context, counters, timings, plan.run_id
+        self._local = local_folder(absolute(context.directory), plan.run_id)
+        self._path = job_directory(self._local, context.config.lineage) / HISTORY_FILE
+        self._recovery_s = context.clock.monotonic() - context.moments["process"]
         self._decisions: deque[tuple[Decision, bool]] = deque()
         self._closing = threading.Event()
         self._has_warned = False
@@ -72,7 +72,7 @@ class Steering:
         if not self._decisions:
             return None
         decision, is_new = self._decisions.popleft()
-        self.verify_ppm = round(min(1.0, (self._startup.config.verify or 0) * decision.budget_factor) * 1e6)
+        self.verify_ppm = round(min(1.0, (self._context.config.verify or 0) * decision.budget_factor) * 1e6)
         self.distrusted = self.distrusted or decision.distrusted * is_new
         return decision, is_new
 
@@ -88,7 +88,7 @@ class Steering:
         while not self._closing.wait(_POLL_S):
             if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):  # the next start may fail before any snapshot
                 history = self._store(replace(history, stalls_s=tuple(self._timings.stalls_s)))
-            now_s = unix_time(self._startup.clock)
+            now_s = unix_time(self._context.clock)
             has_failed = bool(history.failures_s) and history.failures_s[-1] > history.consulted_s
             if abs(now_s - history.consulted_s) < (MIN_GAP_S if has_failed else PERIOD_S) or not (
                 situation := self._observe(now_s, history)
@@ -101,7 +101,7 @@ class Steering:
 
     def _load(self) -> _History:
         """Read the history, and count this start as a failure if the launcher has made it."""
-        now_s, history = unix_time(self._startup.clock), read_json(self._path, _History)
+        now_s, history = unix_time(self._context.clock), read_json(self._path, _History)
         if history is None or history.run_id != self._run_id:
             history = _History(run_id=self._run_id, started_s=now_s, consulted_s=now_s - PERIOD_S + MIN_GAP_S)
         failures_s = (*history.failures_s[-RECENT_FAILURES:], now_s) if attempt() not in (0, history.attempt) else history.failures_s
@@ -116,7 +116,7 @@ class Steering:
         return history
 
     def _observe(self, now_s: float, history: _History) -> Situation | None:
-        config, step = self._startup.config, self._counters.step
+        config, step = self._context.config, self._counters.step
         if (seen := self._timings.observed(step, len(history.failures_s), min_stalls=1)) is None:
             return None
         given = config.interval
@@ -132,7 +132,7 @@ class Steering:
         )
 
     def _consult(self, situation: Situation, previous: Decision | None) -> Decision | None:
-        directory, lineage = absolute(self._startup.directory), self._startup.config.lineage
+        directory, lineage = absolute(self._context.directory), self._context.config.lineage
         request = Request(directory=directory, local_directory=self._local, lineage=lineage, situation=situation, previous=previous)
         try:
             data, environment = msgspec.json.encode(request), whole_environment() | {"OMP_NUM_THREADS": "1"}

@@ -23,11 +23,11 @@ from unbroken.data.loader import OrderedSource
 from unbroken.data.source import Unit
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.batch_scaling import scale_learning_rates
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.verifier import Verifier
 from unbroken.training.policies.base import FirstAttempt, Policy
 from unbroken.training.policies.shadow_check import ShadowCheck
-from unbroken.training.session import Session
-from unbroken.training.startup import Startup
+from unbroken.training.session.session import Session
 from unbroken.training.step.anomalies import Action
 from unbroken.training.step.clipping import Clipper
 from unbroken.training.step.exchange import ExchangeFailed
@@ -45,32 +45,32 @@ class Stepper:
     """Runs one step at a time on this rank. All ranks call the same methods in the same order."""
 
     def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
-        startup, counters, checkpointer = session.startup, session.counters, session.checkpointer
-        self._source, self._policy, self._first = startup.source, policy, first
+        context, counters, checkpointer = session.context, session.counters, session.checkpointer
+        self._source, self._policy, self._first = context.source, policy, first
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard = guard
-        self._stack, self._streams = startup.stack, startup.stack.streams
-        self._exchange, self._heartbeat = startup.exchange, startup.watchdog.heartbeat
-        self._is_ring = startup.config.reduce == "ring"
+        self._stack, self._streams = context.stack, context.stack.streams
+        self._exchange, self._heartbeat = context.exchange, context.watchdog.heartbeat
+        self._is_ring = context.config.reduce == "ring"
         roles = roles_of(self._stack, self._exchange)
-        interleave = startup.interleave(roles.world_size)
-        self._update = _make_update(startup, roles, interleave, policy.options.continues)
-        self._shadows = ShadowCheck(startup, checkpointer.integrity, self._update)
+        interleave = context.interleave(roles.world_size)
+        self._update = _make_update(context, roles, interleave, policy.options.continues)
+        self._shadows = ShadowCheck(context, checkpointer.integrity, self._update)
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
-        self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, startup.clip_version)
-        self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), startup.lr_factor)
+        self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, context.clip_version)
+        self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), context.lr_factor)
         self._undo = Undo(self._stack.parts.extras)
         self._roles, rank, world_size = roles, roles.rank, roles.world_size
-        self._deal = self._regular = regular_deal(startup.num_units, world_size, interleave)
+        self._deal = self._regular = regular_deal(context.num_units, world_size, interleave)
         block = self._regular.units[rank]
         assert isinstance(block, range)
-        startup.source.bind(units=startup.num_units, block=block, rank=rank, world_size=world_size)
-        self._cursor = Cursor(startup.source, block)
+        context.source.bind(units=context.num_units, block=block, rank=rank, world_size=world_size)
+        self._cursor = Cursor(context.source, block)
         self._follow_deals()
-        self._cursor.start(counters.step + 1, startup.start.loader_state)
+        self._cursor.start(counters.step + 1, context.start.loader_state)
         self._verifier = Verifier(
-            startup, checkpointer.integrity, guard.coverage, self._update, roles=roles, deal=self._regular, padding=self._cursor.padding
+            context, checkpointer.integrity, guard.coverage, self._update, roles=roles, deal=self._regular, padding=self._cursor.padding
         )
         self._attempt = 0
         self._was_skipped = False
@@ -440,12 +440,12 @@ class Stepper:
         self._streams.back()
 
 
-def _make_update(startup: Startup, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
-    common = (startup.stack, startup.num_units, startup.exchange, full_weight(startup.source.facts(), startup.num_units))
-    if startup.stack.is_sharded:
-        per_host = ranks_per_host(startup.start.nodes.groups, roles.degree)
+def _make_update(context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
+    common = (context.stack, context.num_units, context.exchange, full_weight(context.source.facts(), context.num_units))
+    if context.stack.is_sharded:
+        per_host = ranks_per_host(context.start.nodes.groups, roles.degree)
         return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host, outlives_replicas=outlives_replicas)
-    return RingUpdate(*common) if startup.config.reduce == "ring" else Update(*common, interleave=interleave)
+    return RingUpdate(*common) if context.config.reduce == "ring" else Update(*common, interleave=interleave)
 
 
 def full_weight(data: Mapping[str, Any], num_units: int) -> int:

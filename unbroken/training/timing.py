@@ -12,21 +12,21 @@ from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment
 from unbroken.planner.tuning import Observed
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.startup import Startup
 
 MIN_PAUSE_S = 0.05
 _MIN_STALLS = 3
 _starts = itertools.count()
 
 
-def start_facts(startup: Startup) -> dict[str, float | None]:
+def start_facts(context: RunContext) -> dict[str, float | None]:
     """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status` need."""
-    ends = (startup.config.total_steps, startup.source.num_steps() if hasattr(startup.source, "num_steps") else None)
+    ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
     facts: dict[str, float | None] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None)}
     if next(_starts) == 0 and not hasattr(sys, "ps1"):  # otherwise the process was not started for this run
         launcher = environment("UNBROKEN_LAUNCHER_PID")
-        facts["launched_s"] = startup.clock.monotonic() - process_age_s(int(launcher) if launcher.isdecimal() else os.getpid())
+        facts["launched_s"] = context.clock.monotonic() - process_age_s(int(launcher) if launcher.isdecimal() else os.getpid())
     return facts
 
 

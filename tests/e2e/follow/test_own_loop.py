@@ -20,9 +20,10 @@ from unbroken.core.records import StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training import own_startup, session
+from unbroken.training import own_data
 from unbroken.training.own_loop import OwnLoopData, content_digest
 from unbroken.training.recovery.agent_client import AgentClient
+from unbroken.training.session import session
 
 RANKS = 2
 STEPS = 9
@@ -105,10 +106,10 @@ def test_a_request_to_stop_ends_at_the_boundary_and_a_start_goes_on(tmp_path: Pa
 def test_an_order_of_adding_that_may_change_limits_the_claim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     loose, fixed = (DistributedDataParallel.__new__(DistributedDataParallel) for _ in range(2))
     loose.find_unused_parameters, fixed.find_unused_parameters = False, True
-    told = [own_startup.moves_buckets((model,), ranks) for model in (loose, fixed, Tiny()) for ranks in (2, 3)]
+    told = [own_data.moves_buckets((model,), ranks) for model in (loose, fixed, Tiny()) for ranks in (2, 3)]
     assert told == [False, True, False, False, False, False]
     for moves in (False, True):
-        monkeypatch.setattr(own_startup, "moves_buckets", lambda wrapped, world_size, moves=moves: moves)
+        monkeypatch.setattr(own_data, "moves_buckets", lambda wrapped, world_size, moves=moves: moves)
         follow(tmp_path / str(moves), Tiny()).close()
         differences = unbroken.open(tmp_path / str(moves)).certify().differences
         assert any("DDP rebuilds its buckets" in text for text in differences) == moves
@@ -133,7 +134,7 @@ def test_a_state_that_becomes_non_finite_ends_the_run_and_is_never_a_checkpoint(
         warnings.simplefilter("ignore")
         with pytest.raises(unbroken.GaveUp, match="NaN"):
             train(tmp_path / "run", steps, poison_at=poison_at)
-        (run,) = [one for one in session._open_sessions.values() if one.startup.directory == str(tmp_path / "run")]
+        (run,) = [one for one in session._open_sessions.values() if one.context.directory == str(tmp_path / "run")]
         run.close()  # waits until what was saved before is durable
     assert run.counters.step < 5000, "long before the last step"
     assert newest(tmp_path / "run") < poison_at

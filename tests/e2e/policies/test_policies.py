@@ -165,7 +165,7 @@ def before(step):
 
 
 SLOW_EXIT = """
-from unbroken.training.policies import membership
+from unbroken.training.session import membership
 membership.REPLICA_EXIT_S = 60
 warn, connect = membership.logger.warning, membership.Membership._connect
 membership.logger.warning = lambda text, *more: ("its replica" in text and time.sleep(1), warn(text, *more))

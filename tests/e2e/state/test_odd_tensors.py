@@ -84,7 +84,7 @@ import unbroken
 from tests.rigs.odd_tensors import bits, odd_tensors
 from tests.rigs.tiny_run import Tiny, open_run, loss_of
 import numpy as np
-from unbroken.training import startup
+from unbroken.training import context
 from unbroken.training.step import exchange
 
 folder, rank = Path(sys.argv[1]), int(sys.argv[2])
@@ -108,7 +108,7 @@ def life(where, world_size, name, steps, fill):
         if world_size > 1:
             dist.init_process_group("gloo", init_method=f"file://{rendezvous}", rank=rank, world_size=world_size)
         exchange._times_named.clear()  # as in processes of their own: those who were in no world before count like the others
-        startup._openings.clear()
+        context._openings.clear()
         torch.manual_seed(1)
         model = Odd()
         odd = {key: torch.zeros_like(v, memory_format=torch.contiguous_format) if isinstance(v, torch.Tensor) else np.zeros_like(v)

@@ -6,7 +6,7 @@ import pytest
 
 from unbroken.core.errors import GaveUp
 from unbroken.core.messages import Committed, Failed
-from unbroken.training.config import resolve
+from unbroken.training.config import configure
 from unbroken.training.protection import Protection
 from unbroken.training.recovery.agent_client import AgentClient
 
@@ -15,8 +15,8 @@ def watch():
     notes = []
     link = AgentClient(SimpleNamespace(send=lambda note, _: notes.append(note.facts)), None)
     link._note(Committed(step=10, generation=0, milestone=False, state_root="", seconds=0.0))
-    startup = SimpleNamespace(link=link, exchange=SimpleNamespace(rank=0), config=resolve("1s", "auto", {"if_unprotected": "stop"}))
-    return Protection(startup, 0), link, notes
+    context = SimpleNamespace(link=link, exchange=SimpleNamespace(rank=0), config=configure("1s", "auto", {"if_unprotected": "stop"}))
+    return Protection(context, 0), link, notes
 
 
 @pytest.mark.parametrize(("cause", "remedy"), [({}, "free space"), ({"diverged": True}, "reduce their gradients")])

@@ -24,11 +24,11 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import fingerprints
 from unbroken.store.tiers.choose import absolute, local_folder
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.digests import balanced_term, is_compared
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.recovery.collective import together
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.session.restore import Counters
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
 
@@ -63,24 +63,24 @@ class IntegrityMonitor:
         record: See `FaultRecord`.
     """
 
-    def __init__(self, startup: Startup, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
+    def __init__(self, context: RunContext, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
         self.corruption: Corruption | None = None
         self.record = FaultRecord(run_id=plan.run_id)
-        self._startup, self._exchange, self._counters, self._journal = startup, startup.exchange, counters, journal
-        self._path = job_directory(local_folder(absolute(startup.directory), plan.run_id), startup.config.lineage) / RECORD_FILE
-        self._replicas = ReplicaComparison(startup.exchange)
-        self._is_comparing = startup.exchange.world_size > 1 and startup.config.verify is not None
-        self._differences = startup.differences
+        self._context, self._exchange, self._counters, self._journal = context, context.exchange, counters, journal
+        self._path = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage) / RECORD_FILE
+        self._replicas = ReplicaComparison(context.exchange)
+        self._is_comparing = context.exchange.world_size > 1 and context.config.verify is not None
+        self._differences = context.differences
         self._agreed_step = self._compared_step = plan.step
         self._checked_step = -1
-        self._awaits_first_step = bool(getattr(startup.source, "is_followed", False))
+        self._awaits_first_step = bool(getattr(context.source, "is_followed", False))
         self._wants_snapshot = False
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
     def load(self) -> None:
         """Read the record of earlier generations. Call on all ranks."""
-        config = self._startup.config
+        config = self._context.config
         if config.verify and config.reduce == "ring" and self._exchange.rank == 0:
             logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs unbroken.Run and its default reduce")
         stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
@@ -153,7 +153,7 @@ class IntegrityMonitor:
 
     def device(self) -> str:
         """Return the name of this rank's device, which identifies it across restarts."""
-        device = self._startup.device
+        device = self._context.device
         if device.type == "cpu":
             return f"{own_node_name()} cpu of rank {self._exchange.rank}"
         properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
@@ -166,7 +166,7 @@ class IntegrityMonitor:
             StepLost: A device is persistently faulty. The launcher may replace its node.
             GaveUp: That device was not replaced, the fault keeps recurring and cannot be located, or no verified snapshot is left.
         """
-        corruption, startup, record = self.corruption, self._startup, self.record
+        corruption, context, record = self.corruption, self._context, self.record
         assert corruption is not None
         self._journal(corruption.event())
         facts = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
@@ -175,12 +175,12 @@ class IntegrityMonitor:
             self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
         self._store()
         try:
-            plan, counters = startup.go_back(corruption.verified_step)
+            plan, counters = context.go_back(corruption.verified_step)
         except ExchangeFailed as error:
             raise StepLost(f"{corruption}. The rollback failed: {error}") from error
         except NoCheckpoint as error:
             raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
-        startup.link.failures = [failure for failure in startup.link.failures if failure.step <= plan.step]
+        context.link.failures = [failure for failure in context.link.failures if failure.step <= plan.step]
         text = f"{corruption}. Rolled back to step {plan.step}"
         if corruption.persistent and not corruption.ranks:
             raise GaveUp(f"{text}. It recurs: test the devices, and check that the script treats the weights alike on all ranks")
@@ -194,7 +194,7 @@ class IntegrityMonitor:
 
     def _items(self) -> list[Item]:
         """Return the compared pieces. Call on all ranks: if a user's `state_dict` raises on one, all get its error."""
-        items = together(self._exchange, lambda: self._startup.pieces(self._counters))
+        items = together(self._exchange, lambda: self._context.pieces(self._counters))
         self._differences.watch(items)
         return [item for item in items if is_compared(item.piece)]
 
@@ -202,7 +202,7 @@ class IntegrityMonitor:
         if not self._differences.is_active:
             return
         try:
-            items = [*self._startup.stack.collect({}, {}, {}), *self._startup.facts()]
+            items = [*self._context.stack.collect({}, {}, {}), *self._context.facts()]
         except Exception:  # noqa: BLE001  the other ranks are waiting, and the next snapshot raises or reports it
             items = None
         self._differences.compare_live(items)
@@ -219,7 +219,7 @@ class IntegrityMonitor:
         had_agreed = self._has_equal_weights()
         if self._differences.compare(found):
             self._wants_snapshot = True
-            self._startup.link.retake(step)
+            self._context.link.retake(step)
         if had_agreed and not self._has_equal_weights():
             outlook = "Each rank saves its own from now on. If they should be equal, pass their DDP wrapper, so that this counts as a fault"
             self.irreproducible(step, f"weights that were equal on all ranks now differ. {outlook}")
@@ -240,7 +240,7 @@ class IntegrityMonitor:
         """Have each rank save its own copy of state that has never agreed. Returns False if that is not possible."""
         if all("/optimizer/" in pointer for pointer in mismatch.pointers):
             return self._differences.distrust("optimizer")
-        return getattr(self._startup.source, "is_followed", False) and self._differences.distrust("all")
+        return getattr(self._context.source, "is_followed", False) and self._differences.distrust("all")
 
     def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         mismatch = self._find_mismatch(found)
@@ -289,7 +289,7 @@ class IntegrityMonitor:
         corruption = replace(corruption, devices=devices)
         self.record = replace(record, last=corruption)
         if self._exchange.rank in corruption.ranks:
-            report_fault(str(self._startup.device), str(corruption), severity="failing" if corruption.persistent else "suspect")
+            report_fault(str(self._context.device), str(corruption), severity="failing" if corruption.persistent else "suspect")
         return corruption
 
     def _store(self) -> None:

@@ -25,11 +25,11 @@ from unbroken.core.order.deal import Deal
 from unbroken.core.order.streams import stream_seed
 from unbroken.core.ports import failpoint
 from unbroken.data.source import Unit
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.integrity.tap import GradientTap
 from unbroken.training.integrity.unit_codec import decode_unit, encode_unit
 from unbroken.training.integrity.verdicts import Verdict, judge_replay
-from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.micro import Micro
 from unbroken.training.step.roles import Roles
@@ -66,7 +66,7 @@ class Verifier:
     """Verifies the steps of one generation. For each pass over a batch, call `begin`, `keep` and `computed` per unit, then `recompute`.
 
     Args:
-        startup: The run.
+        context: The run.
         monitor: Receives what is found.
         coverage: Updated in place.
         update: The step's transaction.
@@ -77,7 +77,7 @@ class Verifier:
 
     def __init__(
         self,
-        startup: Startup,
+        context: RunContext,
         monitor: IntegrityMonitor,
         coverage: Coverage,
         update: Update,
@@ -86,9 +86,9 @@ class Verifier:
         deal: Deal,
         padding: Callable[[int], Unit],
     ) -> None:
-        self._startup, self._monitor, self._coverage, self._update = startup, monitor, coverage, update
+        self._context, self._monitor, self._coverage, self._update = context, monitor, coverage, update
         self._roles, self._blocks, self._padding = roles, deal.units, padding
-        self._tap = GradientTap(startup.stack, update)
+        self._tap = GradientTap(context.stack, update)
         self._most_units = max(map(len, deal.units))
         self._positions: list[int] = []
         self._has_warned = False
@@ -100,7 +100,7 @@ class Verifier:
 
     def begin(self, step: int, turn: int = 0, *, skip: bool = False) -> None:
         """Choose the units to verify in this pass over the batch. With `skip`, choose none."""
-        coverage, stack, self._positions = self._coverage, self._startup.stack, []
+        coverage, stack, self._positions = self._coverage, self._context.stack, []
         self._tap.close()
         if skip or not coverage.budget or coverage.compares == "nothing" or self._monitor.corruption is not None:
             return
@@ -144,7 +144,7 @@ class Verifier:
         try:
             yield from self._check()
         except ExchangeFailed:
-            self._startup.exchange.abandon()
+            self._context.exchange.abandon()
         self._update.start_unit()
 
     def _check(self) -> Iterator[Micro]:
@@ -188,7 +188,7 @@ class Verifier:
 
     def _runs_same_kernels(self) -> bool:
         """Return True if the ranks have agreed before, or one is known to be faulty, and cuDNN cannot choose other kernels since."""
-        is_known = any(self._startup.exchange.share(self._monitor.device() in self._monitor.record.evicted, bool))
+        is_known = any(self._context.exchange.share(self._monitor.device() in self._monitor.record.evicted, bool))
         return is_known or (self._coverage.verified_step is not None and not torch.backends.cudnn.benchmark)
 
     def _report(self, verdicts: Sequence[Verdict], reason: str) -> None:
@@ -215,10 +215,10 @@ class Verifier:
 
     def _compute(self, data: bytes, results: list[int]) -> Iterator[Micro]:
         """Yield one micro-batch whose gradients are discarded, and append their digest to `results`. Empty `data` means padding."""
-        startup, unit = self._startup, None
+        context, unit = self._context, None
         results.append(_NOT_COMPUTED)
         try:
-            unit = decode_unit(data, startup.device) if data else None
+            unit = decode_unit(data, context.device) if data else None
         except TypeError as error:
             self._cannot_send(error)
         is_padding = unit is None
@@ -232,12 +232,12 @@ class Verifier:
             self._tap.backward(loss, micro.weight, len(micro.ids))
             results[-1] = _NOT_COMPUTED if is_padding else self._result(micro, loss)
 
-        startup.watchdog.heartbeat.mark(Phase.UNIT, unit.unit)
+        context.watchdog.heartbeat.mark(Phase.UNIT, unit.unit)
         self._update.start_unit()
         self._tap.open(discard=True)
-        startup.stack.streams.enter(unit.step, unit.unit, self._turn)
-        yield Micro(unit, backward, is_collective=startup.stack.is_sharded, is_padding=is_padding, is_check=True)
-        startup.stack.streams.leave()
+        context.stack.streams.enter(unit.step, unit.unit, self._turn)
+        yield Micro(unit, backward, is_collective=context.stack.is_sharded, is_padding=is_padding, is_check=True)
+        context.stack.streams.leave()
         self._tap.close()
 
     def _result(self, micro: Micro, loss: torch.Tensor | None) -> int:
@@ -251,9 +251,9 @@ class Verifier:
 
     def _send(self, data: bytes, targets: Sequence[int], source: int | None) -> bytes:
         """Send `data` to some data-parallel ranks, and return what `source` has sent. Call on all ranks."""
-        world = self._startup.exchange
+        world = self._context.exchange
         exchange, ranks = world.part(self._roles.members(world.rank)), range(self._roles.world_size)
-        self._startup.watchdog.heartbeat.mark(Phase.COLLECTIVE)
+        self._context.watchdog.heartbeat.mark(Phase.COLLECTIVE)
         sizes = exchange.gather_rows(np.array(len(data)))
         frames = torch.from_numpy(np.tile(np.frombuffer(bytearray(data), np.uint8), len(targets))).to(exchange.device)
         sent, received = [len(data) * (rank in targets) for rank in ranks], [int(sizes[rank]) * (rank == source) for rank in ranks]
@@ -262,8 +262,8 @@ class Verifier:
         return out.cpu().numpy().tobytes()
 
     def _gather(self, values: Sequence[Any]) -> NDArray[np.int64]:
-        self._startup.watchdog.heartbeat.mark(Phase.COLLECTIVE)
-        return self._startup.exchange.gather_rows(np.array(values, np.int64))
+        self._context.watchdog.heartbeat.mark(Phase.COLLECTIVE)
+        return self._context.exchange.gather_rows(np.array(values, np.int64))
 
     def _cannot_send(self, error: TypeError) -> None:
         if not self._has_warned:

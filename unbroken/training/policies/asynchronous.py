@@ -22,10 +22,10 @@ from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, d
 from unbroken.core.ports import environment
 from unbroken.core.records import EventRecord
 from unbroken.training.policies.base import FirstAttempt, Policy
-from unbroken.training.policies.heal import receive_state, send_state
-from unbroken.training.policies.membership import Membership
 from unbroken.training.policies.regrouping import GroupCheckpointer, GroupStartup, Identity, Owed
-from unbroken.training.session import Session
+from unbroken.training.session.heal import receive_state, send_state
+from unbroken.training.session.membership import Membership
+from unbroken.training.session.session import Session
 from unbroken.training.step.exchange import Exchange, ExchangeFailed, renew_world
 from unbroken.training.step.update import Finished
 
@@ -41,11 +41,11 @@ class _Member(Struct, frozen=True, array_like=True):
 class Async(Policy):
     """Continues with the replicas that are complete. `replica_size` ranks hold one copy of the model."""
 
-    def __init__(self, session: Session, startup: GroupStartup, replica_size: int) -> None:
-        super().__init__(session, startup.policy)
+    def __init__(self, session: Session, context: GroupStartup, replica_size: int) -> None:
+        super().__init__(session, context.policy)
         session.checkpointer_type = GroupCheckpointer
-        self._startup = startup
-        self._membership = Membership(startup, replica_size)
+        self._context = context
+        self._membership = Membership(context, replica_size)
         self._failures = (0, 0)  # a step, and how often it has failed
         self._failed_s: float | None = None
 
@@ -54,10 +54,10 @@ class Async(Policy):
         return bool(self._membership.view.lost)
 
     def has_replacements(self) -> bool:
-        return self._startup.exchange.rank == 0 and self._membership.has_replacements()
+        return self._context.exchange.rank == 0 and self._membership.has_replacements()
 
     def open(self) -> FirstAttempt | None:
-        self._startup.launcher.on_notice = self._membership.on_notice
+        self._context.launcher.on_notice = self._membership.on_notice
         end_setup()
         if not environment(REPLACED_VARIABLE):
             self._session.open()
@@ -67,8 +67,8 @@ class Async(Policy):
         return firsts[0]
 
     def step_failed(self, step: int, attempt: int, error: Exception) -> None:
-        self._failed_s = self._startup.clock.monotonic()
-        self._startup.launcher.report("stalled")
+        self._failed_s = self._context.clock.monotonic()
+        self._context.launcher.report("stalled")
         self._count_failure(step, error)
 
     def regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
@@ -87,17 +87,17 @@ class Async(Policy):
 
     def _form_group(self, connect: Callable[[], Exchange], report: Report, finished: Finished | None) -> FirstAttempt:
         """Try until a group has survived its own formation."""
-        session, began_s = self._session, self._failed_s or self._startup.clock.monotonic()
+        session, began_s = self._session, self._failed_s or self._context.clock.monotonic()
         while True:
             try:
                 exchange = connect()
-                first = self._enter(exchange, report, finished, began_s if report.step != NO_STATE else self._startup.clock.monotonic())
+                first = self._enter(exchange, report, finished, began_s if report.step != NO_STATE else self._context.clock.monotonic())
             except ExchangeFailed as error:
-                self._startup.exchange.abandon()
+                self._context.exchange.abandon()
                 self._count_failure(report.step + 1, error)
             else:
                 self._failed_s = None
-                self._startup.report_ready()
+                self._context.report_ready()
                 return first
             if hasattr(session, "counters") and session.counters.step != report.step:  # it has received a newer state
                 report, finished = Report(session.counters.step), None
@@ -105,8 +105,8 @@ class Async(Policy):
 
     def _enter(self, exchange: Exchange, report: Report, finished: Finished | None, began_s: float) -> FirstAttempt:
         """Bring all members of a new group to the newest step that any has applied, and deal the next one."""
-        startup, membership, is_new = self._startup, self._membership, report.step == NO_STATE
-        own = _Member(report) if is_new else _Member(report, self._checkpointer.owed(), startup.identity)
+        context, membership, is_new = self._context, self._membership, report.step == NO_STATE
+        own = _Member(report) if is_new else _Member(report, self._checkpointer.owed(), context.identity)
         members: list[_Member] = exchange.share(own, _Member)
         reports = [member.report for member in members]
         try:
@@ -119,28 +119,28 @@ class Async(Policy):
         if joined:
             renew_world(exchange, c10d.PrefixStore("world", membership.store))
             assert current[0].identity is not None
-            plan = startup.join(current[0].identity) if is_new else startup.reattach()
+            plan = context.join(current[0].identity) if is_new else context.reattach()
         owed = Owed(any(member.owed.periodic for member in current), any(member.owed.milestone for member in current))
         self._continue(plan, sources, owed)
         replay = self.options.compensate == "replay"
         if membership.replica_size == 1:
-            deal = recovery_deal(reports, startup.num_units, replay=replay)
+            deal = recovery_deal(reports, context.num_units, replay=replay)
             first = FirstAttempt(deal, finished if exchange.rank in deal.kept else None)
         else:
-            first = FirstAttempt(None if replay else approximate_deal(reports, startup.num_units, membership.replica_size))
+            first = FirstAttempt(None if replay else approximate_deal(reports, context.num_units, membership.replica_size))
         num_kept = sum(len(reports[rank].finished) for rank in first.deal.kept) if first.deal else 0
         self._announce(joined, num_kept, began_s)
         return first
 
     def _continue(self, plan: Plan | None, sources: dict[int, int], owed: Owed) -> None:
         """Send or receive the state, and give the session a checkpointer for the group. `plan` is the generation just opened, if any."""
-        session, startup, store, rank = self._session, self._startup, self._membership.store, self._startup.exchange.rank
+        session, context, store, rank = self._session, self._context, self._membership.store, self._context.exchange.rank
         if rank in sources:
-            counters, handover = receive_state(startup, store)
+            counters, handover = receive_state(context, store)
         else:
             counters, handover = session.counters, self._checkpointer.handover()
             if receivers := [receiver for receiver, donor in sources.items() if donor == rank]:
-                send_state(startup, counters, handover, store, receivers)
+                send_state(context, counters, handover, store, receivers)
         session.regrouped(structs.replace(plan or self._checkpointer.plan, last_step=0), counters, is_new=plan is not None)
         self._checkpointer.take_over(handover, owed, is_attached=plan is not None)
 
@@ -152,8 +152,8 @@ class Async(Policy):
     def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
         ranks, world_size, step = self._membership.ranks, self._membership.world_size, self._session.counters.step + 1
         absent = sorted(set(range(world_size)) - set(ranks))
-        at, facts = {"begin": began_s, "end": self._startup.clock.monotonic()}, {"absent": absent, "joined": joined, "kept_units": num_kept}
+        at, facts = {"begin": began_s, "end": self._context.clock.monotonic()}, {"absent": absent, "joined": joined, "kept_units": num_kept}
         self._checkpointer.record(EventRecord(name="regrouped", step=step, at=at, facts=facts))
-        if self._startup.exchange.rank == 0 and (absent or joined):
+        if self._context.exchange.rank == 0 and (absent or joined):
             which = f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
             logger.info(f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} of {world_size} ranks")

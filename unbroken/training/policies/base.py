@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from unbroken.cluster.policy_options import PolicyOptions
 from unbroken.core.order.deal import Deal, Report
-from unbroken.training.session import Session
+from unbroken.training.session.session import Session
 from unbroken.training.step.update import Finished
 
 

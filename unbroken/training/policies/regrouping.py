@@ -1,4 +1,4 @@
-"""A `Startup` and a `Checkpointer` whose ranks can change while the process keeps its state.
+"""A `RunContext` and a `Checkpointer` whose ranks can change while the process keeps its state.
 
 After a loss, the survivors are *detached*: their generation has ended, and they keep their journal records in memory. They open a new
 generation when a snapshot is due or replacements join. It starts at the newest checkpoint, and repeats the records since then.
@@ -22,12 +22,12 @@ from unbroken.core.ports import Clock, position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.state.flatten import Item
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.checkpointer import Checkpointer
+from unbroken.training.context import REMOVED, RunContext, rules_of
 from unbroken.training.recovery.attempts import tell_launcher
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.nodes import Nodes
-from unbroken.training.recovery.restore import Counters, Restorer
-from unbroken.training.startup import REMOVED, Startup, rules_of
+from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.restore import Counters, Restorer
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.sharded import max_shards
@@ -64,7 +64,7 @@ class Handover(Struct, frozen=True, array_like=True):
 
 
 @dataclass
-class GroupStartup(Startup):
+class GroupStartup(RunContext):
     """Also changes the process group of an open run, and adds a replacement to it."""
 
     policy: PolicyOptions = field(default_factory=policy_in_force)
@@ -161,8 +161,8 @@ class GroupStartup(Startup):
 class GroupCheckpointer(Checkpointer):
     """Saves the state of one process group. A collective that fails at an ordinary boundary is left to the next step to notice."""
 
-    def __init__(self, startup: Startup, plan: Plan, counters: Counters, clock: Clock) -> None:
-        super().__init__(startup, plan, counters, clock)
+    def __init__(self, context: RunContext, plan: Plan, counters: Counters, clock: Clock) -> None:
+        super().__init__(context, plan, counters, clock)
         self._journal.keeps_backlog = True
         self._has_slots = True
         self._milestone_step = -1
@@ -174,7 +174,7 @@ class GroupCheckpointer(Checkpointer):
 
     def owed(self) -> Owed:
         """Return the snapshots that this rank does not know to be complete."""
-        step, link = self._counters.step, self._startup.link
+        step, link = self._counters.step, self._context.link
         link.poll()
         is_open = self._saved_step == step and self._unconfirmed is not None and not link.has_committed(step, milestone=False)
         is_milestone = self._milestone_step == step and not link.has_committed(step, milestone=True)
@@ -191,7 +191,7 @@ class GroupCheckpointer(Checkpointer):
         self._journal.inherit([_shifted(record, shift_s) for record in handover.backlog] if shift_s else handover.backlog)
         self._journal.is_muted, self._has_slots = True, False
         if is_attached:
-            self._journal = self._journal.continued(self._startup.link, self._plan)
+            self._journal = self._journal.continued(self._context.link, self._plan)
         step, self._unconfirmed = self._counters.step, None
         self._saved_step, self._pace._saved_s = min(handover.saved_step, step - 1), handover.saved_s + shift_s
         self._pace.due |= owed.periodic
@@ -208,19 +208,19 @@ class GroupCheckpointer(Checkpointer):
 
     def boundary(self, told: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         is_needed = last or self.must_wait or any(rank.stop for rank in told)
-        if self._startup.config.is_milestone(self._counters.step) or (self._wanted is not None and self._wanted[0]):
+        if self._context.config.is_milestone(self._counters.step) or (self._wanted is not None and self._wanted[0]):
             self._milestone_step = self._counters.step
         try:
             return super().boundary(told, last=last, put_off=put_off)
         except ExchangeFailed as error:
-            self._startup.exchange.abandon()
+            self._context.exchange.abandon()
             if is_needed:
                 raise StepLost(f"step {self._counters.step} could not be saved: {error}") from error
             self._pace.due = True
             return False
 
     def close(self, timeout_s: float = DRAIN_TIMEOUT_S, *, whole: bool = True) -> None:
-        self._startup.launcher.on_notice = lambda notice: self._startup.exchange.interrupt()
+        self._context.launcher.on_notice = lambda notice: self._context.exchange.interrupt()
         with contextlib.suppress(ExchangeFailed):
             if whole:
                 self._prepare()
@@ -231,7 +231,7 @@ class GroupCheckpointer(Checkpointer):
         if self._journal.is_muted:
             self._reattach()
         if not (self._has_slots or self._journal.is_muted):
-            self.reserve(0, next(ranks for ranks in self._startup.start.nodes.groups if self._rank in ranks))
+            self.reserve(0, next(ranks for ranks in self._context.start.nodes.groups if self._rank in ranks))
             self._has_slots = True
 
     def _snapshot(self, **options: Any) -> bool:

@@ -15,4 +15,4 @@ class Shadow(Async):
     def deal(self, step: int, regular: Deal) -> Deal:
         replica_size = self._membership.replica_size
         primaries = self._membership.world_size - self.options.shadows * replica_size
-        return shadow_deal(step, self._startup.num_units, len(regular.units), primaries, replica_size)
+        return shadow_deal(step, self._context.num_units, len(regular.units), primaries, replica_size)

@@ -15,10 +15,10 @@ from xxhash import xxh3_64_intdigest
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import Corruption
 from unbroken.core.order.deal import Deal
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.integrity.tap import GradientTap
 from unbroken.training.integrity.verdicts import judge_replay
-from unbroken.training.startup import Startup
 from unbroken.training.step.micro import Micro
 from unbroken.training.step.update import Update
 
@@ -28,9 +28,9 @@ NUM_REPLAYS = 3
 class ShadowCheck:
     """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and `must_repeat` after the reduction."""
 
-    def __init__(self, startup: Startup, monitor: IntegrityMonitor, update: Update) -> None:
-        self._startup, self._monitor = startup, monitor
-        self._tap = GradientTap(startup.stack, update)
+    def __init__(self, context: RunContext, monitor: IntegrityMonitor, update: Update) -> None:
+        self._context, self._monitor = context, monitor
+        self._tap = GradientTap(context.stack, update)
         self._owners: dict[int, int] = {}  # by shadow
         self._weight = self._digest = 0
         self._is_enabled = True
@@ -50,7 +50,7 @@ class ShadowCheck:
 
     def begin(self, deal: Deal) -> None:
         """Start an attempt."""
-        rank = self._startup.exchange.rank
+        rank = self._context.exchange.rank
         self._owners = {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()} if self._is_enabled else {}
         self._weight, self._digest = (rank in self._owners) - list(self._owners.values()).count(rank), 0
         self._period = math.ceil((len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored)))
@@ -78,7 +78,7 @@ class ShadowCheck:
             return False
         if self._pair is None and self._monitor.inspect():  # corrupt weights would also explain it
             return True
-        digests = self._startup.exchange.share(self._digest, int)
+        digests = self._context.exchange.share(self._digest, int)
         self._pair = self._pair or next(pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]])
         self._results.append({rank: digests[rank] for rank in self._pair})
         if len(self._results) <= NUM_REPLAYS:

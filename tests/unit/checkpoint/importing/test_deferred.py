@@ -20,7 +20,7 @@ from unbroken.checkpoint.importing.spec import check_start_from
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.dcp import StorageWriter
-from unbroken.training.recovery.start_from import load_source
+from unbroken.training.session.start_from import load_source
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

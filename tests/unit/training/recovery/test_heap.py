@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.rigs.tiny_run import end_agent, train
-from unbroken.training.recovery import restore
+from unbroken.training.session import restore
 
 SCRIPT = """
 import resource, torch

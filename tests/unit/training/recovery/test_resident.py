@@ -14,10 +14,10 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training import standby
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory
+from unbroken.training.session import standby
 
 CPU = torch.device("cpu")
 LARGE_BYTES = 96 * 96 * 4

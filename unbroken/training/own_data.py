@@ -22,8 +22,8 @@ from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, RunConfig, configure
+from unbroken.training.context import RunContext
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
-from unbroken.training.startup import Startup
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.roles import Roles
 from unbroken.training.step_report import MAX_GATHERED_RANKS
@@ -107,8 +107,8 @@ class OwnLoopData:
     def close(self) -> None: ...
 
 
-class OwnLoopStartup(Startup):
-    """Startup for an external loop. It records how gradients are reduced, and imposes no requirement on that."""
+class OwnLoopStartup(RunContext):
+    """RunContext for an external loop. It records how gradients are reduced, and imposes no requirement on that."""
 
     wrapped: tuple[Any, ...] = ()
     origin: Mapping[str, Any] = MappingProxyType({})

@@ -15,9 +15,9 @@ from unbroken.health.doctor.findings import size
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
+from unbroken.training.context import RunContext
 from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.schedulers import warn_of_unsaved_plateau
-from unbroken.training.startup import Startup
 
 GRADES = {
     "equal-world-size": "this loader keeps its own order, which depends on the number of ranks; unbroken.Batches does not",
@@ -26,61 +26,61 @@ GRADES = {
 """The explanation of each data grade."""
 
 
-def announce(startup: Startup, plan: Plan, memory: MemoryPlan) -> None:
+def announce(context: RunContext, plan: Plan, memory: MemoryPlan) -> None:
     """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
-    local = local_folder(startup.directory, plan.run_id)
-    if memory.disk_bytes and startup.exchange.rank == startup.start.nodes.first_rank:
+    local = local_folder(context.directory, plan.run_id)
+    if memory.disk_bytes and context.exchange.rank == context.start.nodes.first_rank:
         logger.warning(
             f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
             f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
             f"{local}. This is slower. To avoid it, raise the job's memory limit"
         )
-    if not memory.keeps_copies and startup.exchange.rank == startup.start.nodes.first_rank:
+    if not memory.keeps_copies and context.exchange.rank == context.start.nodes.first_rank:
         logger.warning(
             f"{own_node_name()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
             "If that node is lost, the run resumes from storage. To avoid it, raise the job's memory limit"
         )
-    if startup.exchange.rank != 0:
+    if context.exchange.rank != 0:
         return
-    config = startup.config
+    config = context.config
     origin = "a fresh start" if plan.source == "fresh" else f"step {plan.step} from {plan.source}"
-    units = f"{_count(startup.num_units, 'unit')} per step on {_count(startup.exchange.world_size, 'rank')}, "
+    units = f"{_count(context.num_units, 'unit')} per step on {_count(context.exchange.world_size, 'rank')}, "
     units += f"{_count(plan.options['threads'], 'thread')} each"
-    where = startup.directory if config.lineage == MAIN_LINEAGE else f"{startup.directory}, lineage {config.lineage}"
+    where = context.directory if config.lineage == MAIN_LINEAGE else f"{context.directory}, lineage {config.lineage}"
     logger.info(f"{where}: {origin}, generation {plan.generation}; {units}")
-    if (idle := startup.exchange.world_size - startup.num_units) > 0:
-        ranks = f"{idle} of {startup.exchange.world_size} ranks"
-        logger.info(f"{ranks} have nothing to compute: units={startup.num_units} was fixed when the run was created")
-    if not startup.has_logged_settings:  # a process that rolls back or outlives another has logged them already
-        startup.has_logged_settings = True
-        _log_settings(startup, memory, local)
+    if (idle := context.exchange.world_size - context.num_units) > 0:
+        ranks = f"{idle} of {context.exchange.world_size} ranks"
+        logger.info(f"{ranks} have nothing to compute: units={context.num_units} was fixed when the run was created")
+    if not context.has_logged_settings:  # a process that rolls back or outlives another has logged them already
+        context.has_logged_settings = True
+        _log_settings(context, memory, local)
     if plan.source == "fresh":
-        warn_of_unsaved_plateau(startup.stack.parts)
-    for note in (*plan.notes, *startup.start.notes, *startup.stack.notes):
+        warn_of_unsaved_plateau(context.stack.parts)
+    for note in (*plan.notes, *context.start.notes, *context.stack.notes):
         logger.info(note)
-    for difference in startup.start.differences:
+    for difference in context.start.differences:
         warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
 
 
-def _log_settings(startup: Startup, memory: MemoryPlan, local: str) -> None:
-    config = startup.config
+def _log_settings(context: RunContext, memory: MemoryPlan, local: str) -> None:
+    config = context.config
     logger.info(f"{config.interval}; {describe_memory(memory)}")
-    if startup.exchange.device_bytes:
-        logger.info(f"communication buffers of unbroken take {size(startup.exchange.device_bytes)} on {startup.device}")
+    if context.exchange.device_bytes:
+        logger.info(f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on {context.device}")
     if config.origins:
         logger.info(", ".join(config.origins))
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
         logger.info(told_copies(config, memory.state_bytes))
-    if local != startup.directory:
+    if local != context.directory:
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
-    if startup.room is not None:
-        report_disk(startup.room, config, memory.state_bytes)
-    if startup.source.grade == "equal-world-size" and getattr(startup.source, "is_followed", False):
-        logger.info(f"exact resume requires the same number of ranks ({startup.exchange.world_size})")
-    elif startup.source.grade != "exact":
-        logger.warning(f"exact resume is limited: {getattr(startup.source, 'limit', '') or GRADES[startup.source.grade]}")
+    if context.room is not None:
+        report_disk(context.room, config, memory.state_bytes)
+    if context.source.grade == "equal-world-size" and getattr(context.source, "is_followed", False):
+        logger.info(f"exact resume requires the same number of ranks ({context.exchange.world_size})")
+    elif context.source.grade != "exact":
+        logger.warning(f"exact resume is limited: {getattr(context.source, 'limit', '') or GRADES[context.source.grade]}")
 
 
 def describe_memory(memory: MemoryPlan) -> str:

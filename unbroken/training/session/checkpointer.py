@@ -23,6 +23,7 @@ from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval, retune
 from unbroken.state.freeze import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.store.tiers.choose import absolute, local_folder, tier_at
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
 from unbroken.training.protection import NO_MEMORY, STORAGE, UNSTORABLE, Protection
@@ -30,12 +31,11 @@ from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
-from unbroken.training.recovery.restore import Counters
 from unbroken.training.recovery.snapshots import Snapshots
 from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
-from unbroken.training.snapshot_schedule import LongEvaluations, SnapshotSchedule
-from unbroken.training.startup import Startup
+from unbroken.training.session.restore import Counters
+from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.steering import Steering
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
@@ -58,33 +58,33 @@ class Checkpointer:
     the state once.
     """
 
-    def __init__(self, startup: Startup, plan: Plan, counters: Counters, clock: Clock) -> None:
-        self._startup = startup
+    def __init__(self, context: RunContext, plan: Plan, counters: Counters, clock: Clock) -> None:
+        self._context = context
         self._plan = plan
         self._counters = counters
         self._clock = clock
         self._was_asked = False
-        self._rank, world_size = startup.exchange.rank, startup.exchange.world_size
-        self._pace = SnapshotSchedule(startup.config.interval, clock, counters.step)
-        self._journal = JournalClient(startup.link, plan, self._rank, world_size)
+        self._rank, world_size = context.exchange.rank, context.exchange.world_size
+        self._pace = SnapshotSchedule(context.config.interval, clock, counters.step)
+        self._journal = JournalClient(context.link, plan, self._rank, world_size)
         self._snapshots = Snapshots(
-            startup.link, clock, self._rank, world_size, plan.generation, directory=local_folder(absolute(startup.directory), plan.run_id)
+            context.link, clock, self._rank, world_size, plan.generation, directory=local_folder(absolute(context.directory), plan.run_id)
         )
-        self._snapshots.persists_all = startup.config.keep_best is not None
-        self.reporter = Reporter(startup, plan, self._rank)
-        self.integrity = IntegrityMonitor(startup, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
-        self.protection = Protection(startup, plan.step)
+        self._snapshots.persists_all = context.config.keep_best is not None
+        self.reporter = Reporter(context, plan, self._rank)
+        self.integrity = IntegrityMonitor(context, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
+        self.protection = Protection(context, plan.step)
         self.evaluations = LongEvaluations()
-        self._timer = EvaluationTimer(startup.watchdog.heartbeat, clock.monotonic())
-        interval = startup.config.interval
+        self._timer = EvaluationTimer(context.watchdog.heartbeat, clock.monotonic())
+        interval = context.config.interval
         self._timings = Timings()
-        steers = startup.config.steer and self._rank == 0 and startup.config.replay is None and startup.config.trial is None
-        self._steering = Steering(startup, plan, counters, self._timings) if steers else None
+        steers = context.config.steer and self._rank == 0 and context.config.replay is None and context.config.trial is None
+        self._steering = Steering(context, plan, counters, self._timings) if steers else None
         self._is_tuning = isinstance(interval, AutoInterval) and self._rank == 0 and not steers
-        self._again = None if startup.config.replay is None else ReplayChecker(startup, startup.config.replay, plan.step)
-        recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not startup.config.allow_lossy
-        recomputes = recomputes and not any("inexact resume" in text for text in startup.start.differences)  # another split must differ
-        self._recomputed = RecomputedSteps(tier_at(startup.directory), startup.config.lineage, plan) if recomputes else None
+        self._again = None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step)
+        recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not context.config.allow_lossy
+        recomputes = recomputes and not any("inexact resume" in text for text in context.start.differences)  # another split must differ
+        self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, plan) if recomputes else None
         self._memory_step = -1
         self._wanted: SaveRequest | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step
@@ -102,16 +102,16 @@ class Checkpointer:
 
     def reserve(self, gradient_bytes: int, node_ranks: Sequence[int]) -> MemoryPlan:
         """Divide the staging among the ranks of this node, plan its memory, and get the slots. Call on all ranks."""
-        startup, snapshots, items = self._startup, self._snapshots, self._pieces()
-        layouts = startup.exchange.share(layout_of(items), tuple[str, str])
+        context, snapshots, items = self._context, self._snapshots, self._pieces()
+        layouts = context.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
-        parts = startup.stack.parts
+        parts = context.stack.parts
         future = future_moments(parts.optimizers.values(), parts.engines.values()) if self._counters.step == 0 else []
-        other_nodes = [ranks for ranks in startup.start.nodes.groups if self._rank not in ranks and startup.config.peer_mb_per_s]
+        other_nodes = [ranks for ranks in context.start.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s]
         remote = remote_replicas(self._rank, layouts, node_ranks) if other_nodes else None
         own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes, remote=remote)
-        held = startup.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
-        needs = startup.exchange.share((own, available_memory_bytes() + held), tuple[RankMemory, int])
+        held = context.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
+        needs = context.exchange.share((own, available_memory_bytes() + held), tuple[RankMemory, int])
         peer_bytes = max((sum(needs[rank][0].copy_bytes for rank in ranks) for ranks in other_nodes), default=0)  # any may be the one
         snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks), peer_bytes)
         snapshots.reserve(own.slot_bytes, wait=self._plan.source == "fresh")  # a new run takes its first snapshot at once
@@ -121,7 +121,7 @@ class Checkpointer:
 
     def start(self) -> None:
         """Journal the startup."""
-        self._journal.start(self._startup.latest_moments(), **start_facts(self._startup))
+        self._journal.start(self._context.latest_moments(), **start_facts(self._context))
         origin = self._plan.options.get("started_from")
         if self._plan.source == "fresh" and origin:
             told = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
@@ -129,7 +129,7 @@ class Checkpointer:
 
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
-        boundary, link = self._counters.step + 2, self._startup.link
+        boundary, link = self._counters.step + 2, self._context.link
         due = link.take_snapshot_request() or self._pace.due_after(boundary) or self.evaluations.expected_after(boundary)
         steering = self._steering
         due |= steering is not None and self._steer(steering)
@@ -150,7 +150,7 @@ class Checkpointer:
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
         """Journal a step that all ranks applied. Raises Refused if a step of `unbroken materialize` differs from its record."""
         if self._again is not None:
-            self._again.stepped(self._counters.step, applied, self._startup.exchange.world_size)
+            self._again.stepped(self._counters.step, applied, self._context.exchange.world_size)
         if seconds := self._timer.lap(now_s):
             self._journal.write(EventRecord(name="evaluation", step=self._counters.step, facts={"seconds": seconds}))
         self._timings.ends_s.append(now_s)
@@ -167,9 +167,9 @@ class Checkpointer:
         """Report a failed step and return the agent's verdict, or the launcher's. Raises StepLost if this process cannot continue."""
         if attempt + 1 >= MAX_ATTEMPTS:
             raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why
-        link, launcher = self._startup.link, self._startup.launcher
+        link, launcher = self._context.link, self._context.launcher
         refuse = Refuse(generation=self.generation, step=step, attempt=attempt, rank=self._rank, reason=str(why)[:1000])
-        if not self._startup.can_stay():
+        if not self._context.can_stay():
             launcher.report("leaves")
             return link.retry(refuse, why)
         launcher.report("stalled")
@@ -191,12 +191,12 @@ class Checkpointer:
         if self._again is not None:
             self._again.boundary(self._counters)
             put_off = put_off or not self._again.keeps(self._counters.step)
-        self._startup.link.poll()
+        self._context.link.poll()
         self._settle(wait=False)
         self.reporter.send(self._journal, self._counters.step, wait=False)
-        self.reporter.committed(self._startup.link.committed)
+        self.reporter.committed(self._context.link.committed)
         first, stop = self._counters.step == 0, any(rank.stop for rank in told)
-        milestone = self._startup.config.is_milestone(self._counters.step)
+        milestone = self._context.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
         is_lost = any(rank.agent_lost for rank in told)
         self._pace.due |= self.integrity.take_snapshot_request()
@@ -210,7 +210,7 @@ class Checkpointer:
         elif first or urgent or (self._pace.due and not put_off):
             periodic_s = SLOT_WAIT_S if self._pace.is_behind else LEAVE_WAIT_S
             self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s, overlap=not (first or urgent))
-        elif (every := self._startup.config.snapshot_every) and self._counters.step % every == 0 and not (put_off or is_lost):
+        elif (every := self._context.config.snapshot_every) and self._counters.step % every == 0 and not (put_off or is_lost):
             self._snapshot_in_memory()
         if (stop or last) and not is_lost:
             self._look_again(milestone, wait=not stop)
@@ -234,7 +234,7 @@ class Checkpointer:
                 return False
             return True
 
-        exchange = self._startup.exchange
+        exchange = self._context.exchange
         try:
             return all(exchange.share(together(exchange, can_flatten), bool))
         except ExchangeFailed as error:
@@ -305,21 +305,21 @@ class Checkpointer:
             raise SaveFailed(f"no snapshot of step {self._counters.step} could be taken, see the warning; older checkpoints are untouched")
         if wait and self._unconfirmed is not None:
             step, is_milestone = self._unconfirmed
-            self._startup.link.wait_for_step(step, DRAIN_TIMEOUT_S, milestone=is_milestone)
+            self._context.link.wait_for_step(step, DRAIN_TIMEOUT_S, milestone=is_milestone)
 
     def hand_over(self) -> None:
         """Snapshot this step and wait for the agent to process all messages, so that a later `Run` resumes here. Best effort."""
-        is_alone = self._startup.exchange.world_size == 1  # else others may wait for this rank to be started again
+        is_alone = self._context.exchange.world_size == 1  # else others may wait for this rank to be started again
         try:
             if self._snapshot(milestone=False, wait_s=LEAVE_WAIT_S if is_alone else SLOT_WAIT_S):
-                self._startup.phase()
+                self._context.phase()
         except (UnbrokenError, OSError) as error:  # training continues, because an older snapshot exists
             warnings.warn(f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4)
 
     def note(self, name: str, *, step: int, is_last: bool = False, **facts: str) -> None:
         """Journal an event. With `is_last`, all ranks exit at this boundary after making its snapshot durable."""
         self._journal.event(name, step, **facts)
-        if is_last and self._look_again(self._startup.config.is_milestone(step), wait=True):
+        if is_last and self._look_again(self._context.config.is_milestone(step), wait=True):
             self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
 
     def leave_corruption(self) -> tuple[Plan, Counters]:
@@ -343,18 +343,18 @@ class Checkpointer:
         self._stop_steering()
         try:
             self._settle(wait=True)
-            is_alone = whole and self._startup.exchange.world_size == 1
+            is_alone = whole and self._context.exchange.world_size == 1
             if is_alone and not self._is_durable():
                 self._replaces_agent()
             if whole:
                 self._snapshot(milestone=False, wait_s=timeout_s)
             if is_alone and not self._is_durable(timeout_s) and self._replaces_agent():
                 self._snapshot(milestone=False, wait_s=timeout_s)
-            self._startup.link.settle(self._unconfirmed, timeout_s, aloud=self._rank == 0)
+            self._context.link.settle(self._unconfirmed, timeout_s, aloud=self._rank == 0)
             if whole:
                 self.protection.review(self._counters.step, last=True)
-            if whole and self._rank == 0 and self._startup.config.copies_to and not self._was_asked:
-                wait_for_copy(self._startup.link, self._clock, min(timeout_s, COPY_WAIT_S))
+            if whole and self._rank == 0 and self._context.config.copies_to and not self._was_asked:
+                wait_for_copy(self._context.link, self._clock, min(timeout_s, COPY_WAIT_S))
             if whole:
                 self._journal_end()
         finally:
@@ -374,7 +374,7 @@ class Checkpointer:
 
     def _is_durable(self, wait_s: float = 0.0) -> bool:
         """Return True if the current step is on disk, waiting up to `wait_s`. `close` reports any failure."""
-        link = self._startup.link
+        link = self._context.link
         link.poll()
         if self._unconfirmed is None or self._saved_step != self._counters.step:
             return self._unconfirmed is None and self._saved_step == self._counters.step
@@ -412,9 +412,9 @@ class Checkpointer:
         taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
         if taken is None:
             self._journal.event("snapshot_skipped", self._counters.step)
-            if self._startup.link.lost is None and self._snapshots.error:
+            if self._context.link.lost is None and self._snapshots.error:
                 self.protection.reject(self._counters.step, self._snapshots.error, NO_MEMORY)
-            if self._startup.link.lost is None and not self._snapshots.has_room():
+            if self._context.link.lost is None and not self._snapshots.has_room():
                 self._pace.missed()
             return False
         if self._pace.is_overdue and self._rank == 0:
@@ -442,7 +442,7 @@ class Checkpointer:
             self._journal.captured(replace(taken, stall_s=self._clock.monotonic() - began_s))
 
     def _retune(self, stall_s: float) -> None:
-        step, committed = self._counters.step, self._startup.link.committed
+        step, committed = self._counters.step, self._context.link.committed
         self._timings.stalls_s.append(stall_s)
         self._timings.writes_s.append(committed.seconds if committed else 0)
         seen = self._timings.observed(step, self.generation) if self._is_tuning else None
@@ -455,7 +455,7 @@ class Checkpointer:
         """Apply and journal a finished decision, if there is one. Returns True if it asks for a snapshot."""
         if (taken := steering.take()) is None:
             return False
-        (decision, is_new), given, before = taken, self._startup.config.interval, self._pace.interval
+        (decision, is_new), given, before = taken, self._context.config.interval, self._pace.interval
         longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
         self._pace.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
         if is_new:
@@ -469,7 +469,7 @@ class Checkpointer:
 
         `wait` first waits for the snapshot, as `close` would. Pass False if a stop has yet to be journalled. Costs two small gathers.
         """
-        link = self._startup.link
+        link = self._context.link
         link.poll()
         if wait:
             self._drops_incomplete_snapshot()
@@ -488,7 +488,7 @@ class Checkpointer:
         """
         has_snapshot = self._saved_step == self._counters.step
         try:
-            answers = set(self._startup.exchange.share(has_snapshot, bool))
+            answers = set(self._context.exchange.share(has_snapshot, bool))
         except ExchangeFailed:  # a rank has exited, and the agent fails the checkpoint with that rank's error
             return False
         if len(answers) == 1:
@@ -498,9 +498,9 @@ class Checkpointer:
 
     def _replaces_agent(self) -> bool:
         """Replace the agent and return True if any rank has lost it. Call on all ranks. An unresponsive agent is not replaced."""
-        link = self._startup.link
+        link = self._context.link
         with contextlib.suppress(ExchangeFailed):  # the launcher handles a rank that exited early; existing snapshots are unaffected
-            if any(self._startup.exchange.share(link.lost is not None and not link.is_silent, bool)):
+            if any(self._context.exchange.share(link.lost is not None and not link.is_silent, bool)):
                 self._reattach()
                 self._saved_step = -1
                 return True
@@ -509,15 +509,15 @@ class Checkpointer:
     def _reattach(self) -> None:
         """Start a new agent and generation. If that fails, continue training without saving for now."""
         try:
-            self._plan = self._startup.reattach()
+            self._plan = self._context.reattach()
         except (UnbrokenError, OSError) as error:
             warnings.warn(f"no agent could be started, nothing is saved for now: {error}", SaveWarning, stacklevel=4)
             self.protection.reject(self._counters.step, f"no agent could be started: {error}", STORAGE)
             return
-        self._journal = self._journal.continued(self._startup.link, self._plan)
-        self._snapshots.move(self._startup.link, self._plan.generation)
+        self._journal = self._journal.continued(self._context.link, self._plan)
+        self._snapshots.move(self._context.link, self._plan.generation)
         position[1] = self._plan.generation
 
     def _pieces(self, *, cautious: bool = False) -> list[Item]:
-        items = [*self._startup.pieces(self._counters), *self._startup.facts()]
-        return self._startup.differences.as_stored(items, cautious=cautious)
+        items = [*self._context.pieces(self._counters), *self._context.facts()]
+        return self._context.differences.as_stored(items, cautious=cautious)

@@ -14,7 +14,7 @@ from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
 from unbroken.state.training_state import TrainingState
 from unbroken.training.recovery.collective import within_memory
-from unbroken.training.recovery.restore import Restorer
+from unbroken.training.session.restore import Restorer
 from unbroken.training.step.exchange import Exchange
 
 

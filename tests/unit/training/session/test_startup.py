@@ -22,16 +22,16 @@ from unbroken.data.loader import Batches, as_source
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild
 from unbroken.store.tiers.memory import MemoryTier
-from unbroken.training.banner import announce
-from unbroken.training.config import resolve
-from unbroken.training.memory_plan import RankMemory, plan_memory
-from unbroken.training.recovery.restore import Counters, Restorer, fact_items
-from unbroken.training.startup import (
-    Startup,
+from unbroken.training.config import configure
+from unbroken.training.context import (
+    RunContext,
     device_of,
     refuse_metric_schedulers,
     refuse_sync_batch_norm,
 )
+from unbroken.training.memory_plan import RankMemory, plan_memory
+from unbroken.training.session.banner import announce
+from unbroken.training.session.restore import Counters, Restorer, fact_items
 from unbroken.training.step.exchange import Exchange
 
 
@@ -42,10 +42,10 @@ def threads() -> Iterator[None]:
     torch.set_num_threads(kept)
 
 
-def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: Any) -> Startup:
+def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: Any) -> RunContext:
     """A start that has not begun: data of 40 samples, 8 per step."""
     source = as_source(Batches(TensorDataset(torch.zeros(40, 2)), global_batch=8, seed=data_seed))
-    made = Startup("runs/x", resolve("60s", "auto", options), stack_of(nn.Linear(2, 2), seed=9), source, CPU, SystemClock())  # type: ignore[arg-type]
+    made = RunContext("runs/x", configure("60s", "auto", options), stack_of(nn.Linear(2, 2), seed=9), source, CPU, SystemClock())  # type: ignore[arg-type]
     made.exchange = exchange or Exchange(CPU)
     made.start = Restorer(
         directory="runs/x",
@@ -248,7 +248,7 @@ def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) ->
 
 def test_what_was_never_opened_can_be_closed() -> None:
     source = as_source(Batches(TensorDataset(torch.zeros(8)), global_batch=4))
-    made = Startup("x", resolve("60s", "auto", {}), stack_of(nn.Linear(1, 1)), source, CPU, SystemClock())
+    made = RunContext("x", configure("60s", "auto", {}), stack_of(nn.Linear(1, 1)), source, CPU, SystemClock())
     made.close()
     made.close()
 

@@ -42,10 +42,10 @@ from unbroken.training.recovery.moved_folder import agree_on_folder
 from unbroken.training.recovery.once import Once
 from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.resident import Resident
-from unbroken.training.recovery.restore import Counters, Restorer, fact_items
-from unbroken.training.recovery.start_from import take_over
 from unbroken.training.recovery.watchdog_client import WatchdogClient
-from unbroken.training.standby import follow_until_promoted
+from unbroken.training.session.restore import Counters, Restorer, fact_items
+from unbroken.training.session.standby import follow_until_promoted
+from unbroken.training.session.start_from import take_over
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.exchange import Exchange, is_world_untouched, join_world, leave_world
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
@@ -59,7 +59,7 @@ _openings: Counter[int] = Counter()
 
 
 @dataclass
-class Startup:
+class RunContext:
     """One start of a run. After `open`, the live objects hold the state of `plan.step` and the log has the new generation."""
 
     directory: str

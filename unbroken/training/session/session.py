@@ -29,11 +29,11 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import position
 from unbroken.store.tiers.choose import identity_of
-from unbroken.training.banner import announce
-from unbroken.training.checkpointer import Checkpointer
+from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.session.banner import announce
+from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.restore import Counters
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags
 
@@ -64,10 +64,10 @@ class Session:
     checkpointer: Checkpointer
     checkpointer_type: type[Checkpointer] = Checkpointer
 
-    def __init__(self, startup: Startup, driver: DriverHooks) -> None:
-        self.startup = startup
-        self.heartbeat = startup.watchdog.heartbeat
-        self.stop = StopRequest(startup.clock)
+    def __init__(self, context: RunContext, driver: DriverHooks) -> None:
+        self.context = context
+        self.heartbeat = context.watchdog.heartbeat
+        self.stop = StopRequest(context.clock)
         self.is_closed = False
         self.is_superseded = False
         self._driver = driver
@@ -76,7 +76,7 @@ class Session:
     @property
     def exchange(self) -> Exchange:
         """The connection to the other ranks. `rejoin` replaces it."""
-        return self.startup.exchange
+        return self.context.exchange
 
     @property
     def is_active(self) -> bool:
@@ -88,7 +88,7 @@ class Session:
 
         A process that enters a running job passes `join`, which does this instead and calls `regrouped`.
         """
-        key = f"{identity_of(self.startup.directory)}@{self.startup.config.lineage}"
+        key = f"{identity_of(self.context.directory)}@{self.context.config.lineage}"
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:
@@ -96,7 +96,7 @@ class Session:
             if self.checkpointer_type is Checkpointer and (policy := policy_in_force()).continues:
                 raise Refused(f"--policy {policy.name} moves micro-batches between ranks, which needs unbroken.Run: use --policy barrier")
             if join is None:
-                plan, counters = self.startup.open()
+                plan, counters = self.context.open()
                 self.stop.install()
                 self._enter(plan, counters)
             else:
@@ -121,21 +121,21 @@ class Session:
             last: No step follows, so wait until the snapshot is durable.
             put_off: Postpone a periodic snapshot to the next boundary.
         """
-        trial, step = self.startup.config.trial, self.counters.step
+        trial, step = self.context.config.trial, self.counters.step
         if trial is not None and step in trial.saved_steps:
             self.checkpointer.want(milestone=True, wait=True)
         with self.heartbeat.within(Phase.SAVE):
             stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
             for copy in trial.copies if trial is not None and step == trial.kill_step and self.exchange.rank == 0 else ():
-                shutil.copytree(self.startup.directory, copy, ignore=shutil.ignore_patterns(".*"))
-        if self.startup.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved
-            raise Fenced(self.startup.link.fenced)
+                shutil.copytree(self.context.directory, copy, ignore=shutil.ignore_patterns(".*"))
+        if self.context.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved
+            raise Fenced(self.context.link.fenced)
         return stop or (trial is not None and (last or step >= trial.last_step))
 
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
-        stack, clock = self.startup.stack, self.startup.clock
+        stack, clock = self.context.stack, self.context.clock
         obeying, began_s = self.stop.evaluating(lambda: self.checkpointer.num_unsaved), clock.monotonic()
         with obeying, self.heartbeat.within(Phase.EVAL), stack.streams.aside(), stack.evaluating(), torch.no_grad():
             yield
@@ -151,29 +151,29 @@ class Session:
         self.checkpointer.note("stopped", step=self.counters.step, is_last=True, **self.stop.facts)
         self.stop.obeyed()
         self.close()
-        step, committed = self.counters.step, self.startup.link.committed
+        step, committed = self.counters.step, self.context.link.committed
         reports = self.exchange.rank == 0 and committed is not None and committed.step == step
-        self.stop.exit((lambda text: logger.info(f"{self.startup.directory}: {text}")) if reports else None, step)
+        self.stop.exit((lambda text: logger.info(f"{self.context.directory}: {text}")) if reports else None, step)
 
     def rolled_back(self, plan: Plan, counters: Counters) -> None:
-        """Continue in the generation that `Startup.go_back` has opened."""
+        """Continue in the generation that `RunContext.go_back` has opened."""
         self.checkpointer.leave()
         self._enter(plan, counters)
 
     def rejoin(self) -> None:
         """Meet the replacement of a lost rank in a new process group, and roll back with it to the newest snapshot."""
         self.checkpointer.leave()
-        plan, counters = self.startup.open_again()
+        plan, counters = self.context.open_again()
         self._enter(plan, counters)
         if self.exchange.rank == 0:
-            logger.info(f"{self.startup.directory}: this process stayed; back to step {plan.step}")
+            logger.info(f"{self.context.directory}: this process stayed; back to step {plan.step}")
 
     def regrouped(self, plan: Plan, counters: Counters, *, is_new: bool) -> None:
         """Continue with the live state in another process group. `is_new`: the group has just opened the generation of `plan`."""
         if hasattr(self, "checkpointer"):
             self.checkpointer.leave()
-        self.counters = self.startup.start.counters = counters
-        self.checkpointer = self.checkpointer_type(self.startup, plan, counters, self.startup.clock)
+        self.counters = self.context.start.counters = counters
+        self.checkpointer = self.checkpointer_type(self.context, plan, counters, self.context.clock)
         if is_new:
             self._arm_faults(plan)
 
@@ -183,7 +183,7 @@ class Session:
             return
         self.is_closed = True
         atexit.unregister(self._at_exit)
-        self.startup.launcher.report("leaves")
+        self.context.launcher.report("leaves")
         try:
             self.checkpointer.close(timeout_s, whole=self._driver.finish())
         finally:
@@ -191,20 +191,20 @@ class Session:
 
     def _enter(self, plan: Plan, counters: Counters) -> None:
         """Begin a generation. The live objects already hold the state of `plan.step`."""
-        startup, self.counters = self.startup, counters
-        self.checkpointer = self.checkpointer_type(startup, plan, counters, startup.clock)
+        context, self.counters = self.context, counters
+        self.checkpointer = self.checkpointer_type(context, plan, counters, context.clock)
         gradient_bytes = self._driver.enter(plan)
         self._arm_faults(plan)
         position[:] = [counters.step + 1, plan.generation]
-        startup.moments["align"] = startup.clock.monotonic()
-        node_ranks = next(ranks for ranks in startup.start.nodes.groups if self.exchange.rank in ranks)
-        announce(startup, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
+        context.moments["align"] = context.clock.monotonic()
+        node_ranks = next(ranks for ranks in context.start.nodes.groups if self.exchange.rank in ranks)
+        announce(context, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
         self.checkpointer.start()
-        startup.report_ready()
+        context.report_ready()
 
     def _arm_faults(self, plan: Plan) -> None:
-        startup = self.startup
-        arm_from_environment(self.exchange.rank, plan.generation, startup.phase, partial(flip_bit, startup.stack))
+        context = self.context
+        arm_from_environment(self.exchange.rank, plan.generation, context.phase, partial(flip_bit, context.stack))
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""
@@ -214,8 +214,8 @@ class Session:
         self._release()
 
     def _release(self) -> None:
-        self.startup.source.close()
-        self.startup.close()
+        self.context.source.close()
+        self.context.close()
         self.stop.remove()
         self._driver.release()
 
@@ -224,7 +224,7 @@ class Session:
         if not self.is_active:
             return
         if error := getattr(sys, "last_value", None):
-            self.startup.leave(error)
+            self.context.leave(error)
         else:
             self.exchange.abandon()
             self.close(DRAIN_TIMEOUT_S if self.exchange.world_size == 1 else EXIT_TIMEOUT_S)

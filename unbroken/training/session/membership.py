@@ -50,11 +50,11 @@ class Membership:
         store: The store in which the newest group has met, under a prefix of its own.
     """
 
-    def __init__(self, startup: GroupStartup, replica_size: int) -> None:
+    def __init__(self, context: GroupStartup, replica_size: int) -> None:
         self.view = View(attempt())
         self.rank, self.world_size, self.replica_size = int(environment("RANK")), int(environment("WORLD_SIZE")), replica_size
         self.store: Any = None
-        self._startup = startup
+        self._context = context
         self._notice: Notice | None = None
         self._changed = threading.Condition()
         self._address, self._round = _master({}), 0
@@ -76,9 +76,9 @@ class Membership:
             logger.warning(f"rank {self.rank} exits, because its replica has lost a rank")
             os._exit(1)  # FSDP2's own collectives cannot be interrupted
         with self._changed:
-            exchange, view, self._notice = self._startup.exchange, self.view, notice
+            exchange, view, self._notice = self._context.exchange, self.view, notice
             self._changed.notify_all()
-        self._startup.launcher.acknowledge(notice)
+        self._context.launcher.acknowledge(notice)
         if view.after(notice.attempt, notice.lost) != view:
             exchange.interrupt()
 
@@ -133,7 +133,7 @@ class Membership:
         return total
 
     def _count(self, address: Address, key: str, amount: int, size: int, view: View) -> tuple[Any, int]:
-        clock, timeout = self._startup.clock, datetime.timedelta(seconds=self._startup.config.collective_timeout)
+        clock, timeout = self._context.clock, datetime.timedelta(seconds=self._context.config.collective_timeout)
         store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
         total, began_s = store.add("count", amount), clock.monotonic()
         while total % _ADMIT < size:
@@ -144,10 +144,10 @@ class Membership:
         return store, total
 
     def _connect(self) -> Exchange:
-        startup, ranks = self._startup, self.ranks
-        exchange = Exchange.among(startup.device, startup.config.collective_timeout, self.store, ranks.index(self.rank), len(ranks))
+        context, ranks = self._context, self.ranks
+        exchange = Exchange.among(context.device, context.config.collective_timeout, self.store, ranks.index(self.rank), len(ranks))
         self._result(self._start(lambda: exchange.connect("group")))
-        startup.regroup(exchange)
+        context.regroup(exchange)
         self._wait(lambda: True)  # a notice may have interrupted the previous group instead
         return exchange
 
@@ -174,7 +174,7 @@ class Membership:
         return future.result()
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        timeout_s = self._startup.config.collective_timeout
+        timeout_s = self._context.config.collective_timeout
         with self._changed:
             if not self._changed.wait_for(lambda: self.has_news or is_done(), timeout_s):
                 raise StepLost(f"the other ranks did not regroup within {timeout_s:g} s")

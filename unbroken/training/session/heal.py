@@ -22,10 +22,10 @@ from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.freeze import LARGE_BYTES
 from unbroken.state.tree import rebuild
+from unbroken.training.context import RunContext
 from unbroken.training.policies.regrouping import Handover
 from unbroken.training.recovery.memory import mismatched
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.startup import Startup
+from unbroken.training.session.restore import Counters
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
 _UNCHANGED_IN_A_STEP = ("parameter", "frozen", "optimizer_state", "extra")
@@ -39,9 +39,9 @@ class _Header(Struct, frozen=True):
     handover: Handover
 
 
-def send_state(startup: Startup, counters: Counters, handover: Handover, store: Any, receivers: list[int]) -> None:
+def send_state(context: RunContext, counters: Counters, handover: Handover, store: Any, receivers: list[int]) -> None:
     """Copy the small pieces, and start sending the state to each of `receivers`, which are ranks of the new group."""
-    items = [*startup.pieces(counters), *(item for item in startup.facts() if item.piece.pointer == "/naming")]
+    items = [*context.pieces(counters), *(item for item in context.facts() if item.piece.pointer == "/naming")]
     large = [item for item in items if item.nbytes >= LARGE_BYTES and item.piece.kind in _UNCHANGED_IN_A_STEP]
     in_place = set(map(id, large))
     small = [(item.piece, bytes(view(item))) for item in items if id(item) not in in_place]
@@ -49,7 +49,7 @@ def send_state(startup: Startup, counters: Counters, handover: Handover, store: 
 
     def send(receiver: int, own_store: Any) -> None:
         with contextlib.suppress(ExchangeFailed):  # the receiver is lost, so the step fails too
-            pair = _pair(startup, own_store, receiver, rank=0)
+            pair = _pair(context, own_store, receiver, rank=0)
             pair.share(len(header), int)
             pair.broadcast(_tensor(bytearray(header)))
             checksums = [_send(pair, item) for item in large]
@@ -59,25 +59,25 @@ def send_state(startup: Startup, counters: Counters, handover: Handover, store: 
         threading.Thread(target=send, args=(receiver, store.clone()), name="unbroken-heal", daemon=True).start()
 
 
-def receive_state(startup: Startup, store: Any) -> tuple[Counters, Handover]:
+def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     """Load the state that `send_state` sends to this rank into the live objects, and verify it (I3).
 
     Raises:
         ExchangeFailed: The sender was lost. Nothing has been changed.
         StepLost: The loaded state is not what was sent.
     """
-    pair = _pair(startup, store, startup.exchange.rank, rank=1)
+    pair = _pair(context, store, context.exchange.rank, rank=1)
     raw = _receive(pair, pair.share(0, int)[0])
     header = msgpack.decode(raw, type=_Header)
     pieces: dict[str, tuple[Piece, Buffer]] = {piece.pointer: (piece, data) for piece, data in header.small}
     pieces |= {piece.pointer: (piece, _receive(pair, size)) for piece, size in header.large}
     of_header, *sent = map(bytes.fromhex, pair.share([], list[str])[0])
-    startup.stack.restore(pieces, own_streams=True)
-    startup.done.restore(pieces)
+    context.stack.restore(pieces, own_streams=True)
+    context.done.restore(pieces)
     counters = Counters.restored(rebuild(pieces, "/counters"))
     sums = {piece.pointer: checksum(data) for piece, data in header.small}
     sums |= {piece.pointer: found for (piece, _), found in zip(header.large, sent, strict=True)}
-    live = [item for item in startup.pieces(counters) if item.piece.role == "restored" and item.piece.scope == "logical"]
+    live = [item for item in context.pieces(counters) if item.piece.role == "restored" and item.piece.scope == "logical"]
     live = [item for item in live if item.piece.kind != OPAQUE]
     wrong = mismatched(live, {pointer: Hashes(found, found) for pointer, found in sums.items()})
     if wrong or checksum(raw) != of_header:
@@ -85,8 +85,8 @@ def receive_state(startup: Startup, store: Any) -> tuple[Counters, Handover]:
     return counters, header.handover
 
 
-def _pair(startup: Startup, store: Any, receiver: int, *, rank: int) -> Exchange:
-    pair = Exchange.among(torch.device("cpu"), startup.config.collective_timeout, c10d.PrefixStore(f"heal/{receiver}", store), rank, 2)
+def _pair(context: RunContext, store: Any, receiver: int, *, rank: int) -> Exchange:
+    pair = Exchange.among(torch.device("cpu"), context.config.collective_timeout, c10d.PrefixStore(f"heal/{receiver}", store), rank, 2)
     pair.connect("pair")
     return pair
 

@@ -28,8 +28,8 @@ from unbroken.state.freeze import freeze, needed_bytes, plan_slot
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.recovery.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found, fact_items
 from unbroken.training.recovery.sources import InMemory
+from unbroken.training.session.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found, fact_items
 from unbroken.training.step.exchange import Exchange
 
 FRESH = Plan(generation=0, step=0, source="fresh")

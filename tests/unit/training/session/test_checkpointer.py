@@ -24,11 +24,11 @@ from unbroken.core.messages import Committed, Failed, Journal, Message, Plan, Re
 from unbroken.core.ports import SystemClock, position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
-from unbroken.training.checkpointer import Checkpointer
-from unbroken.training.config import resolve
-from unbroken.training.recovery.restore import Counters
-from unbroken.training.snapshot_schedule import LongEvaluations, SnapshotSchedule
-from unbroken.training.startup import Startup
+from unbroken.training.config import configure
+from unbroken.training.context import RunContext
+from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.restore import Counters
+from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
@@ -55,19 +55,19 @@ class Half:
         self.counters = Counters(step=step)
         stack = stack_of(nn.Linear(2, 2), held=self.extras)
         data = as_source(Batches(TensorDataset(torch.zeros(8, 2)), global_batch=8))
-        self.startup = Startup("run", resolve(interval, "auto", {"log_to": None}), stack, data, CPU, SystemClock(), {"align": 1.0})
-        self.startup._sheet = self.startup._fact_sheet(Plan(generation=2, step=step, source=source))  # type: ignore[arg-type]
-        self.startup.exchange, self.startup.link = Exchange(CPU), self.agent.link
-        self.startup.start = SimpleNamespace(nodes=SimpleNamespace(groups=[(0,)]))  # type: ignore[assignment]
-        self.startup.reattach = self._reattach  # type: ignore[method-assign]
+        self.context = RunContext("run", configure(interval, "auto", {"log_to": None}), stack, data, CPU, SystemClock(), {"align": 1.0})
+        self.context._sheet = self.context._fact_sheet(Plan(generation=2, step=step, source=source))  # type: ignore[arg-type]
+        self.context.exchange, self.context.link = Exchange(CPU), self.agent.link
+        self.context.start = SimpleNamespace(nodes=SimpleNamespace(groups=[(0,)]))  # type: ignore[assignment]
+        self.context.reattach = self._reattach  # type: ignore[method-assign]
         self.second: AgentEnd | None = None
         self.plan = Plan(generation=2, step=step, source=source)  # type: ignore[arg-type]
-        self.checkpointer = Checkpointer(self.startup, self.plan, self.counters, self.clock)
+        self.checkpointer = Checkpointer(self.context, self.plan, self.counters, self.clock)
 
     def _reattach(self) -> Plan:
         if self.second is None:
             raise UnbrokenError("no other agent")
-        self.startup.link = self.second.link
+        self.context.link = self.second.link
         return Plan(generation=3, step=0, source="disk")
 
     def step(self) -> None:
@@ -216,8 +216,8 @@ def test_rank_0s_word_decides_about_the_boundary_after_next(half: Callable[..., 
 
 def test_another_rank_than_0_decides_nothing(half: Callable[..., Half]) -> None:
     one = half()
-    one.startup.exchange.rank = 1
-    other = Checkpointer(one.startup, one.plan, one.counters, one.clock)
+    one.context.exchange.rank = 1
+    other = Checkpointer(one.context, one.plan, one.counters, one.clock)
     assert other.flags(True) == Flags(stop=True, snapshot_next=False)
 
 
@@ -354,10 +354,10 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
 
     def reattach() -> Plan:
         joined.append(one.counters.step)
-        one.startup.link = second.link
+        one.context.link = second.link
         return Plan(generation=3, step=0, source="disk")
 
-    one.startup.reattach = reattach  # type: ignore[method-assign]
+    one.context.reattach = reattach  # type: ignore[method-assign]
     one.step()
     one.agent.hang_up()
     with pytest.warns(SaveWarning, match="another agent is started at the next boundary"):
@@ -399,7 +399,7 @@ def test_I9_a_save_that_is_waited_for_outlives_the_agent(half: Callable[..., Hal
         one.checkpointer.save(True, True)
     (ready,) = one.second.wait_for(Ready)
     assert (ready.step, ready.generation, ready.milestone) == (1, 3, True)
-    assert one.startup.link.has_committed(1, True)
+    assert one.context.link.has_committed(1, True)
     one.step()
     one.checkpointer._pace.due = True
     one.checkpointer.boundary(QUIET, last=False)
@@ -454,7 +454,7 @@ def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(half: 
         tried.append(1)
         raise UnbrokenError("no memory")
 
-    one.startup.reattach = reattach  # type: ignore[method-assign]
+    one.context.reattach = reattach  # type: ignore[method-assign]
     one.agent.hang_up()
     for number in (1, 2):
         with warnings.catch_warnings(record=True) as caught:
