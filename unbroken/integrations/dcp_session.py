@@ -1,4 +1,4 @@
-"""A DCP job's connection to its node agents. It uses the same protocol, slots and restore plans as a training session.
+"""A DCP job's connection to its node agents. It attaches, plans and opens generations through `Nodes`, as `Session.recover` does.
 
 A load only plans and reads. The generation is opened by the next save, so that loading an old step changes nothing in the folder.
 """
@@ -39,7 +39,7 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 from unbroken.training.recovery.agent_client import AgentClient, AgentLost
 from unbroken.training.recovery.attempts import tell_launcher
-from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.snapshots import Snapshots
@@ -78,10 +78,10 @@ class DcpSession:
         self._unconfirmed: tuple[int, bool] | None = None  # (step, milestone) of the last snapshot sent on this link
         self._exchange = Exchange(torch.device("cpu"), DRAIN_TIMEOUT_S + COLLECTIVE_TIMEOUT_S)
         self._exchange.connect(f"dcp/{launch_round()}")
-        self._on_rank_0(self._check_folder)
+        on_rank_0(self._exchange, self._check_folder)
         self._nodes = Nodes(self._exchange, self._directory, lineage, self._clock)
         self._nodes.discover()
-        self._link: AgentClient = self._nodes.connect(self._nodes.hello())
+        self._link: AgentClient = self._nodes.connect()
         tell_launcher(self._directory, lineage, self._nodes.first_rank)
         atexit.register(self._at_exit, os.getpid())
 
@@ -146,7 +146,7 @@ class DcpSession:
                 if self._commit_of(self._step) is None:
                     raise SaveFailed(f"step {self._step} was not written to {self._directory}. Save it again")
 
-        self._on_rank_0(wait)
+        on_rank_0(self._exchange, wait)
         self._unconfirmed = None
 
     def _check_folder(self) -> None:
@@ -168,7 +168,7 @@ class DcpSession:
         self._close_generation()
         self._link.close()
         self._plain.leave()
-        self._link = self._nodes.connect(self._nodes.hello())
+        self._link = self._nodes.connect()
         begin = Begin(
             world_size=self._exchange.world_size,
             resume="auto",
@@ -178,9 +178,7 @@ class DcpSession:
             followers=self._nodes.followers,
         )
         self._plain.release_agent = self._release if self._exchange.rank == 0 else None
-        plan = self._nodes.request_plan(self._link, begin)
-        self._nodes.join_agents(self._link)
-        return plan
+        return self._nodes.plan(self._link, begin)
 
     def _open_source(self, plan: Plan, stack: contextlib.ExitStack) -> DcpSnapshot | DcpState:
         memory = self._nodes.locate(self._link, plan) if plan.source == "memory" else InMemory()
@@ -226,7 +224,7 @@ class DcpSession:
             raise out_of_order(step, base)
         replaces_milestone = False
         if step == base:  # the agent reports outcomes by step, so it must finish and forget the first save
-            self._on_rank_0(self._release)
+            on_rank_0(self._exchange, self._release)
             first = self._commit_of(step) if self._exchange.rank == 0 else None
             replaces_milestone = self._exchange.share(first is not None and first.milestone, bool)[0]
         plan = self._plan()
@@ -235,8 +233,7 @@ class DcpSession:
                 raise out_of_order(step, plan.step)
             plan = self._plan(base)
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
-        self._on_rank_0(lambda: self._link.ask(opened, Opened))
-        self._nodes.resumed(self._link, plan)
+        self._nodes.open_generation(self._link, plan, opened)
         self._generation, self._step, exchange = plan.generation, base, self._exchange
         self._snapshots = Snapshots(self._link, self._clock, exchange.rank, exchange.world_size, plan.generation, directory=self._directory)
         return bool(replaces_milestone)
@@ -276,9 +273,6 @@ class DcpSession:
 
     def _commit_of(self, step: int) -> CommitEntry | None:
         return next((commit for commit in Repository.open(self._tier, self._lineage).visible() if commit.step == step), None)
-
-    def _on_rank_0(self, action: Callable[[], object]) -> None:
-        together(self._exchange, action if self._exchange.rank == 0 else lambda: None)
 
     def _at_exit(self, pid: int) -> None:
         """Wait for the last checkpoint. After an error, exit at once: the agent finishes it during the restart."""

@@ -16,21 +16,20 @@ import numpy as np
 
 from unbroken.core.errors import AnomalyWarning, GaveUp, NoCheckpoint, StepLost
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
-from unbroken.training.context import RunContext
+from unbroken.training.context import Counters
 from unbroken.training.integrity.verifier import Coverage
 from unbroken.training.recovery.collective import together
-from unbroken.training.session.checkpointer import Checkpointer
-from unbroken.training.session.restore import Counters
+from unbroken.training.session.causes import Rollback
+from unbroken.training.session.session import Session
 from unbroken.training.step.anomalies import Action, Anomalies, Window, judge, window_of
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Applied
 
 
-class Rollback(NamedTuple):
+class _Pending(NamedTuple):
     """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`. The replay skips `window`."""
 
     seen: int
@@ -53,7 +52,7 @@ class AnomalyGuard:
         self.rules = rules
         self.gave_up = False
         self.coverage = Coverage(0.0)
-        self._back: Rollback | None = None
+        self._back: _Pending | None = None
         self._keeps_coverage = False
         self._distrusted = 0
         self._doubt = False
@@ -63,9 +62,10 @@ class AnomalyGuard:
         self._best = -1
         self._warned: set[str] = set()
 
-    def enter(self, context: RunContext, counters: Counters, checkpointer: Checkpointer) -> None:
+    def enter(self, session: Session) -> None:
         """Attach to a new generation, at startup or after a rollback."""
-        self._context, self._counters, self._checkpointer = context, counters, checkpointer
+        context, counters = session.context, session.counters
+        self._session, self._context, self._counters, self._checkpointer = session, context, counters, session.checkpointer
         if not self._keeps_coverage:  # a new rank may have joined, and all ranks must schedule the same checks
             self.coverage = Coverage(context.config.verify or 0.0)
         elif self.coverage.verified_step is not None:
@@ -106,7 +106,7 @@ class AnomalyGuard:
                 return "rollback", ""
             found = self._poison_anywhere(self._counters)
             if found:
-                self._plan_back(Rollback(step, step - 2, f"the loss is {loss}, because {found}"))
+                self._plan_back(_Pending(step, step - 2, f"the loss is {loss}, because {found}"))
                 return "rollback", ""
         if action in ("skip", "stop") and loss is not None:
             reason += _whose(reduced)
@@ -114,7 +114,7 @@ class AnomalyGuard:
             self._give_up(f"step {step}: {reason}")
         if action == "rollback" and rules.spike is not None:
             window = window_of(step, rules.spike, watch.windows, f"step {step}: {reason}")
-            self._plan_back(Rollback(step, window.first - 1, window.reason, window))
+            self._plan_back(_Pending(step, window.first - 1, window.reason, window))
         elif action == "warn":
             self._checkpointer.note("spike", step=step, reason=reason)
             self._say(f"step {step}: {reason}; it is applied", "spike")
@@ -148,7 +148,7 @@ class AnomalyGuard:
         if self.rules.nan == "ignore" or not first:
             return False
         reason = self._context.link.poison or f"the gradient or the state of step {first} was not finite"
-        self._plan_back(Rollback(step, first - 1, reason))
+        self._plan_back(_Pending(step, first - 1, reason))
         return True
 
     def committed(self, applied: Applied, action: Action) -> None:
@@ -198,21 +198,22 @@ class AnomalyGuard:
         if found:
             reason = f"after step {step} {found}"
             window = Window(step, step, f"the update of this step makes the state non-finite: {found}") if is_careful else None
-            self._plan_back(Rollback(step, step - 1, reason, window))
+            self._plan_back(_Pending(step, step - 1, reason, window))
         return bool(found)
 
-    def go_back(self) -> tuple[Plan, Counters]:
+    def go_back(self) -> None:
         """Restore the newest state before the anomaly, in a new generation on all ranks. Raises GaveUp if rollbacks do not help."""
         back, context = self._back, self._context
         failpoint("rollback.begin")
         self._keeps_coverage = True
         if (corruption := self._checkpointer.integrity.corruption) is not None:
             self._back, self._distrusted, self.gave_up = None, 0, True  # if it raises, nothing more may be saved
-            restored = self._checkpointer.leave_corruption()
+            self._session.leave_corruption()
             self.gave_up, self.coverage.full_until = False, corruption.step
-            return restored
+            return
         if back is None:
-            return self._go_back_as_precaution()
+            self._go_back_as_precaution()
+            return
         try:
             known = context.link.committed
             committed = context.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
@@ -224,9 +225,9 @@ class AnomalyGuard:
             if self._num_back > self.rules.max_rollbacks:
                 self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
             self._checkpointer.note("rollback", step=back.seen, reason=back.reason, at_most=str(back.at_most))
-            plan, counters = context.go_back(max(back.at_most, 0))
-            while self.rules.nan != "ignore" and self._poison_anywhere(counters):  # it may have been committed unchecked
-                plan, counters = context.go_back(plan.step - 1)
+            generation = self._session.recover(Rollback(max(back.at_most, 0)))
+            while self.rules.nan != "ignore" and self._poison_anywhere(generation.counters):  # it may have been committed unchecked
+                generation = self._session.recover(Rollback(generation.plan.step - 1))
         except ExchangeFailed as error:
             raise StepLost(f"the run could not go back from step {back.seen}: {error}") from error
         except NoCheckpoint as error:
@@ -234,25 +235,24 @@ class AnomalyGuard:
         failpoint("rollback.opened")
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned
-        self._planned = [window for window in windows if window.last > plan.step]
+        self._planned = [window for window in windows if window.last > generation.plan.step]
         self._back, self._distrusted = None, 0
         if context.exchange.rank == 0:
-            logger.warning(f"step {back.seen}: {back.reason}: back to step {plan.step}")
-        return plan, counters
+            logger.warning(f"step {back.seen}: {back.reason}: back to step {generation.plan.step}")
 
-    def _go_back_as_precaution(self) -> tuple[Plan, Counters]:
+    def _go_back_as_precaution(self) -> None:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
         step, at_most, self._distrusted = self._counters.step, self._distrusted - 1, 0
         self._checkpointer.note("rollback", step=step, reason="steering: a device has reported memory errors", at_most=str(at_most))
         try:
             try:
-                return self._context.go_back(at_most)
+                self._session.recover(Rollback(at_most))
             except NoCheckpoint:
-                return self._context.go_back(step)
+                self._session.recover(Rollback(step))
         except ExchangeFailed as error:
             raise StepLost(f"the run could not roll back from step {step}: {error}") from error
 
-    def _plan_back(self, back: Rollback) -> None:
+    def _plan_back(self, back: _Pending) -> None:
         known = {(window.first, window.last) for window in self._planned}
         self._planned += [Window(*w, "part of a window that is passed over") for w in self._counters.watch.windows if w not in known]
         self._back = back

@@ -1,12 +1,11 @@
-"""Open a run for a loop that belongs to the script or a framework: describe its data, and accept another batch split."""
+"""Describe a loop that belongs to the script or a framework: its data, its options, and how its batch split may change."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from msgspec import msgpack, structs
@@ -22,10 +21,8 @@ from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, RunConfig, configure
-from unbroken.training.context import RunContext
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.roles import Roles
 from unbroken.training.step_report import MAX_GATHERED_RANKS
 
 _NOT_OURS = ("total_steps", "reduce", "units")
@@ -64,7 +61,10 @@ class OwnLoopData:
     """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
     wrappers: Mapping[str, DistributedDataParallel] = dataclasses.field(default_factory=dict)
     """The DDP wrappers whose next broadcast of buffers is saved with the rank's state."""
-    is_followed: ClassVar[bool] = True
+    reducers: tuple[DistributedDataParallel, ...] = ()
+    """All DDP wrappers of the loop."""
+    origin: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The source of the initial state, if the loop has loaded one itself."""
 
     @property
     def grade(self) -> Grade:
@@ -106,68 +106,48 @@ class OwnLoopData:
 
     def close(self) -> None: ...
 
-
-class OwnLoopStartup(RunContext):
-    """RunContext for an external loop. It records how gradients are reduced, and imposes no requirement on that."""
-
-    wrapped: tuple[Any, ...] = ()
-    origin: Mapping[str, Any] = MappingProxyType({})
-    source: OwnLoopData
-    split_change: SplitChange | None = None
-
-    def _adopt(self, plan: Plan) -> None:
-        """Accept another batch split or number of processes. `_compare` reports it."""
-        if plan.options.get("loop") == "foreign":
-            created, now = plan.options["data"], self.source.facts()
-            data = with_split(created, now)
-            if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
-                data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
-            self.source.is_resplit = data != created
-            plan = structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.source.per_step})
-        super()._adopt(plan)
-
-    def _compare(self, plan: Plan) -> None:
-        super()._compare(plan)
-        start, world_size = self.start, self.exchange.world_size
-        if world_size > plan.stored_world_size:
-            first = _broadcast(start.loader_state, self.exchange)
-            if self.exchange.rank >= plan.stored_world_size:
-                start.loader_state = first
-        self.source.is_resplit |= "split" in start.loader_state
-        created = plan.options["data"]
-        before = with_split(created, start.loader_state.get("split", created)) | {"world_size": plan.stored_world_size}
-        now = self.source.facts() | {"world_size": world_size}
-        if split_of(before) != split_of(now):
-            resplit = self.source.resplit
-            self.split_change = SplitChange(before, now, resplit(start.loader_state, SplitChange(before, now)) if resplit else None)
-            start.differences += (str(self.split_change),)
-
-    def _ddp_wrappers(self) -> tuple[Any, ...]:
-        return self.wrapped
-
-    def _roles(self) -> Roles:
-        return Roles(self.exchange.rank, self.exchange.world_size)  # the loop divides the work, so any mesh will do
-
-    def _parallelism(self) -> dict[str, str]:
-        placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
-        return {"placements": "; ".join(sorted(placements))} if placements else {}
-
-    def _agree_on_length(self) -> None:
+    def agree_on_length(self, exchange: Exchange) -> None:
         """If each rank has a dataset of its own length, describe the data by the total, so that all ranks describe it alike."""
-        given = self.source.given
-        lengths = self.exchange.share((given.get("num_samples", -1), given.get("batches", -1)), tuple[int, int])
+        lengths = exchange.share((self.given.get("num_samples", -1), self.given.get("batches", -1)), tuple[int, int])
         samples, batches = zip(*lengths, strict=True)
         if len(set(samples)) > 1:
             common = {"num_samples": sum(samples), "batches": max(batches)}
-            self.source.given = {name: common.get(name, value) for name, value in given.items()}
+            self.given = {name: common.get(name, value) for name, value in self.given.items()}
 
-    def _birth_facts(self) -> dict[str, Any]:
-        self._agree_on_length()
-        moving = moves_buckets(tuple(model for model in self.wrapped if not can_replay(model)), self.exchange.world_size)
-        threads = self.config.threads or torch.get_num_threads()
-        facts = super()._birth_facts() | {"threads": threads, "loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS}
-        facts["loop_version"] = LOOP_VERSION
-        return facts | ({"buckets": "moving"} if moving else {}) | ({"started_from": self.origin} if self.origin else {})
+    def loop_options(self, world_size: int) -> dict[str, Any]:
+        """Return what a new run stores about the loop."""
+        options: dict[str, Any] = {"loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS, "loop_version": LOOP_VERSION}
+        if moves_buckets(tuple(model for model in self.reducers if not can_replay(model)), world_size):
+            options["buckets"] = "moving"
+        if self.origin:
+            options["started_from"] = self.origin
+        return options
+
+    def accept_split(self, plan: Plan) -> Plan:
+        """Return the plan as if the run had today's batch split and number of processes. `convert_position` reports a change."""
+        if plan.options.get("loop") != "foreign":
+            return plan
+        created, now = plan.options["data"], self.facts()
+        data = with_split(created, now)
+        if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
+            data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
+        self.is_resplit = data != created
+        return structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step})
+
+    def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
+        """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
+        if exchange.world_size > plan.stored_world_size:
+            of_rank_0 = _broadcast(saved, exchange)
+            if exchange.rank >= plan.stored_world_size:
+                saved = of_rank_0
+        self.is_resplit |= "split" in saved
+        created = plan.options["data"]
+        before = with_split(created, saved.get("split", created)) | {"world_size": plan.stored_world_size}
+        now = self.facts() | {"world_size": exchange.world_size}
+        if split_of(before) == split_of(now):
+            return saved, None
+        converted = self.resplit(saved, SplitChange(before, now)) if self.resplit else None
+        return saved, SplitChange(before, now, converted)
 
 
 def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:

@@ -39,14 +39,15 @@ from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.batch_digest import PendingDigest, content_digest
 from unbroken.training.config import Options
-from unbroken.training.context import device_of
+from unbroken.training.context import RunContext, device_of
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.joins import JoinWatcher
-from unbroken.training.own_data import OwnLoopData, OwnLoopStartup, config_of, ranks_per_batch
+from unbroken.training.own_data import OwnLoopData, config_of, ranks_per_batch
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.replica_buffers import track_buffers
 from unbroken.training.session.checkpointer import SaveRequest
+from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
@@ -124,13 +125,13 @@ class OwnLoop:
         if self._ranks_per_batch > 1:
             data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
         data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
-        context = OwnLoopStartup(directory, self._config, self._stack, data, device, self._clock, moments)
-        context.wrapped, context.origin = tuple(self._wrappers.values()), dict(origin or {})
+        data.reducers, data.origin = tuple(self._wrappers.values()), dict(origin or {})
+        context = RunContext(directory, self._config, self._stack, data, device, self._clock, moments)
         hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
         self._session = Session(context, hooks)
         seeded = self.streams.read()
         self._session.open()
-        self.split_change = context.split_change
+        self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
@@ -144,7 +145,8 @@ class OwnLoop:
             self._joins.start()
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
-    def _enter(self, plan: Plan) -> int:
+    def _enter(self, generation: Generation) -> int:
+        plan = generation.plan
         world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
         is_small = world_size <= plan.options.get("gathered_ranks", world_size)
         self._combine = ReportGatherer() if is_small else add_reports
@@ -190,7 +192,7 @@ class OwnLoop:
     @property
     def rank_state(self) -> dict[str, Any]:
         """What `OwnLoopData.state` gave on this rank when the state was saved; {} for a fresh run."""
-        return self._session.context.start.loader_state
+        return self._session.generation.loader_state
 
     @property
     def streams(self) -> Streams:
@@ -212,7 +214,7 @@ class OwnLoop:
 
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
-        rewind = _LoopRewind(self._stack, self._session.context.start.source())
+        rewind = _LoopRewind(self._stack, self._session.generation.current_source())
         skipping = unsynced(self._wrappers)
 
         def undo_more() -> None:
@@ -504,7 +506,7 @@ class OwnLoop:
             raise StepLost(f"the replicas could not be compared after step {self.completed}: {error}") from error
         self._is_inside = self._gave_up = True
         self._boundary_open = False
-        plan, _ = self._session.checkpointer.leave_corruption()
+        plan = self._session.leave_corruption().plan
         raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {plan.step}")
 
     def _give_up(self, why: str) -> NoReturn:

@@ -15,8 +15,8 @@ from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.records import StepRecord
 from unbroken.core.replay import Replay
 from unbroken.store.repository import Repository
-from unbroken.training.context import RunContext
-from unbroken.training.session.restore import Counters
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.context import Counters, RunContext
 from unbroken.training.step.global_digests import global_root
 from unbroken.training.step.update import Applied
 
@@ -27,9 +27,9 @@ class ReplayChecker:
     It reads the journal twice and costs 20 us per step. A step with a recorded state root also hashes the whole state.
     """
 
-    def __init__(self, context: RunContext, replay: Replay, step: int) -> None:
-        self._context, self._replay = context, replay
-        self._check = Check(Repository.open(context.start.tier, replay.source), step, replay.step)
+    def __init__(self, context: RunContext, replay: Replay, step: int, differences: tuple[str, ...]) -> None:
+        self._context, self._replay, self._differences = context, replay, differences
+        self._check = Check(Repository.open(tier_at(context.directory), replay.source), step, replay.step)
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:
         """Check an applied or skipped step against the journal. Raises Refused if it differs."""
@@ -63,7 +63,7 @@ class ReplayChecker:
     def _part(self) -> NoReturn:
         found = self._check.found
         assert found is not None
-        found = msgspec.structs.replace(found, differences=self._context.start.differences)
+        found = msgspec.structs.replace(found, differences=self._differences)
         if self._context.exchange.rank == 0:
             with open(self._replay.report, "wb") as file:
                 file.write(msgspec.json.encode(found))

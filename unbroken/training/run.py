@@ -21,12 +21,13 @@ from contextlib import contextmanager
 from types import CodeType, TracebackType
 from typing import Any, Self, Unpack
 
+from torch import nn
+
 from unbroken.agent.heartbeat import Phase
 from unbroken.cluster.exitcode import use_exit_codes
 from unbroken.cluster.interrupt import Interrupt, left_by_error
-from unbroken.core.errors import EnvironmentChanged, SaveWarning, StepLost
+from unbroken.core.errors import EnvironmentChanged, Refused, SaveWarning, StepLost
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
 from unbroken.data.foreign import IndexedLoader
 from unbroken.data.loader import OrderedSource, as_source
@@ -36,11 +37,12 @@ from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.anomaly_guard import AnomalyGuard
 from unbroken.training.config import Options, configure
-from unbroken.training.context import device_of, refuse_metric_schedulers, refuse_sync_batch_norm
+from unbroken.training.context import RunContext, device_of
 from unbroken.training.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.policies.base import FirstAttempt
-from unbroken.training.policies.choose import choose_policy, startup_type
-from unbroken.training.schedulers import check_interval, describe_scheduler
+from unbroken.training.policies.choose import choose_policy
+from unbroken.training.schedulers import check_interval, describe_scheduler, refuse_metric_schedulers
+from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.micro import Batch
 
@@ -72,6 +74,8 @@ class Run:
         NoCheckpoint: A checkpoint is required, and none is usable.
         Refused: The folder is in use, or its state does not fit the objects.
     """
+
+    _has_stepper = False  # the constructor may fail at any line
 
     def __init__(
         self,
@@ -123,7 +127,7 @@ class Run:
         self._loop: CodeType | None = None
         self._versions_left: Any = None
         self._session = Session(
-            startup_type()(self._directory, config, self._stack, self._source, device, self._clock, moments),
+            RunContext(self._directory, config, self._stack, self._source, device, self._clock, moments),
             DriverHooks(enter=self._enter, finish=self._finish, hand_over=self._hand_over, release=self._release),
         )
         self._policy = choose_policy(self._session)
@@ -139,7 +143,7 @@ class Run:
         self._versions: Any = self._stack.versions()
 
     def __repr__(self) -> str:
-        if not hasattr(self, "_stepper"):
+        if not self._has_stepper:
             return "<unbroken.Run: not started>"
         done = f"{self.completed} steps done, loss {self.loss:.6g}"
         state = "gave way to a newer Run" if self._session.is_superseded else "closed" if self._session.is_closed else "open"
@@ -176,7 +180,7 @@ class Run:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
                 repeats_start = self._is_joining or not self._is_epoch_start()
-                self._rewind = Rewind(self._stack, self._session.context.start.source()) if repeats_start else None
+                self._rewind = Rewind(self._stack, self._session.generation.current_source()) if repeats_start else None
                 position = self.completed, self._session.checkpointer
                 self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
                 yield self._epoch
@@ -296,7 +300,7 @@ class Run:
         """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
         versions, self._versions = self._versions, None
         if versions is not None and versions != self._stack.versions():
-            changed = self._session.context.changed_parameters()
+            changed = self._session.changed_parameters()
             if changed:
                 raise RuntimeError(
                     f"{len(changed)} parameters changed between Run(...) and the loop, first {changed[0]!r}: load or draw weights "
@@ -466,9 +470,9 @@ class Run:
     def _roll_back(self) -> None:
         """Resume from an earlier snapshot after an anomaly. Call on all ranks."""
         self._stepper.is_whole = False
-        plan, counters = self._guard.go_back()
+        self._guard.go_back()
         self._stepper.close()
-        self._session.rolled_back(plan, counters)
+        self._session.enter()
         self._stepper.mark()
 
     def _should_admit(self) -> bool:
@@ -489,9 +493,9 @@ class Run:
         self._stepper.mark()
 
     def _make_stepper(self, first: FirstAttempt) -> None:
-        session = self._session
-        self._guard.enter(session.context, session.counters, session.checkpointer)
-        self._stepper: ManualStepper = ManualStepper(session, self._guard, self._policy, first)
+        self._guard.enter(self._session)
+        self._stepper: ManualStepper = ManualStepper(self._session, self._guard, self._policy, first)
+        self._has_stepper = True
 
     def _leave_loop(self) -> None:
         """Take a snapshot when an interactive user leaves the loop, because the next cell may change the state."""
@@ -502,9 +506,9 @@ class Run:
 
     # -- the session's hooks, see `DriverHooks` -----------------------------------------------------------------------------
 
-    def _enter(self, plan: Plan) -> int:
+    def _enter(self, generation: Generation) -> int:
         self._make_stepper(FirstAttempt())
-        self._boundary_open = plan.source == "fresh"
+        self._boundary_open = generation.plan.source == "fresh"
         return self._stepper.gradient_bytes
 
     def _finish(self) -> bool:
@@ -523,9 +527,20 @@ class Run:
             self._session.checkpointer.hand_over()
 
     def _release(self) -> None:
-        if hasattr(self, "_stepper"):
+        if self._has_stepper:
             self._stepper.close()
         self._interrupt.let_go()
+
+
+def refuse_sync_batch_norm(models: Mapping[str, nn.Module]) -> None:
+    """Raise Refused for SyncBatchNorm, whose results depend on the world size."""
+    for model in models.values():
+        for name, module in model.named_modules():
+            if isinstance(module, nn.SyncBatchNorm):
+                raise Refused(
+                    f"{name or 'the model'} is SyncBatchNorm, whose result depends on which ranks compute a step; "
+                    "use BatchNorm, whose buffers Run averages over units, or GroupNorm"
+                )
 
 
 def _extras(given: Mapping[str, Any] | None) -> dict[str, Any]:

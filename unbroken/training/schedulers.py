@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Mapping
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -13,6 +14,16 @@ from unbroken.state.training_state import Parts
 INTERVALS = {"step": "stepped after each step", "epoch": "stepped after each epoch", "manual": "stepped by your loop"}
 
 _PERIODS = ("step_size", "T_max", "T_0")
+
+
+def refuse_metric_schedulers(schedulers: Mapping[str, Any]) -> None:
+    """Raise TypeError for a scheduler that needs a metric, because only the user's loop can step it."""
+    for scheduler in schedulers.values():
+        if isinstance(scheduler, ReduceLROnPlateau):
+            raise TypeError(
+                "ReduceLROnPlateau needs a metric at each step, which only your loop knows: pass it as extras={'plateau': scheduler}, "
+                "or pass scheduler_interval='manual', and call its step(metric) yourself after run.step(); its state is saved with the run"
+            )
 
 
 def check_interval(given: str | None) -> str:

@@ -21,9 +21,8 @@ from unbroken.health.verdicts import unix_time
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.context import RunContext
+from unbroken.training.context import Counters, RunContext
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.session.restore import Counters
 from unbroken.training.timing import Timings
 
 PERIOD_S = 30.0

@@ -68,7 +68,7 @@ class Stepper:
         context.source.bind(units=context.num_units, block=block, rank=rank, world_size=world_size)
         self._cursor = Cursor(context.source, block)
         self._follow_deals()
-        self._cursor.start(counters.step + 1, context.start.loader_state)
+        self._cursor.start(counters.step + 1, session.generation.loader_state)
         self._verifier = Verifier(
             context, checkpointer.integrity, guard.coverage, self._update, roles=roles, deal=self._regular, padding=self._cursor.padding
         )
@@ -443,7 +443,7 @@ class Stepper:
 def _make_update(context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
     common = (context.stack, context.num_units, context.exchange, full_weight(context.source.facts(), context.num_units))
     if context.stack.is_sharded:
-        per_host = ranks_per_host(context.start.nodes.groups, roles.degree)
+        per_host = ranks_per_host(context.nodes.groups, roles.degree)
         return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host, outlives_replicas=outlives_replicas)
     return RingUpdate(*common) if context.config.reduce == "ring" else Update(*common, interleave=interleave)
 

@@ -30,6 +30,18 @@ def start_facts(context: RunContext) -> dict[str, float | None]:
     return facts
 
 
+def latest_moments(context: RunContext) -> dict[str, float]:
+    """Return when each start-up phase ended on the slowest rank. Call on all ranks."""
+    offset_s = 0.0
+    if context.exchange.world_size > 1 and context.nodes.followers:
+        # each host has its own monotonic clock: convert to rank 0's, as read right after a barrier
+        context.exchange.share(None, None)
+        now_s = context.clock.monotonic()
+        offset_s = context.exchange.share(now_s, float)[0] - now_s
+    told = context.exchange.share({name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float])
+    return {name: max(moments[name] for moments in told) for name in context.moments}
+
+
 class EvaluationTimer:
     """Finds the time between steps that is neither training nor saving.
 

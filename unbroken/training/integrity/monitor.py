@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
-from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.hosts import own_node_name
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -24,12 +24,10 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.state.flatten import Item
 from unbroken.state.freeze import fingerprints
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.context import RunContext
+from unbroken.training.context import Counters, RunContext
 from unbroken.training.integrity.digests import balanced_term, is_compared
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.recovery.collective import together
-from unbroken.training.session.restore import Counters
-from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
 
 MAX_STRIKES = 3
@@ -59,7 +57,7 @@ class IntegrityMonitor:
     """Watches one generation, under any loop driver. All ranks make the same calls and reach the same decisions.
 
     Attributes:
-        corruption: What has been detected. The driver must call `roll_back` before it takes another snapshot.
+        corruption: What has been detected. The driver must call `Session.leave_corruption` before it takes another snapshot.
         record: See `FaultRecord`.
     """
 
@@ -69,12 +67,13 @@ class IntegrityMonitor:
         self._context, self._exchange, self._counters, self._journal = context, context.exchange, counters, journal
         self._path = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage) / RECORD_FILE
         self._replicas = ReplicaComparison(context.exchange)
-        self._is_comparing = context.exchange.world_size > 1 and context.config.verify is not None
+        self._is_comparing = context.compares_replicas
         self._differences = context.differences
         self._agreed_step = self._compared_step = plan.step
         self._checked_step = -1
-        self._awaits_first_step = bool(getattr(context.source, "is_followed", False))
+        self._awaits_first_step = context.is_followed
         self._wants_snapshot = False
+        self._is_still_here = False  # the corrupt device should have been replaced before
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
@@ -159,38 +158,37 @@ class IntegrityMonitor:
         properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
         return f"{own_node_name()} {device} {getattr(properties, 'uuid', '')}".rstrip()
 
-    def roll_back(self) -> tuple[Plan, Counters]:
-        """Restore the last verified step in a new generation. Call on all ranks.
-
-        Raises:
-            StepLost: A device is persistently faulty. The launcher may replace its node.
-            GaveUp: That device was not replaced, the fault keeps recurring and cannot be located, or no verified snapshot is left.
-        """
-        corruption, context, record = self.corruption, self._context, self.record
+    def begin_rollback(self) -> Corruption:
+        """Journal and store the corruption, while its generation is still open."""
+        corruption, record = self.corruption, self.record
         assert corruption is not None
         self._journal(corruption.event())
         facts = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
         self._journal(EventRecord(name="rollback", step=corruption.step, facts=facts))
         if corruption.persistent:
+            self._is_still_here = bool(set(corruption.devices) & set(record.evicted))
             self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
         self._store()
-        try:
-            plan, counters = context.go_back(corruption.verified_step)
-        except ExchangeFailed as error:
-            raise StepLost(f"{corruption}. The rollback failed: {error}") from error
-        except NoCheckpoint as error:
-            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
-        context.link.failures = [failure for failure in context.link.failures if failure.step <= plan.step]
-        text = f"{corruption}. Rolled back to step {plan.step}"
+        return corruption
+
+    def end_rollback(self, corruption: Corruption, step: int) -> None:
+        """Decide whether this process may continue from `step`.
+
+        Raises:
+            StepLost: A device is persistently faulty. The launcher may replace its node.
+            GaveUp: That device was not replaced, or the fault keeps recurring and cannot be located.
+        """
+        link = self._context.link
+        link.failures = [failure for failure in link.failures if failure.step <= step]
+        text = f"{corruption}. Rolled back to step {step}"
         if corruption.persistent and not corruption.ranks:
             raise GaveUp(f"{text}. It recurs: test the devices, and check that the script treats the weights alike on all ranks")
-        if corruption.persistent and set(corruption.devices) & set(record.evicted):
+        if self._is_still_here:
             raise GaveUp(f"{text}. The device is still in the job: replace it, and start the run again")
         if corruption.persistent:
             raise StepLost(f"{text}. Exiting, so that the device can be replaced")
         if self._exchange.rank == 0:
             logger.warning(f"WARNING: {text}")
-        return plan, counters
 
     def _items(self) -> list[Item]:
         """Return the compared pieces. Call on all ranks: if a user's `state_dict` raises on one, all get its error."""
@@ -240,7 +238,7 @@ class IntegrityMonitor:
         """Have each rank save its own copy of state that has never agreed. Returns False if that is not possible."""
         if all("/optimizer/" in pointer for pointer in mismatch.pointers):
             return self._differences.distrust("optimizer")
-        return getattr(self._context.source, "is_followed", False) and self._differences.distrust("all")
+        return self._context.is_followed and self._differences.distrust("all")
 
     def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         mismatch = self._find_mismatch(found)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import NamedTuple
 
-from unbroken.cluster.policy_options import PolicyOptions
 from unbroken.core.order.deal import Deal, Report
 from unbroken.training.session.session import Session
 from unbroken.training.step.update import Finished
@@ -21,8 +20,8 @@ class FirstAttempt(NamedTuple):
 class Policy(ABC):
     """One rank's side of a recovery policy. All ranks make the same calls."""
 
-    def __init__(self, session: Session, options: PolicyOptions) -> None:
-        self.options = options
+    def __init__(self, session: Session) -> None:
+        self.options = session.context.policy
         self._session = session
 
     @property

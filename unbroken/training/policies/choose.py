@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from unbroken.cluster.parking import parking
-from unbroken.cluster.policy_options import PolicyOptions, policy_in_force
 from unbroken.core.errors import Refused
 from unbroken.core.ports import environment
 from unbroken.data.loader import OrderedSource
@@ -12,23 +11,17 @@ from unbroken.training.context import RunContext
 from unbroken.training.policies.asynchronous import Async
 from unbroken.training.policies.barrier import Barrier
 from unbroken.training.policies.base import Policy
-from unbroken.training.policies.regrouping import GroupStartup
 from unbroken.training.policies.shadow import Shadow
 from unbroken.training.session.session import Session
 from unbroken.training.step.extrapolation import has_momentum
 from unbroken.training.step.sharded import max_shards
 
 
-def startup_type() -> type[RunContext]:
-    """Return the class that opens a run under the policy in force."""
-    return GroupStartup if policy_in_force().continues else RunContext
-
-
 def choose_policy(session: Session) -> Policy:
     """Return the policy of a run that is about to open. A hot standby waits here. Raises Refused, naming the alternative."""
     context = session.context
-    if not isinstance(context, GroupStartup):
-        return Barrier(session, PolicyOptions())
+    if not context.policy.continues:
+        return Barrier(session)
     if (parked := parking()) is not None:  # a peer's live state will be newer than any checkpoint
         parked.report(f"at Run, and holds no state under --policy {context.policy.name}")
         parked.is_promoted.wait()
@@ -36,10 +29,10 @@ def choose_policy(session: Session) -> Policy:
     options, shards = context.policy, max_shards(context.stack)
     if reason := _obstacle(context) or (_sharded_obstacle(context, shards) if context.stack.is_sharded else ""):
         raise Refused(f"--policy {options.name} {reason}")
-    return (Shadow if options.name == "shadow" else Async)(session, context, shards)
+    return (Shadow if options.name == "shadow" else Async)(session, shards)
 
 
-def _obstacle(context: GroupStartup) -> str:
+def _obstacle(context: RunContext) -> str:
     config, options = context.config, context.policy
     if not context.launcher.is_connected:
         return "needs the launcher: start the script with `unbroken run`, or unset UNBROKEN_POLICY"
@@ -56,7 +49,7 @@ def _obstacle(context: GroupStartup) -> str:
     return ""
 
 
-def _sharded_obstacle(context: GroupStartup, shards: int) -> str:
+def _sharded_obstacle(context: RunContext, shards: int) -> str:
     stack, world_size = context.stack, int(environment("WORLD_SIZE"))
     owned = {id(p) for _, module in sharded.named_fsdp_modules(stack.parts.models) for p in module.parameters()}
     meshes = [p.device_mesh for p in stack.parameters().values() if sharded.is_distributed(p)]  # type: ignore[attr-defined]

@@ -44,6 +44,11 @@ def together(exchange: Exchange, action: Callable[[], T]) -> T:
     return result  # type: ignore[return-value]
 
 
+def on_rank_0(exchange: Exchange, action: Callable[[], T]) -> T | None:
+    """Like `together`, for an action that only rank 0 runs."""
+    return together(exchange, lambda: action() if exchange.rank == 0 else None)
+
+
 def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock, name: str = "") -> T:
     """Like `together`, for a long action that needs `need_bytes` of host memory. Can be used once per connection and `name`.
 

@@ -1,6 +1,7 @@
 """Group the ranks into nodes, and connect each rank to its node's agent.
 
 A node is one launcher instance, so several nodes can share a machine. The lowest rank of a node starts its agent and speaks for it.
+`connect`, `plan` and `open_generation` are the agent's part in a recovery, for a training session and for DCP.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenErro
 from unbroken.core.hosts import ROUND_VARIABLE, own_node_name
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Plan, Resumed, SnapshotPart, Wait
+from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Opened, Plan, Resumed, SnapshotPart, Wait
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.choose import identity_of, unique_name_of
 from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.attempts import wait_for_other_tasks
-from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.step.exchange import Exchange
 
@@ -72,7 +73,12 @@ class Nodes:
     @property
     def first_rank(self) -> int:
         """The lowest rank on this node."""
-        return self.groups[self._index_of(self._exchange.rank)][0]
+        return self.own_ranks[0]
+
+    @property
+    def own_ranks(self) -> tuple[int, ...]:
+        """The ranks on this node."""
+        return self.groups[self._index_of(self._exchange.rank)]
 
     def discover(self) -> None:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ."""
@@ -89,9 +95,9 @@ class Nodes:
         for rank, info in enumerate(infos):
             self._require_same(rank, info, infos[0])
 
-    def hello(self, *, stays: bool = False) -> Hello:
-        """Return this worker's first message to its agent."""
-        return Hello(
+    def connect(self, *, stays: bool = False) -> AgentClient:
+        """Connect to this node's agent, starting it if necessary. `stays`: this process can outlive another rank."""
+        hello = Hello(
             role="worker",
             pid=host.current_pid(),
             rank=self._exchange.rank,
@@ -99,9 +105,6 @@ class Nodes:
             stays=stays,
             keeper_pid=int(environment("UNBROKEN_KEEPER_PID", "0")) or (host.parent_pid() if environment("TORCHELASTIC_RUN_ID") else 0),
         )
-
-    def connect(self, hello: Hello) -> AgentClient:
-        """Connect to this node's agent, starting it if necessary."""
         exchange, first_rank = self._exchange, self.first_rank
 
         def open_link() -> AgentClient:
@@ -121,13 +124,19 @@ class Nodes:
             self._close_retired(active)  # another node on this machine has taken over their ranks
         return link
 
+    def plan(self, link: AgentClient, begin: Begin, elsewhere: str = "") -> Plan:
+        """Return the agent's first plan on all ranks, or raise its error. `elsewhere` is the previous attempt's folder, if different."""
+        plan = self.request_plan(link, begin, elsewhere)
+        self._join_agents(link)
+        return plan
+
     def request_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
         """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
         rank, told = self._exchange.rank, ""
         deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
         while True:
             ask = lambda is_asked=bool(told): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
-            answer = self._exchange.share(together(self._exchange, ask if rank == 0 else lambda: None), Plan | Wait | None)[0]
+            answer = self._exchange.share(on_rank_0(self._exchange, ask), Plan | Wait | None)[0]
             if isinstance(answer, Plan):
                 return answer
             assert isinstance(answer, Wait)
@@ -137,7 +146,7 @@ class Nodes:
             if self._clock.monotonic() >= deadline_s:
                 raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {told}")
 
-    def join_agents(self, link: AgentClient) -> None:
+    def _join_agents(self, link: AgentClient) -> None:
         """Connect the followers to the coordinator. Call before reading a checkpoint: this proves that the folder is shared."""
         if self.followers:
             listen = Listen(host=environment("MASTER_ADDR") or host.hostname())
@@ -167,8 +176,9 @@ class Nodes:
             return InMemory()
         return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret)
 
-    def resumed(self, link: AgentClient, plan: Plan) -> None:
-        """Tell the followers that the plan's generation is open."""
+    def open_generation(self, link: AgentClient, plan: Plan, opened: Opened) -> None:
+        """Have the coordinator open the plan's generation, then tell the followers."""
+        on_rank_0(self._exchange, lambda: link.ask(opened, Opened))
         if self.followers:
             message = Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1)
             self._ask_retired(replace(message, keep_step=-1) if plan.state_root else message)  # free their memory if the step is durable

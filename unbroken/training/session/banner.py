@@ -8,7 +8,6 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.health.doctor.findings import size
@@ -18,6 +17,7 @@ from unbroken.training.config import RunConfig, told_strange_variables
 from unbroken.training.context import RunContext
 from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.schedulers import warn_of_unsaved_plateau
+from unbroken.training.session.generation import Generation
 
 GRADES = {
     "equal-world-size": "this loader keeps its own order, which depends on the number of ranks; unbroken.Batches does not",
@@ -26,16 +26,17 @@ GRADES = {
 """The explanation of each data grade."""
 
 
-def announce(context: RunContext, plan: Plan, memory: MemoryPlan) -> None:
+def announce(context: RunContext, generation: Generation, memory: MemoryPlan) -> None:
     """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
+    plan = generation.plan
     local = local_folder(context.directory, plan.run_id)
-    if memory.disk_bytes and context.exchange.rank == context.start.nodes.first_rank:
+    if memory.disk_bytes and context.exchange.rank == context.nodes.first_rank:
         logger.warning(
             f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
             f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
             f"{local}. This is slower. To avoid it, raise the job's memory limit"
         )
-    if not memory.keeps_copies and context.exchange.rank == context.start.nodes.first_rank:
+    if not memory.keeps_copies and context.exchange.rank == context.nodes.first_rank:
         logger.warning(
             f"{own_node_name()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
             "If that node is lost, the run resumes from storage. To avoid it, raise the job's memory limit"
@@ -56,9 +57,9 @@ def announce(context: RunContext, plan: Plan, memory: MemoryPlan) -> None:
         _log_settings(context, memory, local)
     if plan.source == "fresh":
         warn_of_unsaved_plateau(context.stack.parts)
-    for note in (*plan.notes, *context.start.notes, *context.stack.notes):
+    for note in (*plan.notes, *generation.notes, *context.stack.notes):
         logger.info(note)
-    for difference in context.start.differences:
+    for difference in generation.differences:
         warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
 
 
@@ -77,7 +78,7 @@ def _log_settings(context: RunContext, memory: MemoryPlan, local: str) -> None:
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if context.room is not None:
         report_disk(context.room, config, memory.state_bytes)
-    if context.source.grade == "equal-world-size" and getattr(context.source, "is_followed", False):
+    if context.source.grade == "equal-world-size" and context.is_followed:
         logger.info(f"exact resume requires the same number of ranks ({context.exchange.world_size})")
     elif context.source.grade != "exact":
         logger.warning(f"exact resume is limited: {getattr(context.source, 'limit', '') or GRADES[context.source.grade]}")

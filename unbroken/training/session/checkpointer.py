@@ -1,10 +1,14 @@
-"""Take snapshots at step boundaries, journal the steps, and hand both to the agent to persist."""
+"""Take snapshots at step boundaries, journal the steps, and hand both to the agent to persist.
+
+Under a policy that continues, the survivors of a loss are *detached*: their generation has ended, and they keep their journal records in
+memory. They open a new one when a snapshot is due or replacements join. It starts at the newest checkpoint, and repeats the records since.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -12,11 +16,11 @@ from msgspec.structs import asdict
 
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.intervals import Interval
-from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, MAX_ATTEMPTS, REPLACE_WAIT_S, SLOT_WAIT_S
+from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan, Refuse, Status, StatusReply, Verdict
-from unbroken.core.os import available_memory_bytes
-from unbroken.core.ports import Clock, position
+from unbroken.core.messages import Status, StatusReply
+from unbroken.core.os import available_memory_bytes, boot_id
+from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
 from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval, retune
@@ -34,13 +38,13 @@ from unbroken.training.recovery.replication import wait_for_copy
 from unbroken.training.recovery.snapshots import Snapshots
 from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
-from unbroken.training.session.restore import Counters
+from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.steering import Steering
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
-from unbroken.training.timing import EvaluationTimer, Timings, start_facts
+from unbroken.training.timing import EvaluationTimer, Timings, latest_moments, start_facts
 
 
 class SaveRequest(NamedTuple):
@@ -55,18 +59,22 @@ class Checkpointer:
     """Saves one session's state. All ranks make the same calls at the same boundaries.
 
     `flags` and `stepped` cost about 50 us of host time per step. `boundary` polls the socket, and on snapshot steps traverses and copies
-    the state once.
+    the state once. `reattach` opens a generation with another agent, and keeps the live state.
     """
 
-    def __init__(self, context: RunContext, plan: Plan, counters: Counters, clock: Clock) -> None:
+    def __init__(self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]) -> None:
+        plan, counters, clock = generation.plan, generation.counters, context.clock
         self._context = context
         self._plan = plan
         self._counters = counters
         self._clock = clock
+        self._open_next = reattach
         self._was_asked = False
         self._rank, world_size = context.exchange.rank, context.exchange.world_size
-        self._pace = SnapshotSchedule(context.config.interval, clock, counters.step)
+        self._schedule = SnapshotSchedule(context.config.interval, clock, counters.step)
         self._journal = JournalClient(context.link, plan, self._rank, world_size)
+        self._journal.keeps_backlog |= context.policy.continues  # any rank may become rank 0
+        self._has_slots = True
         self._snapshots = Snapshots(
             context.link, clock, self._rank, world_size, plan.generation, directory=local_folder(absolute(context.directory), plan.run_id)
         )
@@ -81,11 +89,13 @@ class Checkpointer:
         steers = context.config.steer and self._rank == 0 and context.config.replay is None and context.config.trial is None
         self._steering = Steering(context, plan, counters, self._timings) if steers else None
         self._is_tuning = isinstance(interval, AutoInterval) and self._rank == 0 and not steers
-        self._again = None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step)
+        self._replay = (
+            None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step, generation.differences)
+        )
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not context.config.allow_lossy
-        recomputes = recomputes and not any("inexact resume" in text for text in context.start.differences)  # another split must differ
+        recomputes = recomputes and not any("inexact resume" in text for text in generation.differences)  # another split must differ
         self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, plan) if recomputes else None
-        self._memory_step = -1
+        self._memory_step = self._milestone_step = -1
         self._wanted: SaveRequest | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step
         self._unconfirmed = (plan.step, False) if plan.source == "memory" else None  # the newest snapshot: (step, milestone)
@@ -100,14 +110,15 @@ class Checkpointer:
         """Steps applied since the newest snapshot."""
         return self._counters.step - max(0, self._saved_step)
 
-    def reserve(self, gradient_bytes: int, node_ranks: Sequence[int]) -> MemoryPlan:
+    def reserve(self, gradient_bytes: int) -> MemoryPlan:
         """Divide the staging among the ranks of this node, plan its memory, and get the slots. Call on all ranks."""
         context, snapshots, items = self._context, self._snapshots, self._pieces()
+        node_ranks = context.nodes.own_ranks
         layouts = context.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
         parts = context.stack.parts
         future = future_moments(parts.optimizers.values(), parts.engines.values()) if self._counters.step == 0 else []
-        other_nodes = [ranks for ranks in context.start.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s]
+        other_nodes = [ranks for ranks in context.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s]
         remote = remote_replicas(self._rank, layouts, node_ranks) if other_nodes else None
         own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes, remote=remote)
         held = context.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
@@ -121,7 +132,7 @@ class Checkpointer:
 
     def start(self) -> None:
         """Journal the startup."""
-        self._journal.start(self._context.latest_moments(), **start_facts(self._context))
+        self._journal.start(latest_moments(self._context), **start_facts(self._context))
         origin = self._plan.options.get("started_from")
         if self._plan.source == "fresh" and origin:
             told = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
@@ -130,11 +141,11 @@ class Checkpointer:
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._context.link
-        due = link.take_snapshot_request() or self._pace.due_after(boundary) or self.evaluations.expected_after(boundary)
+        due = link.take_snapshot_request() or self._schedule.due_after(boundary) or self.evaluations.expected_after(boundary)
         steering = self._steering
         due |= steering is not None and self._steer(steering)
-        if self._pace.is_behind:
-            due = self._pace.catch_up(due, self._snapshots.has_room())
+        if self._schedule.is_behind:
+            due = self._schedule.catch_up(due, self._snapshots.has_room())
         snapshot_sum, replica_sum = self.integrity.terms(self._snapshots.fingerprints)
         return Flags(
             stop=stop,
@@ -149,13 +160,13 @@ class Checkpointer:
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
         """Journal a step that all ranks applied. Raises Refused if a step of `unbroken materialize` differs from its record."""
-        if self._again is not None:
-            self._again.stepped(self._counters.step, applied, self._context.exchange.world_size)
+        if self._replay is not None:
+            self._replay.stepped(self._counters.step, applied, self._context.exchange.world_size)
         if seconds := self._timer.lap(now_s):
             self._journal.write(EventRecord(name="evaluation", step=self._counters.step, facts={"seconds": seconds}))
         self._timings.ends_s.append(now_s)
         self._journal.step(self._counters.step, attempt, applied, now_s)
-        self._pace.step_done()
+        self._schedule.step_done()
         if self._recomputed is not None and (difference := self._recomputed.compare(self._counters.step, applied)):
             self._journal.event("diverged", self._counters.step, reason=difference)
             logger.warning(
@@ -163,34 +174,30 @@ class Checkpointer:
                 f"Check that all state is passed to the run, or try `unbroken check --steps {2 * max(1, self._plan.step)} SCRIPT`"
             )
 
-    def retry(self, step: int, attempt: int, why: Exception) -> Verdict:
-        """Report a failed step and return the agent's verdict, or the launcher's. Raises StepLost if this process cannot continue."""
-        if attempt + 1 >= MAX_ATTEMPTS:
-            raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why
-        link, launcher = self._context.link, self._context.launcher
-        refuse = Refuse(generation=self.generation, step=step, attempt=attempt, rank=self._rank, reason=str(why)[:1000])
-        if not self._context.can_stay():
-            launcher.report("leaves")
-            return link.retry(refuse, why)
-        launcher.report("stalled")
-        try:
-            verdict = link.retry(refuse, why, lambda: launcher.notice is not None)
-        except StepLost as error:
-            if (notice := launcher.wait(REPLACE_WAIT_S)) is None:
-                raise
-            return Verdict(retry=False, attempt=0, reason=str(error), rejoin=notice.attempt)
-        launcher.report("stays")
-        return verdict
-
     def boundary(self, told: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.
 
         `told` holds the ranks' flags for the step just applied. `put_off` postpones a periodic snapshot to the next boundary. Raises
         Refused as `stepped` does.
         """
-        if self._again is not None:
-            self._again.boundary(self._counters)
-            put_off = put_off or not self._again.keeps(self._counters.step)
+        is_needed = last or self.must_wait or any(rank.stop for rank in told)
+        if self._context.config.is_milestone(self._counters.step) or (self._wanted is not None and self._wanted.milestone):
+            self._milestone_step = self._counters.step
+        try:
+            return self._boundary(told, last=last, put_off=put_off)
+        except ExchangeFailed as error:
+            if not self._context.policy.continues:
+                raise
+            self._context.exchange.abandon()  # the next step fails, and the survivors regroup
+            if is_needed:
+                raise StepLost(f"step {self._counters.step} could not be saved: {error}") from error
+            self._schedule.due = True
+            return False
+
+    def _boundary(self, told: list[Flags], *, last: bool, put_off: bool) -> bool:
+        if self._replay is not None:
+            self._replay.boundary(self._counters)
+            put_off = put_off or not self._replay.keeps(self._counters.step)
         self._context.link.poll()
         self._settle(wait=False)
         self.reporter.send(self._journal, self._counters.step, wait=False)
@@ -199,23 +206,23 @@ class Checkpointer:
         milestone = self._context.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
         is_lost = any(rank.agent_lost for rank in told)
-        self._pace.due |= self.integrity.take_snapshot_request()
+        self._schedule.due |= self.integrity.take_snapshot_request()
         if stop or last or self.must_wait:  # the ranks meet at this boundary anyway
             with contextlib.suppress(ExchangeFailed):
                 self.integrity.compare_at_boundary()
-        if (urgent or self._pace.due) and is_lost:
+        if (urgent or self._schedule.due) and is_lost:
             self._reattach()
         if self._wanted is not None:
             self.save_wanted(milestone=milestone)
-        elif first or urgent or (self._pace.due and not put_off):
-            periodic_s = SLOT_WAIT_S if self._pace.is_behind else LEAVE_WAIT_S
+        elif first or urgent or (self._schedule.due and not put_off):
+            periodic_s = SLOT_WAIT_S if self._schedule.is_behind else LEAVE_WAIT_S
             self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S if urgent else periodic_s, overlap=not (first or urgent))
         elif (every := self._context.config.snapshot_every) and self._counters.step % every == 0 and not (put_off or is_lost):
             self._snapshot_in_memory()
         if (stop or last) and not is_lost:
             self._look_again(milestone, wait=not stop)
         if not first:
-            self._pace.due = told[0].snapshot_next or (self._pace.due and put_off)
+            self._schedule.due = told[0].snapshot_next or (self._schedule.due and put_off)
         self._was_asked = stop
         self.protection.review(self._counters.step, last=last)
         self.protection.stop_if_asked()
@@ -242,7 +249,7 @@ class Checkpointer:
 
     def pass_over(self, told: list[Flags]) -> None:
         """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""
-        self._pace.due |= told[0].snapshot_next
+        self._schedule.due |= told[0].snapshot_next
 
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
@@ -286,7 +293,7 @@ class Checkpointer:
         All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with `wait`: two small gathers.
         An `explicit` save is the script's own, and raises TypeError for a value that cannot be stored.
         """
-        if self._again is not None and not self._again.keeps(self._counters.step):
+        if self._replay is not None and not self._replay.keeps(self._counters.step):
             return
         failure: SaveFailed | None = None
         try:
@@ -322,11 +329,44 @@ class Checkpointer:
         if is_last and self._look_again(self._context.config.is_milestone(step), wait=True):
             self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
 
-    def leave_corruption(self) -> tuple[Plan, Counters]:
-        """Give up this generation's snapshots and roll back. See `IntegrityMonitor.roll_back`."""
+    def owed(self) -> Owed:
+        """Return the snapshots that this rank does not know to be complete."""
+        step, link = self._counters.step, self._context.link
+        link.poll()
+        is_open = self._saved_step == step and self._unconfirmed is not None and not link.has_committed(step, milestone=False)
+        is_milestone = self._milestone_step == step and not link.has_committed(step, milestone=True)
+        return Owed(self._schedule.due or self._schedule.is_overdue or is_open, is_milestone)
+
+    def handover(self) -> Handover:
+        """Return what the next checkpointer needs, on this rank or on one that receives its state."""
+        self.reporter.send(self._journal, self._counters.step, wait=True)
+        return Handover(self._journal.backlog, self._saved_step, self._schedule.saved_s, self._clock.monotonic(), boot_id())
+
+    def take_over(self, handover: Handover, owed: Owed, *, is_attached: bool) -> None:
+        """Continue another checkpointer's work. Call on all ranks. With `is_attached`, they have just opened this one's generation."""
+        shift_s = 0.0 if handover.boot_id == boot_id() else self._clock.monotonic() - handover.now_s
+        self._journal.inherit(handover.backlog_shifted(shift_s))
+        self._journal.is_muted, self._has_slots = True, False
+        if is_attached:
+            self._journal = self._journal.continued(self._context.link, self._plan)
+        step, self._unconfirmed = self._counters.step, None
+        self._saved_step, self._schedule.saved_s = min(handover.saved_step, step - 1), handover.saved_s + shift_s
+        self._schedule.due |= owed.periodic
+        position[:] = [step + 1, self._plan.generation]
+        if owed.milestone:
+            self._milestone_step = step
+            self._attach_group()
+            if not (self._plan.milestone and self._plan.step == step):
+                self._snapshot(milestone=True, wait_s=DRAIN_TIMEOUT_S)
+
+    def record(self, event: EventRecord) -> None:
+        """Journal an event with its step, even while detached."""
+        self._journal.record(event)
+
+    def give_up_snapshots(self) -> None:
+        """Stop expecting a checkpoint of this generation's snapshots, because they may be corrupt."""
         self._settle(wait=True)
         self._unconfirmed = None
-        return self.integrity.roll_back()
 
     def leave(self) -> None:
         """Release this generation's slots and metric sinks before the process opens the next one."""
@@ -340,6 +380,12 @@ class Checkpointer:
         A dead agent is replaced only at world size 1, because other ranks may not be closing. Also waits briefly for `copy_to`, except
         after a stop request, when time is short.
         """
+        if self._context.policy.continues:  # it is too late to regroup, so any loss must end the waits below
+            self._context.launcher.on_notice = lambda notice: self._context.exchange.interrupt()
+        if whole:
+            with contextlib.suppress(ExchangeFailed):
+                self._attach_group()
+        whole = whole and self._has_slots
         self._stop_steering()
         try:
             self._settle(wait=True)
@@ -391,10 +437,13 @@ class Checkpointer:
 
     def _snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False) -> bool:
         """Take a snapshot. Returns True if this step is now in memory or durable."""
+        self._attach_group()
+        if not self._has_slots:
+            return False
         self._settle(wait=True)
         if self._saved_step == self._counters.step and not milestone:
             return True
-        if self._again is not None and not self._again.keeps(self._counters.step):
+        if self._replay is not None and not self._replay.keeps(self._counters.step):
             return False
         self.reporter.send(self._journal, self._counters.step, wait=True)
         began_s = self._clock.monotonic()
@@ -415,12 +464,12 @@ class Checkpointer:
             if self._context.link.lost is None and self._snapshots.error:
                 self.protection.reject(self._counters.step, self._snapshots.error, NO_MEMORY)
             if self._context.link.lost is None and not self._snapshots.has_room():
-                self._pace.missed()
+                self._schedule.missed()
             return False
-        if self._pace.is_overdue and self._rank == 0:
+        if self._schedule.is_overdue and self._rank == 0:
             logger.warning(f"storage is too slow for lose_at_most: {self.num_unsaved} steps were at risk before step {taken.step}")
         self._saved_step, self._unconfirmed = taken.step, (taken.step, milestone)
-        self._pace.saved()
+        self._schedule.saved()
         stall_s = self._clock.monotonic() - began_s  # including the walk over the state
         self._journal.captured(replace(taken, stall_s=stall_s))
         self._retune(stall_s)
@@ -428,6 +477,9 @@ class Checkpointer:
 
     def _snapshot_in_memory(self) -> None:
         """Take a snapshot that is not persisted, unless it would have to wait for a slot."""
+        if self._journal.is_muted:  # the other replicas are the copies meanwhile
+            return
+        self._attach_group()
         self._settle(wait=True)
         step, began_s = self._counters.step, self._clock.monotonic()
         if step in (self._saved_step, self._memory_step) or not self._snapshots.has_spare_slot():
@@ -446,8 +498,8 @@ class Checkpointer:
         self._timings.stalls_s.append(stall_s)
         self._timings.writes_s.append(committed.seconds if committed else 0)
         seen = self._timings.observed(step, self.generation) if self._is_tuning else None
-        if seen is not None and (change := retune(self._pace.interval.seconds or 1.0, seen)):
-            self._pace.interval = Interval(seconds=change.interval_s)
+        if seen is not None and (change := retune(self._schedule.interval.seconds or 1.0, seen)):
+            self._schedule.interval = Interval(seconds=change.interval_s)
             self._journal.write(EventRecord(name="retuned", step=step, facts=asdict(change)))
             logger.info(f"a snapshot every {duration(change.interval_s)} from step {step}: {change.reason}")
 
@@ -455,12 +507,12 @@ class Checkpointer:
         """Apply and journal a finished decision, if there is one. Returns True if it asks for a snapshot."""
         if (taken := steering.take()) is None:
             return False
-        (decision, is_new), given, before = taken, self._context.config.interval, self._pace.interval
+        (decision, is_new), given, before = taken, self._context.config.interval, self._schedule.interval
         longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
-        self._pace.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
+        self._schedule.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
         if is_new:
             self._journal.write(EventRecord(name="steered", step=self._counters.step, facts=asdict(decision)))
-            if self._pace.interval != before or decision.snapshot or decision.distrusted:
+            if self._schedule.interval != before or decision.snapshot or decision.distrusted:
                 logger.info(f"steering at step {self._counters.step}: {decision.reason}")
         return is_new and decision.snapshot
 
@@ -506,10 +558,18 @@ class Checkpointer:
                 return True
         return False
 
+    def _attach_group(self) -> None:
+        """After a regrouping, open a generation and get slots, unless that is done. Call on all ranks."""
+        if self._journal.is_muted:
+            self._reattach()
+        if not (self._has_slots or self._journal.is_muted):
+            self.reserve(0)
+            self._has_slots = True
+
     def _reattach(self) -> None:
         """Start a new agent and generation. If that fails, continue training without saving for now."""
         try:
-            self._plan = self._context.reattach()
+            self._plan = self._open_next().plan
         except (UnbrokenError, OSError) as error:
             warnings.warn(f"no agent could be started, nothing is saved for now: {error}", SaveWarning, stacklevel=4)
             self.protection.reject(self._counters.step, f"no agent could be started: {error}", STORAGE)

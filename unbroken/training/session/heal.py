@@ -22,10 +22,9 @@ from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.freeze import LARGE_BYTES
 from unbroken.state.tree import rebuild
-from unbroken.training.context import RunContext
-from unbroken.training.policies.regrouping import Handover
+from unbroken.training.context import Counters, RunContext
 from unbroken.training.recovery.memory import mismatched
-from unbroken.training.session.restore import Counters
+from unbroken.training.session.generation import Handover
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
 _UNCHANGED_IN_A_STEP = ("parameter", "frozen", "optimizer_state", "extra")

@@ -13,18 +13,20 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from msgspec import Struct
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from unbroken.cluster.control import Notice
+from unbroken.cluster.control import REPLACED_VARIABLE, Notice
 from unbroken.core.errors import StepLost
 from unbroken.core.log import logger
-from unbroken.core.order.deal import View, survivors
+from unbroken.core.order.deal import NO_STATE, Report, View, donors, survivors
 from unbroken.core.ports import environment, set_environment
-from unbroken.training.policies.regrouping import GroupStartup
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.session.generation import Owed
+from unbroken.training.step.exchange import Exchange, ExchangeFailed, renew_world
 
 T = TypeVar("T")
 Address = tuple[str, int]
@@ -40,6 +42,32 @@ _ADMIT = 1 << 32
 """Added to a roll call by a rank that asks to admit the replacements."""
 
 
+class Identity(Struct, frozen=True, array_like=True):
+    """What a replacement must know to open a generation: the run, the root at its last start, and its `start_from`."""
+
+    run_id: str
+    root: str
+    origin: dict[str, Any]
+
+
+class Member(Struct, frozen=True, array_like=True):
+    """What each rank tells a new group. A replacement has only its report."""
+
+    report: Report
+    owed: Owed = Owed()
+    identity: Identity = Identity("", "", {})
+
+
+class Group(NamedTuple):
+    """What the members have told each other. `donors` maps each rank that lacks the newest state to the one that sends it."""
+
+    reports: list[Report]
+    donors: dict[int, int]
+    joined: list[int]  # the launcher's ranks of the replacements
+    owed: Owed
+    identity: Identity
+
+
 class Membership:
     """This rank's view of who takes part in training.
 
@@ -48,13 +76,19 @@ class Membership:
         rank, world_size: As the launcher has assigned them. They never change.
         replica_size: The number of consecutive ranks that hold one copy of the model.
         store: The store in which the newest group has met, under a prefix of its own.
+        group: The result of the newest `meet`.
+        connected_s: When the newest group had connected.
     """
 
-    def __init__(self, context: GroupStartup, replica_size: int) -> None:
+    group: Group
+
+    def __init__(self, context: RunContext, replica_size: int) -> None:
         self.view = View(attempt())
         self.rank, self.world_size, self.replica_size = int(environment("RANK")), int(environment("WORLD_SIZE")), replica_size
         self.store: Any = None
+        self.connected_s = 0.0
         self._context = context
+        self._is_outside = bool(environment(REPLACED_VARIABLE))
         self._notice: Notice | None = None
         self._changed = threading.Condition()
         self._address, self._round = _master({}), 0
@@ -92,13 +126,17 @@ class Membership:
             self._lookup = view, self._start(lambda: self._count(address, key, 0, size, view))
         return self._lookup[1].done() and self._lookup[1].exception() is None
 
-    def connect(self, *, admit: bool) -> Exchange:
-        """Connect the survivors and, if any of them passes `admit`, the replacements that have been started.
+    def connect(self, *, admit: bool) -> None:
+        """Connect the survivors and, if any of them passes `admit`, the replacements that have been started. Those wait here until then.
 
         Raises:
             ExchangeFailed: Another rank was lost meanwhile. Call again.
             StepLost: The others did not come.
         """
+        if self._is_outside:
+            self._is_outside = False
+            self._connect_all()
+            return
         # A notice that arrives while the group forms stops some ranks, and those that are further along would wait for them.
         with self._changed:
             self._changed.wait_for(self._are_replicas_gone, REPLICA_EXIT_S)
@@ -107,18 +145,33 @@ class Membership:
             self.view, self._address, self._round = view, notice.store, 0
         are_coming = notice is not None and notice.is_started and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
         if self._roll_call(1 + _ADMIT * (admit and are_coming)) < _ADMIT:
-            return self._connect()
+            self._connect()
+            return
         self._wait(lambda: self._notice is not None and self._notice.is_started)
         for name, value in self._notice.env.items() if self._notice else ():
             set_environment(name, value)
         self.view = View(self.view.attempt)
-        return self.join()
+        self._connect_all()
 
-    def join(self) -> Exchange:
-        """Connect all ranks. A replacement waits here until the survivors admit it. Raises as `connect` does."""
+    def meet(self, own: Member) -> None:
+        """Compare what the connected ranks have applied and computed. Raises StepLost if their states cannot be combined."""
+        members: list[Member] = self._context.exchange.share(own, Member)
+        reports = [member.report for member in members]
+        try:
+            sources = donors(reports, self.replica_size)
+        except ValueError as error:
+            raise StepLost(f"the survivors cannot continue: {error}") from error
+        current = [member for rank, member in enumerate(members) if rank not in sources]
+        joined = [rank for rank, report in zip(self.ranks, reports, strict=True) if report.step == NO_STATE]
+        owed = Owed(any(member.owed.periodic for member in current), any(member.owed.milestone for member in current))
+        self.group = Group(reports, sources, joined, owed, current[0].identity)
+        if joined:
+            renew_world(self._context.exchange, PrefixStore("world", self.store))
+
+    def _connect_all(self) -> None:
         self._address, self._round = _master({}), 0
         self._roll_call(1)
-        return self._connect()
+        self._connect()
 
     def _are_replicas_gone(self) -> bool:
         """Return True if the launcher has declared all ranks of the broken replicas lost."""
@@ -143,13 +196,15 @@ class Membership:
             total = store.add("count", 0)
         return store, total
 
-    def _connect(self) -> Exchange:
+    def _connect(self) -> None:
         context, ranks = self._context, self.ranks
         exchange = Exchange.among(context.device, context.config.collective_timeout, self.store, ranks.index(self.rank), len(ranks))
         self._result(self._start(lambda: exchange.connect("group")))
-        context.regroup(exchange)
+        before = context.exchange
+        context.use_group(exchange)
+        before.abandon()
         self._wait(lambda: True)  # a notice may have interrupted the previous group instead
-        return exchange
+        self.connected_s = context.clock.monotonic()
 
     def _start(self, work: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()

@@ -1,4 +1,4 @@
-"""Restore a run: connect to the agent, agree on a plan, load, verify and open a generation.
+"""Load a planned step into the live objects, and verify them.
 
 Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live state is hashed and compared with
 what was saved (I3, I5).
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -16,29 +15,25 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import CheckFailed, Damaged, Fenced, NoCheckpoint, Unreadable
-from unbroken.core.messages import Bad, Begin, Note, Opened, Plan, Rules
-from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import MAIN_LINEAGE, OPAQUE, Piece
+from unbroken.core.errors import CheckFailed, Damaged, NoCheckpoint, Unreadable
+from unbroken.core.messages import Bad, Note, Plan
+from unbroken.core.records import OPAQUE, Piece
 from unbroken.core.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
 from unbroken.state.rewind import RestoreSource
-from unbroken.state.training_state import Pieces, TrainingState
-from unbroken.state.tree import Item, flatten, rebuild
+from unbroken.state.training_state import Pieces
+from unbroken.state.tree import Item, rebuild
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.context import Counters, RunContext
 from unbroken.training.recovery.agent_client import AgentClient
-from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far
 from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
-from unbroken.training.recovery.nodes import Nodes
-from unbroken.training.recovery.once import Once
 from unbroken.training.recovery.pretrained import PretrainedWeights
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders
-from unbroken.training.step.anomalies import Watch
-from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.global_digests import global_root
 
 MAX_DIFFERENCES = 64
@@ -61,101 +56,32 @@ class _Found(Struct, frozen=True):
     is_unreadable: bool = False
 
 
-@dataclass
-class Counters:
-    """A run's counters and the history that its anomaly rules keep. They are part of the state root."""
-
-    step: int = 0
-    samples: int = 0
-    applied: int = 0
-    skipped: int = 0
-    watch: Watch = field(default_factory=Watch)
-    resizes: list[list[int]] = field(default_factory=list)  # [step, units after it] under `batch_scaling`
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the fields by name."""
-        counted: dict[str, Any] = {"step": self.step, "samples": self.samples, "applied": self.applied, "skipped": self.skipped}
-        if resizes := [resize for resize in self.resizes if resize[0] < self.step]:  # a resumed step keeps its state root
-            counted["resizes"] = resizes
-        kept = self.watch.as_dict()
-        return counted | {"watch": kept} if kept else counted
-
-    @classmethod
-    def restored(cls, kept: dict[str, Any]) -> Counters:
-        """Rebuild the object from the result of `as_dict`."""
-        return cls(**kept | {"watch": Watch.restored(kept.get("watch", {}))})
-
-
-@dataclass
 class Restorer:
-    """Performs one restore. `options` are stored if the run is new, and `origin` describes its `start_from`, if any."""
+    """Performs one restore, into `resident` if given. `Generation` describes the results."""
 
-    directory: str
-    tier: Tier
-    exchange: Exchange
-    stack: TrainingState
-    clock: Clock
-    resume: str
-    options: dict[str, Any]
-    lineage: str = MAIN_LINEAGE
-    rules: Rules = field(default_factory=Rules)
-    from_copy: bool = True
-    can_stay: Callable[[], bool] = bool
-    compares_replicas: bool = False
-    resident: Resident | None = None
-    counters: Counters = field(default_factory=Counters)
-    differences: tuple[str, ...] = ()
-    moments: dict[str, float] = field(default_factory=dict)
-    notes: tuple[str, ...] = ()
-    loader_state: dict[str, Any] = field(default_factory=dict)
-    once: Once = field(default_factory=Once)
-    stored: Mapping[str, tuple[Piece, bytes]] = field(default_factory=dict)
-    root: str = ""
-    origin: dict[str, Any] = field(default_factory=dict)
-    distrust: Distrust = ""
-    _hashes: dict[str, Hashes] = field(default_factory=dict)
-    _verified: set[str] = field(default_factory=set)
-    _forms: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
-    _own: bool = False
-    _pretrained: PretrainedWeights | None = None
-    _source: tuple[int, RestoreSource] | None = None
-
-    def __post_init__(self) -> None:
-        self.nodes = Nodes(self.exchange, self.directory, self.lineage, self.clock)
-        self.generation = -1
-        """The newest generation that this process has tried to open."""
-
-    def connect(self) -> AgentClient:
-        """Find the job's nodes, and connect to this node's agent."""
-        self.nodes.discover()
-        link = self.nodes.connect(self.nodes.hello(stays=self.can_stay()))
-        link.compares_replicas = self.compares_replicas
-        return link
-
-    def plan(self, link: AgentClient, at_most: int | None = None, *, from_followers: bool = True) -> Plan:
-        """Ask the agent, from rank 0, for a restore plan at step `at_most` or earlier. All ranks get the plan or its error."""
-        restarts, elsewhere = must_find(self.directory, attempt(), opened_so_far())
-        question = Begin(
-            world_size=self.exchange.world_size,
-            resume=self.resume,  # type: ignore[arg-type]
-            options=self.options,
-            restart_count=restarts,
-            at_most=at_most,
-            from_copy=self.from_copy and bool(self.rules.copy_to),
-            rules=self.rules,
-            followers=self.nodes.followers if from_followers else {},
-            from_peers=from_followers,
-        )
-        plan = self.nodes.request_plan(link, question, elsewhere)
-        self.nodes.join_agents(link)
-        return plan
+    def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
+        self._context, self._resident = context, resident
+        self.exchange, self.stack, self.nodes = context.exchange, context.stack, context.nodes
+        self.counters = Counters()
+        self.root = ""
+        self.hashes: dict[str, Hashes] = {}
+        self.origin: dict[str, Any] = {}
+        self.loader_state: dict[str, Any] = {}
+        self.notes: tuple[str, ...] = ()
+        self.source: RestoreSource | None = None
+        self.stored: Mapping[str, tuple[Piece, bytes]] = {}
+        self.distrust: Distrust = ""
+        self._verified: set[str] = set()
+        self._forms: dict[str, tuple[str, tuple[int, ...]]] = {}
+        self._own = False
+        self._pretrained: PretrainedWeights | None = None
 
     def load(self, link: AgentClient, plan: Plan, adopt: Callable[[Plan], None]) -> Plan:
         """Restore the planned step, planning again after damage. Returns the final plan, whose notes list the skipped sources.
 
         `adopt` checks the run's stored options before any state is changed.
         """
-        is_modified = self.resident is not None and self.resident.commit is not None
+        is_modified = self._resident is not None and self._resident.commit is not None
         while plan.source != "fresh":
             loaded, faults = self._read_together(link, plan, self.nodes.locate(link, plan))
             if not faults:
@@ -175,12 +101,13 @@ class Restorer:
             )
             plan = self.nodes.request_plan(link, bad)
         if is_modified:
-            raise NoCheckpoint(f"{self.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
+            raise NoCheckpoint(f"{self._context.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
+        self.source = None  # of a step that another rank could not read
         adopt(plan)
         return plan
 
-    def open(self, link: AgentClient, plan: Plan, items: list[Item]) -> str:
-        """Check that all ranks hold what was read, open the generation, and return the state root."""
+    def verify(self, plan: Plan, items: list[Item]) -> str:
+        """Check that all ranks hold what was read, and return the state root."""
         items = [item for item in items if _is_checked(item.piece)]
         if plan.source == "fresh":
             self.root = self._initial_root(items)
@@ -189,33 +116,10 @@ class Restorer:
         keep_heap(items)
         if plan.state_root and plan.state_root != self.root:
             raise CheckFailed(_other_root(plan, self.root))
-        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=self.root, differences=self.differences, origin=self.origin)
-        self._open_generation(link, plan, opened)
         return self.root
 
-    def changed(self, items: list[Item]) -> list[str]:
-        """Return the pointers of the items whose bytes differ from those that the generation was opened with."""
-        return mismatched(items, self._hashes)
-
-    def source(self) -> RestoreSource | None:
-        """Return what the state was restored from. After the first step, newer snapshots may have replaced it, so the result is None."""
-        if self._source is None:
-            return None
-        step, source = self._source
-        return source if step == self.counters.step else None
-
-    def continue_from(self, link: AgentClient, plan: Plan) -> Plan:
-        """Open a generation on a plan without loading it: the live state descends from it. Raises Fenced if it does not."""
-        if 0 <= self.generation < plan.stored_generation:
-            link.fenced = f"{self.directory}: another job has continued this run meanwhile, so this one can commit nothing. Restart it"
-            raise Fenced(link.fenced)
-        self._source = None
-        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root or self.root, origin=self.origin)
-        self._open_generation(link, plan, opened)
-        return plan
-
-    def compare(self, stored: Pieces, items: list[Item]) -> None:
-        """Record which environment values differ from the stored ones, naming the first few. The differences of all ranks are merged."""
+    def compare(self, stored: Pieces, items: list[Item]) -> tuple[str, ...]:
+        """Return which environment values differ from the stored ones, naming the first few. The differences of all ranks are merged."""
         live = {i.piece.pointer: i for i in items if i.piece.role == "compared"}
         own = [p for p, (piece, _) in stored.items() if piece.role == "compared"]
         found = []
@@ -226,12 +130,7 @@ class Restorer:
                 found.append(_short(f"{pointer[1:]}: ", before, now))
         joined = sorted({d for part in self.exchange.share(found, list[str]) for d in part})
         more = [f"and {len(joined) - MAX_DIFFERENCES} more"] if len(joined) > MAX_DIFFERENCES else []
-        self.differences = (*joined[:MAX_DIFFERENCES], *more)
-
-    def _open_generation(self, link: AgentClient, plan: Plan, opened: Opened) -> None:
-        self.generation = plan.generation
-        together(self.exchange, (lambda: link.ask(opened, Opened)) if self.exchange.rank == 0 else (lambda: None))
-        self.nodes.resumed(link, plan)
+        return (*joined[:MAX_DIFFERENCES], *more)
 
     def _read_together(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, list[_Found]]:
         """Read on all ranks, and establish the root of what was read. Returns this rank's state and the faults of all."""
@@ -252,20 +151,21 @@ class Restorer:
         if reason and loaded.bytes_from.keys() - {"storage"}:  # a node's memory holds another history of this step
             loaded.close()
             return self._read_together(link, plan, InMemory())
-        return loaded, []  # `open` refuses a checkpoint with another root, unless loading explains the mismatch first
+        return loaded, []  # `verify` refuses a checkpoint with another root, unless loading explains the mismatch first
 
     def _read(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, _Found]:
         """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
         rank, stack, loaded = self.exchange.rank, self.stack, None
+        tier, config = tier_at(self._context.directory), self._context.config
         wants = stack.wants if stack.is_staged else None
-        self._pretrained = None if self.resident else PretrainedWeights(stack)
+        self._pretrained = None if self._resident else PretrainedWeights(stack)
         substitute = self._pretrained.substitute if self._pretrained else None
         try:
-            reader = RankReader(link, self.tier, rank, self.exchange.world_size, self.lineage, stack.shares, wants, substitute)
-            loaded = self.resident.read(reader, plan, memory) if self.resident else reader.read(plan, memory)
-            if not self.rules.allow_nonfinite:
+            reader = RankReader(link, tier, rank, self.exchange.world_size, config.lineage, stack.shares, wants, substitute)
+            loaded = self._resident.read(reader, plan, memory) if self._resident else reader.read(plan, memory)
+            if config.anomalies.nan != "ignore":
                 require_sound(loaded, plan, rank)
-            self._source = plan.step, RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
+            self.source = RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
             return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
         except Damaged as error:
             if loaded is not None:
@@ -282,14 +182,14 @@ class Restorer:
             record = read_record(loaded.pieces.values())
             require_same_ranks(record, plan.stored_world_size, self.exchange.world_size)
             self.distrust = "" if record is None else record.distrust
-            resident, self.resident = self.resident, None
+            resident, self._resident = self._resident, None
             if (kept := resident.restore(self.stack, plan, loaded) if resident else None) is None:
                 self._restore_objects(loaded)
             loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in (kept or ())}
             self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
             found = loaded.loaders or [loaded.pieces] * loaded.own
             self.loader_state = {k: v for pieces in found if "/loader" in pieces for k, v in rebuild(pieces, "/loader").items()}
-            self.once.restore(loaded.pieces)
+            self._context.done.restore(loaded.pieces)
             if not loaded.own:
                 self.stack.streams.start_anew(plan.generation, self.exchange.rank)
             try:
@@ -301,7 +201,7 @@ class Restorer:
 
         if faults := _faults(self.exchange.share(together(self.exchange, put_back), _Found)):
             return faults
-        self.root, self._hashes = loaded.root, loaded.hashes
+        self.root, self.hashes = loaded.root, loaded.hashes
         if self.nodes.followers or "peer" in loaded.bytes_from:
             self._report_sources(link, loaded.bytes_from)
         self._forms = {pointer: (piece.dtype, piece.shape) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
@@ -316,9 +216,9 @@ class Restorer:
 
     def _restore_objects(self, loaded: Loaded) -> None:
         self.stack.restore(loaded.pieces, own_streams=loaded.own)
-        pretrained, source = self._pretrained, self._source
+        pretrained, source = self._pretrained, self.source
         if pretrained and source and (overwritten := pretrained.overwritten(loaded.hashes)):
-            with source[1].read(overwritten) as pieces:
+            with source.read(overwritten) as pieces:
                 self.stack.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
 
     def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
@@ -331,7 +231,7 @@ class Restorer:
         """Raise CheckFailed unless every live piece equals the stored one."""
         items = [item for item in items if self._own or item.piece.scope == "logical"]
         forms = {item.piece.pointer: (item.piece.dtype, item.piece.shape) for item in items}
-        changed = self.changed([item for item in items if item.piece.pointer not in self._verified])
+        changed = mismatched([item for item in items if item.piece.pointer not in self._verified], self.hashes)
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
             volatile, vacant = self._volatile(items), tuple(f"{pointer}/" for pointer in self.stack.vacant)
@@ -351,9 +251,9 @@ class Restorer:
 
     def _initial_root(self, items: list[Item]) -> str:
         """Return the root of a new run's state. Raises ValueError unless the ranks agree on it."""
-        self._hashes = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in items}
+        self.hashes = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in items}
         try:
-            return global_root(self.exchange, ((i.piece, i.data, self._hashes[i.piece.pointer].checksum.hex()) for i in items))
+            return global_root(self.exchange, ((i.piece, i.data, self.hashes[i.piece.pointer].checksum.hex()) for i in items))
         except CheckFailed as error:
             same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.stack.is_staged
             raise ValueError(f"the ranks do not start from one state; {error}. {_SEED if same_names else _STAGES}") from None
@@ -403,11 +303,3 @@ def _value(stored: tuple[Piece, Any]) -> Any:
     if piece.kind == "container" or piece.dtype in ("py:dict", "py:list", "py:tuple"):
         return _CONTAINER
     return rebuild({piece.pointer: (piece, data)}, piece.pointer)
-
-
-def fact_items(facts: Mapping[str, Any]) -> list[Item]:
-    """Pieces for `{pointer: (value, role, scope, layer)}`: captured once, at the start."""
-    items: list[Item] = []
-    for pointer, (value, role, scope, layer) in facts.items():
-        items += flatten(value, pointer, role=role, scope=scope, layer=layer, kind=pointer.strip("/").split("/")[0], captured="start")
-    return items

@@ -1,7 +1,7 @@
 """The training session: start-up, restore, checkpointing and shutdown of one run in one process.
 
 Two loop drivers use it. `Run` owns the step and reduces gradients itself; `OwnLoop` follows a loop that belongs to the script or to a
-framework. To follow a recovery, read `Session.open`. To follow a snapshot, read `Session.boundary`.
+framework. To follow a recovery, read `Session.recover`. To follow a snapshot, read `Session.boundary`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ from weakref import WeakValueDictionary
 import torch
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.cluster.policy_options import policy_in_force
 from unbroken.cluster.preempt import StopRequest
-from unbroken.core.errors import Fenced, Refused, UnbrokenError
+from unbroken.core.errors import Fenced, GaveUp, NoCheckpoint, Refused, StepLost, UnbrokenError
 from unbroken.core.faults import arm_from_environment
 from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
@@ -31,10 +30,14 @@ from unbroken.core.ports import position
 from unbroken.store.tiers.choose import identity_of
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
+from unbroken.training.recovery.memory import mismatched
 from unbroken.training.session.banner import announce
+from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
-from unbroken.training.session.restore import Counters
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.session.generation import Generation
+from unbroken.training.session.membership import Group
+from unbroken.training.session.stages import Stages
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -51,18 +54,19 @@ class DriverHooks:
         release: Free the driver's resources. Also called after a failed start.
     """
 
-    enter: Callable[[Plan], int]
+    enter: Callable[[Generation], int]
     finish: Callable[[], bool]
     hand_over: Callable[[], None]
     release: Callable[[], None]
 
 
 class Session:
-    """One process's part in a run. All ranks call the same methods in the same order, except for `close`."""
+    """One process's part in a run. All ranks call the same methods in the same order, except for `close`.
 
-    counters: Counters
-    checkpointer: Checkpointer
-    checkpointer_type: type[Checkpointer] = Checkpointer
+    Attributes:
+        generation: The result of the newest recovery.
+        counters: The progress of the loop. After a rollback they are replaced by `enter`.
+    """
 
     def __init__(self, context: RunContext, driver: DriverHooks) -> None:
         self.context = context
@@ -70,35 +74,98 @@ class Session:
         self.stop = StopRequest(context.clock)
         self.is_closed = False
         self.is_superseded = False
+        self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
+        self.counters = self.generation.counters
+        self._stages = Stages(context)
+        self._checkpointer: Checkpointer | None = None
         self._driver = driver
         self._owner = os.getpid()
 
     @property
     def exchange(self) -> Exchange:
-        """The connection to the other ranks. `rejoin` replaces it."""
+        """The connection to the other ranks. A recovery may replace it."""
         return self.context.exchange
+
+    @property
+    def has_state(self) -> bool:
+        """False until the first recovery has succeeded."""
+        return self._checkpointer is not None
+
+    @property
+    def checkpointer(self) -> Checkpointer:
+        """Saves the state. A new one is made whenever the state is loaded or the ranks change."""
+        assert self._checkpointer is not None
+        return self._checkpointer
 
     @property
     def is_active(self) -> bool:
         """True while the session is open. False in a forked child, which only has a copy of this object."""
         return not self.is_closed and os.getpid() == self._owner
 
-    def open(self, join: Callable[[], None] | None = None) -> None:
-        """Meet the other ranks and the agent, restore the newest verified state, and open a new generation.
+    def recover(self, cause: Cause) -> Generation:
+        """Bring all ranks to one verified state, and open the generation in which they continue. Call on all ranks between two steps.
 
-        A process that enters a running job passes `join`, which does this instead and calls `regrouped`.
+        If the state was loaded, call `enter` before the next step.
+
+        Raises:
+            NoCheckpoint: The cause requires a stored state, and none is usable.
+            SaveFailed: The run folder was removed or replaced. It is not recreated.
+            Fenced: Another job has continued the run.
+            ExchangeFailed: A rank was lost meanwhile.
+        """
+        stages, generation = self._stages, self.generation
+        stages.form_group(cause, generation, self._checkpointer)
+
+        # Survivors that have only lost ranks train on at once. They open a generation when they next need the agent.
+        is_detached = isinstance(cause, Regroup) and not cause.membership.group.joined
+        if not is_detached:
+            with stages.reporting_failure(cause, generation.counters.step):
+                stages.attach_agent(cause)
+                plan = stages.plan(cause)
+                if cause.keeps_state:
+                    generation = stages.keep(cause, plan, generation)
+                else:
+                    plan, restorer = stages.load(plan)
+                    generation = stages.verify(plan, restorer, generation)
+                stages.open(cause, generation)
+
+        # The live state travels after the last collective, so that its sender can compute the next step meanwhile.
+        if isinstance(cause, Regroup):
+            generation = stages.send_or_receive(cause.membership, generation, self._checkpointer)
+        self.generation = generation
+        return generation
+
+    def enter(self) -> None:
+        """Prepare to train from the state that `recover` has loaded. Call on all ranks."""
+        context, generation = self.context, self.generation
+        self._replace_checkpointer()
+        gradient_bytes = self._driver.enter(generation)
+        self._arm_faults()
+        position[:] = [generation.counters.step + 1, generation.plan.generation]
+        context.moments["align"] = context.clock.monotonic()
+        announce(context, generation, self.checkpointer.reserve(gradient_bytes))
+        self.checkpointer.start()
+        if not context.policy.continues:  # such a policy handles the launcher's notices itself
+            exchange = self.exchange
+            context.launcher.on_notice = lambda notice: exchange.interrupt()
+        context.launcher.report("stays" if context.can_stay() else "leaves")
+
+    def open(self, join: Callable[[], None] | None = None) -> None:
+        """Recover for the first time, and take over from an earlier session of the same run in this process.
+
+        A process that enters a running job passes `join`, which calls `regroup` instead.
         """
         key = f"{identity_of(self.context.directory)}@{self.context.config.lineage}"
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:
                 earlier._driver.hand_over()
-            if self.checkpointer_type is Checkpointer and (policy := policy_in_force()).continues:
+            if self.context.is_followed and (policy := self.context.policy).continues:
                 raise Refused(f"--policy {policy.name} moves micro-batches between ranks, which needs unbroken.Run: use --policy barrier")
             if join is None:
-                plan, counters = self.context.open()
+                self.recover(Start())
                 self.stop.install()
-                self._enter(plan, counters)
+                self.enter()
             else:
                 join()
                 self.stop.install()
@@ -155,27 +222,44 @@ class Session:
         reports = self.exchange.rank == 0 and committed is not None and committed.step == step
         self.stop.exit((lambda text: logger.info(f"{self.context.directory}: {text}")) if reports else None, step)
 
-    def rolled_back(self, plan: Plan, counters: Counters) -> None:
-        """Continue in the generation that `RunContext.go_back` has opened."""
-        self.checkpointer.leave()
-        self._enter(plan, counters)
-
     def rejoin(self) -> None:
-        """Meet the replacement of a lost rank in a new process group, and roll back with it to the newest snapshot."""
+        """Meet the replacement of a lost rank, and roll back with it. Raises StepLost if no snapshot exists."""
         self.checkpointer.leave()
-        plan, counters = self.context.open_again()
-        self._enter(plan, counters)
+        plan = self.recover(Rejoin()).plan
+        if plan.source == "fresh":  # a process that has trained cannot recreate the initial state
+            raise StepLost("no snapshot of the run is left to go back to")
+        self.enter()
         if self.exchange.rank == 0:
             logger.info(f"{self.context.directory}: this process stayed; back to step {plan.step}")
 
-    def regrouped(self, plan: Plan, counters: Counters, *, is_new: bool) -> None:
-        """Continue with the live state in another process group. `is_new`: the group has just opened the generation of `plan`."""
-        if hasattr(self, "checkpointer"):
-            self.checkpointer.leave()
-        self.counters = self.context.start.counters = counters
-        self.checkpointer = self.checkpointer_type(self.context, plan, counters, self.context.clock)
-        if is_new:
-            self._arm_faults(plan)
+    def regroup(self, cause: Regroup) -> Group:
+        """Continue with the newest live state in another process group."""
+        handover = self.recover(cause).handover
+        assert handover is not None
+        group = cause.membership.group
+        self._replace_checkpointer()
+        if group.joined:
+            self._arm_faults()
+        self.checkpointer.take_over(handover, group.owed, is_attached=bool(group.joined))
+        return group
+
+    def leave_corruption(self) -> Generation:
+        """Roll back to the last verified step. Raises GaveUp if it is gone, and as `IntegrityMonitor.end_rollback` does."""
+        self.checkpointer.give_up_snapshots()
+        corruption = self.checkpointer.integrity.begin_rollback()
+        try:
+            generation = self.recover(Rollback(corruption.verified_step))
+        except ExchangeFailed as error:
+            raise StepLost(f"{corruption}. The rollback failed: {error}") from error
+        except NoCheckpoint as error:
+            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
+        self.checkpointer.integrity.end_rollback(corruption, generation.plan.step)
+        return generation
+
+    def changed_parameters(self) -> list[str]:
+        """Return the names of the parameters that have changed since they were loaded. Reads all parameters."""
+        items = [item for item in self.context.pieces(self.counters) if item.piece.kind in ("parameter", "frozen")]
+        return [pointer.removeprefix("/model/parameters/") for pointer in sorted(mismatched(items, self.generation.hashes))]
 
     def close(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Idempotent."""
@@ -189,22 +273,15 @@ class Session:
         finally:
             self._release()
 
-    def _enter(self, plan: Plan, counters: Counters) -> None:
-        """Begin a generation. The live objects already hold the state of `plan.step`."""
-        context, self.counters = self.context, counters
-        self.checkpointer = self.checkpointer_type(context, plan, counters, context.clock)
-        gradient_bytes = self._driver.enter(plan)
-        self._arm_faults(plan)
-        position[:] = [counters.step + 1, plan.generation]
-        context.moments["align"] = context.clock.monotonic()
-        node_ranks = next(ranks for ranks in context.start.nodes.groups if self.exchange.rank in ranks)
-        announce(context, plan, self.checkpointer.reserve(gradient_bytes, node_ranks))
-        self.checkpointer.start()
-        context.report_ready()
+    def _replace_checkpointer(self) -> None:
+        if self._checkpointer is not None:
+            self._checkpointer.leave()
+        self.counters = self.generation.counters
+        self._checkpointer = Checkpointer(self.context, self.generation, partial(self.recover, LostAgent()))
 
-    def _arm_faults(self, plan: Plan) -> None:
+    def _arm_faults(self) -> None:
         context = self.context
-        arm_from_environment(self.exchange.rank, plan.generation, context.phase, partial(flip_bit, context.stack))
+        arm_from_environment(self.exchange.rank, self.generation.plan.generation, context.phase, partial(flip_bit, context.stack))
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""

@@ -15,6 +15,7 @@ class SnapshotSchedule:
 
     Attributes:
         due: Take a snapshot at the coming boundary.
+        saved_s: When the newest one was taken.
         is_behind: Storage does not keep up.
         is_overdue: A snapshot has been postponed.
     """
@@ -23,7 +24,7 @@ class SnapshotSchedule:
         self.interval = interval
         self.is_behind = self.is_overdue = False
         self._clock = clock
-        self._saved_s = self._done_s = clock.monotonic()
+        self.saved_s = self._done_s = clock.monotonic()
         self._step_s = 0.0
         self.due = interval.due(step + 1, 0.0, 0.0)
 
@@ -35,7 +36,7 @@ class SnapshotSchedule:
 
     def saved(self) -> None:
         """Record that a snapshot was taken."""
-        self._saved_s = self._clock.monotonic()
+        self.saved_s = self._clock.monotonic()
         self.is_behind, self.is_overdue = self.is_overdue, False
 
     def missed(self) -> None:
@@ -50,7 +51,7 @@ class SnapshotSchedule:
     def due_after(self, step: int) -> bool:
         """Return True if a snapshot will be due at the boundary of `step`, two steps after the last applied one."""
         now_s = self._clock.monotonic()
-        saved_s = now_s + self._step_s if self.due else self._saved_s  # the coming boundary's snapshot has not been taken yet
+        saved_s = now_s + self._step_s if self.due else self.saved_s  # the coming boundary's snapshot has not been taken yet
         return self.interval.due(step, now_s + 2 * self._step_s - saved_s, self._step_s)
 
 

@@ -13,21 +13,22 @@ from unbroken.core.errors import NoCheckpoint
 from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
 from unbroken.state.training_state import TrainingState
+from unbroken.training.context import RunContext
 from unbroken.training.recovery.collective import within_memory
 from unbroken.training.session.restore import Restorer
 from unbroken.training.step.exchange import Exchange
 
 
-def take_over(start: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
+def take_over(context: RunContext, restorer: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
     """Load `start_from` into a new run, and return the plan with its origin. An existing run only gets a note that it is ignored."""
     if plan.source != "fresh":
         ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
-        start.notes += (ignored,) if is_first else ()
+        restorer.notes += (ignored,) if is_first else ()
         return plan
-    report = load_source(start.exchange, start.stack, spec, start.clock)
-    start.origin = report.facts()
-    start.notes += tuple(report.lines())
-    return structs.replace(plan, options=plan.options | {"started_from": start.origin})
+    report = load_source(context.exchange, context.stack, spec, context.clock)
+    restorer.origin = report.facts()
+    restorer.notes += tuple(report.lines())
+    return structs.replace(plan, options=plan.options | {"started_from": restorer.origin})
 
 
 def load_source(exchange: Exchange, stack: TrainingState, spec: StartFrom, clock: Clock) -> StartReport:

@@ -12,7 +12,6 @@ from unbroken.cluster import command
 from unbroken.cluster.policy_options import PolicyOptions
 from unbroken.core.errors import Refused
 from unbroken.core.order.deal import Deal, Report, approximate_deal, donors, shadow_deal, survivors
-from unbroken.training.policies import regrouping
 
 POINTS = TensorDataset(torch.linspace(-1, 1, 64).view(16, 4))
 
@@ -45,13 +44,7 @@ def test_the_launcher_refuses_what_cannot_work(tmp_path, flags, message):
 def test_run_refuses_what_cannot_work(tmp_path, monkeypatch, variables, options, message):
     for name, value in ({"UNBROKEN_POLICY": "async"} | variables).items():
         monkeypatch.setenv(name, value)
-    post_init = regrouping.GroupStartup.__post_init__
-
-    def with_launcher(startup):
-        startup.launcher = SimpleNamespace(is_connected=True)
-        post_init(startup)
-
-    monkeypatch.setattr(regrouping.GroupStartup, "__post_init__", with_launcher)
+    monkeypatch.setattr("unbroken.training.context.launcher_link", lambda: SimpleNamespace(is_connected=True))
     model = torch.nn.Linear(4, 1)
     given = {"data": unbroken.Batches(POINTS, global_batch=4)} | options
     with pytest.raises(Refused, match=message):

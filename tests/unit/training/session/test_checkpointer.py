@@ -6,7 +6,6 @@ import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,15 +20,15 @@ from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenErro
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.messages import Committed, Failed, Journal, Message, Plan, Ready, Refuse, Status, StatusReply, Verdict
-from unbroken.core.ports import SystemClock, position
+from unbroken.core.ports import position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
 from unbroken.training.config import configure
-from unbroken.training.context import RunContext
+from unbroken.training.context import Counters, RunContext
+from unbroken.training.policies.barrier import ask_to_retry
 from unbroken.training.session.checkpointer import Checkpointer
-from unbroken.training.session.restore import Counters
+from unbroken.training.session.generation import Generation
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
-from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
 
@@ -55,16 +54,14 @@ class Half:
         self.counters = Counters(step=step)
         stack = stack_of(nn.Linear(2, 2), held=self.extras)
         data = as_source(Batches(TensorDataset(torch.zeros(8, 2)), global_batch=8))
-        self.context = RunContext("run", configure(interval, "auto", {"log_to": None}), stack, data, CPU, SystemClock(), {"align": 1.0})
-        self.context._sheet = self.context._fact_sheet(Plan(generation=2, step=step, source=source))  # type: ignore[arg-type]
-        self.context.exchange, self.context.link = Exchange(CPU), self.agent.link
-        self.context.start = SimpleNamespace(nodes=SimpleNamespace(groups=[(0,)]))  # type: ignore[assignment]
-        self.context.reattach = self._reattach  # type: ignore[method-assign]
+        self.context = RunContext("run", configure(interval, "auto", {"log_to": None}), stack, data, CPU, self.clock, {"align": 1.0})
+        self.context.link = self.agent.link
         self.second: AgentEnd | None = None
-        self.plan = Plan(generation=2, step=step, source=source)  # type: ignore[arg-type]
-        self.checkpointer = Checkpointer(self.context, self.plan, self.counters, self.clock)
+        self.generation = Generation(Plan(generation=2, step=step, source=source), self.counters)
+        self.context.record_facts(self.generation.plan)
+        self.checkpointer = Checkpointer(self.context, self.generation, lambda: Generation(self.reattach(), self.counters))
 
-    def _reattach(self) -> Plan:
+    def reattach(self) -> Plan:
         if self.second is None:
             raise UnbrokenError("no other agent")
         self.context.link = self.second.link
@@ -217,7 +214,7 @@ def test_rank_0s_word_decides_about_the_boundary_after_next(half: Callable[..., 
 def test_another_rank_than_0_decides_nothing(half: Callable[..., Half]) -> None:
     one = half()
     one.context.exchange.rank = 1
-    other = Checkpointer(one.context, one.plan, one.counters, one.clock)
+    other = Checkpointer(one.context, one.generation, one.reattach)
     assert other.flags(True) == Flags(stop=True, snapshot_next=False)
 
 
@@ -264,7 +261,7 @@ def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(hal
     with pytest.warns(SaveWarning) as caught:
         for number in range(1, 4):
             one.step()
-            one.checkpointer._pace.due = True
+            one.checkpointer._schedule.due = True
             one.checkpointer.boundary(QUIET, last=False)
             one.agent.wait_for(Ready, number)
         one.checkpointer.boundary(QUIET, last=False)
@@ -357,7 +354,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
         one.context.link = second.link
         return Plan(generation=3, step=0, source="disk")
 
-    one.context.reattach = reattach  # type: ignore[method-assign]
+    one.reattach = reattach
     one.step()
     one.agent.hang_up()
     with pytest.warns(SaveWarning, match="another agent is started at the next boundary"):
@@ -365,7 +362,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
     assert one.checkpointer.flags(False).agent_lost
     one.checkpointer.boundary(LOST, last=False)
     assert joined == [], "not before it is needed"
-    one.checkpointer._pace.due = True
+    one.checkpointer._schedule.due = True
     position[1] = 2
     one.checkpointer.boundary([Flags(), Flags(agent_lost=True)], last=False)
     assert (joined, one.checkpointer.generation, position[1]) == ([2], 3, 3)
@@ -401,7 +398,7 @@ def test_I9_a_save_that_is_waited_for_outlives_the_agent(half: Callable[..., Hal
     assert (ready.step, ready.generation, ready.milestone) == (1, 3, True)
     assert one.context.link.has_committed(1, True)
     one.step()
-    one.checkpointer._pace.due = True
+    one.checkpointer._schedule.due = True
     one.checkpointer.boundary(QUIET, last=False)
     assert [r.step for r in one.second.wait_for(Ready, 2)] == [1, 2], "and the run goes on with it"
 
@@ -454,13 +451,13 @@ def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(half: 
         tried.append(1)
         raise UnbrokenError("no memory")
 
-    one.context.reattach = reattach  # type: ignore[method-assign]
+    one.reattach = reattach
     one.agent.hang_up()
     for number in (1, 2):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             one.step()
-            one.checkpointer._pace.due = True
+            one.checkpointer._schedule.due = True
             assert not one.checkpointer.boundary(LOST, last=False)
         assert len(tried) == number
         assert any("no agent could be started, nothing is saved for now: no memory" in str(w.message) for w in caught)
@@ -474,13 +471,13 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(half: Callable[
     one = half(lambda m: [Verdict(retry=True, attempt=m.attempt + 1, reason="")] if isinstance(m, Refuse) else [])
     attempt = 0
     for expected in range(1, MAX_ATTEMPTS):
-        attempt = one.checkpointer.retry(5, attempt, RuntimeError("x" * 5000)).attempt
+        attempt = ask_to_retry(one.context, 2, 5, attempt, RuntimeError("x" * 5000)).attempt
         assert attempt == expected
     refused = one.agent.wait_for(Refuse, MAX_ATTEMPTS - 1)
     assert {(r.generation, r.step, r.rank) for r in refused} == {(2, 5, 0)}
     assert all(len(r.reason) <= 1000 for r in refused)
     with pytest.raises(StepLost, match=f"step 5 was refused {MAX_ATTEMPTS} times in place: y"):
-        one.checkpointer.retry(5, attempt, RuntimeError("y"))
+        ask_to_retry(one.context, 2, 5, attempt, RuntimeError("y"))
 
 
 # -- the start -----------------------------------------------------------------------------------------------------------------
@@ -488,7 +485,7 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(half: Callable[
 
 def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(half: Callable[..., Half]) -> None:
     one = half()
-    slot_bytes = one.checkpointer.reserve(0, [0]).snapshot_bytes // 2
+    slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
     one.checkpointer.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
     one.checkpointer.note("stopped", step=0, signal="SIGTERM")

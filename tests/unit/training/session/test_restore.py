@@ -28,8 +28,17 @@ from unbroken.state.freeze import freeze, needed_bytes, plan_slot
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.config import configure
+from unbroken.training.context import RunContext, fact_items
+from unbroken.training.own_data import OwnLoopData
+from unbroken.training.recovery.agent_client import AgentClient
 from unbroken.training.recovery.sources import InMemory
-from unbroken.training.session.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found, fact_items
+from unbroken.training.recovery.watchdog_client import WatchdogClient
+from unbroken.training.session.causes import LostAgent, Start
+from unbroken.training.session.generation import Generation
+from unbroken.training.session.options import rules_of
+from unbroken.training.session.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found
+from unbroken.training.session.stages import Stages
 from unbroken.training.step.exchange import Exchange
 
 FRESH = Plan(generation=0, step=0, source="fresh")
@@ -65,11 +74,20 @@ def agents() -> Iterator[Callable[..., AgentEnd]]:
         agent.close()
 
 
-def starting(exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere", resume: str = "auto") -> Restorer:
-    tier = DiskTier(str(directory))
-    return Restorer(
-        directory=str(directory), tier=tier, exchange=exchange, stack=stack, clock=SystemClock(), resume=resume, options={"units": 4}
-    )
+def context_of(exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere", resume: str = "auto") -> RunContext:
+    context = RunContext(str(directory), configure("60s", resume, {}), stack, OwnLoopData({}, per_step=4), CPU, SystemClock())
+    context.use_group(exchange)
+    return context
+
+
+def starting(exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere") -> Restorer:
+    return Restorer(context_of(exchange, stack, directory))
+
+
+def stages_of(exchange: Exchange, link: AgentClient, stack: TrainingState | None = None, resume: str = "auto") -> Stages:
+    context = context_of(exchange, stack or stack_of(Job()), resume=resume)
+    context.link, context.watchdog = link, WatchdogClient(None, context.clock)
+    return Stages(context)
 
 
 class Job(nn.Module):
@@ -123,10 +141,10 @@ def test_I5_rank_0_asks_and_all_ranks_learn_the_same_plan(agents: Callable[..., 
 
     def rank(exchange: Exchange) -> Plan:
         link = agent.link if exchange.rank == 0 else silent.link
-        return starting(exchange, stack_of(Job()), resume="must").plan(link)
+        return stages_of(exchange, link, resume="must").plan(Start())
 
     assert all_ranks(3, rank) == [plan] * 3
-    assert agent.wait_for(Begin) == [Begin(world_size=3, resume="must", options={"units": 4})]
+    assert agent.wait_for(Begin) == [Begin(world_size=3, resume="must", options={}, rules=rules_of(configure("60s", "must", {})))]
     assert silent.heard == []
 
 
@@ -135,7 +153,7 @@ def test_I10_a_refusal_to_start_is_raised_on_all_ranks(agents: Callable[..., Age
 
     def rank(exchange: Exchange) -> None:
         with pytest.raises(NoCheckpoint, match="nothing usable"):
-            starting(exchange, stack_of(Job())).plan(agent.link)
+            stages_of(exchange, agent.link).plan(Start())
 
     all_ranks(2, rank)
 
@@ -150,7 +168,7 @@ def test_I10_a_restart_implies_must_once_an_earlier_attempt_has_opened_the_run(
     if launch_file in ("opened", "empty"):
         (tmp_path / "launch.jsonl").write_text("{}\n" if launch_file == "opened" else "")
     agent = agents(lambda m: [FRESH] if isinstance(m, Begin) else [])
-    starting(Exchange(CPU), stack_of(Job())).plan(agent.link)
+    stages_of(Exchange(CPU), agent.link).plan(Start())
     assert [begin.restart_count for begin in agent.wait_for(Begin)] == [told]
 
 
@@ -168,8 +186,8 @@ def test_I3_a_checkpoint_is_loaded_proved_and_opened(stored: tuple[Path, list[Co
     assert adopted == [plan]
     assert start.counters.as_dict() == {"step": 4, "samples": 32, "applied": 4, "skipped": 0}
     assert start.loader_state == {"at": [0, 4]}
-    start.differences = ("threads: 1 -> 2",)
-    root = start.open(agent.link, plan, items_of(stack, 4))
+    root = start.verify(plan, items_of(stack, 4))
+    stages_of(Exchange(CPU), agent.link).open(Start(), Generation(plan, root=root, differences=("threads: 1 -> 2",)))
     assert root == start.root == commits[1].state_root
     assert same_bits(tensors_of(model), tensors_of(Job(4.0)))
     assert agent.wait_for(Opened) == [Opened(generation=1, step=4, loaded_root=root, differences=("threads: 1 -> 2",))]
@@ -319,7 +337,7 @@ def test_I3_a_tensor_that_changes_during_a_memory_restore_is_found(
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
     with pytest.raises(CheckFailed, match=rf"1 pieces differ from the checkpoint, first \['{WEIGHT}'"):
-        start.open(agent.link, plan, items_of(stack, 3))
+        start.verify(plan, items_of(stack, 3))
 
 
 def test_I10_weights_from_a_damaged_slot_never_start_a_fresh_run(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
@@ -445,7 +463,7 @@ def test_I3_an_object_that_changes_its_state_while_being_loaded_is_found(tmp_pat
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
     with pytest.raises(CheckFailed, match=r"1 pieces differ from the checkpoint, first \['/extras/counter/calls'\]"):
-        start.open(agent.link, plan, items_of(stack, 1))
+        start.verify(plan, items_of(stack, 1))
     assert not agent.heard, "no generation may have been opened"
 
 
@@ -457,7 +475,7 @@ def test_I3_state_that_no_checkpoint_knows_is_found(stored: tuple[Path, list[Com
     start.load(agent.link, plan, accept)
     items = [*items_of(stack, 2), *fact_items({"/late": (1, "restored", "logical", "framework")})]
     with pytest.raises(CheckFailed, match=r"\['/late'\]"):
-        start.open(agent.link, plan, items)
+        start.verify(plan, items)
 
 
 def test_I3_a_root_other_than_the_stored_one_ends_the_start(
@@ -470,29 +488,24 @@ def test_I3_a_root_other_than_the_stored_one_ends_the_start(
     plan = plan_for(commits[0], state_root="ab" * 32)
     start.load(agent.link, plan, accept)
     with pytest.raises(CheckFailed, match=f"step 2 has root {commits[0].state_root[:16]}, stored was {'ab' * 8}"):
-        start.open(agent.link, plan, items_of(stack, 2))
+        start.verify(plan, items_of(stack, 2))
 
 
-def test_I5_ranks_that_are_born_different_are_refused_by_the_piece(agents: Callable[..., AgentEnd]) -> None:
-    agent = agents()
-
+def test_I5_ranks_that_are_born_different_are_refused_by_the_piece() -> None:
     def rank(exchange: Exchange) -> None:
         stack = stack_of(Job(0.5 + (exchange.rank == 2)))
         start = starting(exchange, stack)
         with pytest.raises(ValueError, match=r"3 pieces differ, first \['/model/buffers/seen', .*torch\.manual_seed"):
-            start.open(agent.link, FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
+            start.verify(FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
 
     all_ranks(3, rank)
-    assert not agent.heard
 
 
-def test_I5_stages_of_a_pipeline_are_refused_with_the_remedy(agents: Callable[..., AgentEnd]) -> None:
-    agent = agents()
-
+def test_I5_stages_of_a_pipeline_are_refused_with_the_remedy() -> None:
     def rank(exchange: Exchange) -> None:
         stack = stack_of(nn.Sequential(OrderedDict({str(exchange.rank): nn.Linear(2, 2)})))
         with pytest.raises(ValueError, match=r"Some ranks lack some of them\. For pipeline stages.*unbroken\.follow"):
-            starting(exchange, stack).open(agent.link, FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
+            starting(exchange, stack).verify(FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
 
     all_ranks(2, rank)
 
@@ -502,7 +515,9 @@ def test_what_belongs_to_a_rank_may_differ_between_ranks(agents: Callable[..., A
 
     def rank(exchange: Exchange) -> str:
         stack = stack_of(Job())
-        return starting(exchange, stack).open(agent.link, FRESH, items_of(stack, 0, exchange.rank))
+        root = starting(exchange, stack).verify(FRESH, items_of(stack, 0, exchange.rank))
+        stages_of(exchange, agent.link).open(Start(), Generation(FRESH, root=root))
+        return root
 
     assert len(set(all_ranks(3, rank))) == 1
     assert len(agent.wait_for(Opened)) == 1, "rank 0 alone opens"
@@ -512,20 +527,20 @@ def test_I6_a_generation_that_cannot_be_opened_ends_all_ranks(agents: Callable[.
     agent = agents(lambda m: [Error(kind="Fenced", text="another writer", code=4)])
 
     def rank(exchange: Exchange) -> None:
-        stack = stack_of(Job())
         with pytest.raises(UnbrokenError, match="another writer"):
-            starting(exchange, stack).open(agent.link, FRESH, items_of(stack, 0))
+            stages_of(exchange, agent.link).open(Start(), Generation(FRESH))
 
     all_ranks(2, rank)
 
 
 def test_I9_going_on_with_another_agent_loads_nothing(agents: Callable[..., AgentEnd]) -> None:
     agent, model = agents(), Job(7.0)
-    start = starting(Exchange(CPU), stack_of(model))
-    start.root = "cd" * 32
+    stages, generation = stages_of(Exchange(CPU), agent.link, stack_of(model)), Generation(FRESH, root="cd" * 32)
     for root in ("ef" * 32, ""):
         plan = Plan(generation=2, step=5, source="disk", state_root=root)
-        assert start.continue_from(agent.link, plan) == plan
+        generation = stages.keep(LostAgent(), plan, generation)
+        stages.open(LostAgent(), generation)
+        assert generation.plan == plan
     assert [opened.loaded_root for opened in agent.wait_for(Opened, 2)] == ["ef" * 32, "cd" * 32]
     assert same_bits(tensors_of(model), tensors_of(Job(7.0)))
 
@@ -542,8 +557,7 @@ def test_I13_every_rank_learns_of_every_difference() -> None:
 
     def rank(exchange: Exchange) -> tuple[str, ...]:
         start = starting(exchange, stack_of(Job()))
-        start.compare(before, facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"))
-        return start.differences
+        return start.compare(before, facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"))
 
     expected = (
         "environment/list/1: 2 -> 3",
@@ -558,13 +572,13 @@ def test_a_thousand_differences_still_fit_into_a_message() -> None:
     """1,500 modules whose options differ, some with very long words: a difference is to be told, not to end the start."""
     before = {i.piece.pointer: (i.piece, raw(i)) for i in facts(**{f"n{i:04}": "a" * 1000 * (i % 2) for i in range(1500)})}
     start = starting(Exchange(CPU), stack_of(Job()))
-    start.compare(before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)}))
-    assert len(start.differences) == MAX_DIFFERENCES + 1
-    assert start.differences[-1] == f"and {1500 - MAX_DIFFERENCES} more"
-    assert all(len(text) <= MAX_DIFFERENCE_CHARS for text in start.differences)
-    assert all(f"environment/n{i:04}: " in text for i, text in enumerate(start.differences[:-1]))
-    assert "a" * 100 + "… -> " in "".join(start.differences), "something of both values is told"
-    encode(Opened(generation=0, step=0, loaded_root="", differences=start.differences))
+    differences = start.compare(before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)}))
+    assert len(differences) == MAX_DIFFERENCES + 1
+    assert differences[-1] == f"and {1500 - MAX_DIFFERENCES} more"
+    assert all(len(text) <= MAX_DIFFERENCE_CHARS for text in differences)
+    assert all(f"environment/n{i:04}: " in text for i, text in enumerate(differences[:-1]))
+    assert "a" * 100 + "… -> " in "".join(differences), "something of both values is told"
+    encode(Opened(generation=0, step=0, loaded_root="", differences=differences))
 
 
 def test_damage_on_many_ranks_fits_into_a_message(agents: Callable[..., AgentEnd], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -579,8 +593,8 @@ def test_damage_on_many_ranks_fits_into_a_message(agents: Callable[..., AgentEnd
 
 def test_facts_that_are_only_recorded_are_not_compared() -> None:
     start = starting(Exchange(CPU), stack_of(Job()))
-    start.compare({}, fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}))
-    assert start.differences == ()
+    differences = start.compare({}, fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}))
+    assert differences == ()
 
 
 def test_facts_carry_the_labels_they_are_given() -> None:

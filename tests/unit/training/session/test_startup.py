@@ -21,18 +21,20 @@ from unbroken.core.ports import SystemClock
 from unbroken.data.loader import Batches, as_source
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.training.config import configure
 from unbroken.training.context import (
+    Counters,
     RunContext,
     device_of,
-    refuse_metric_schedulers,
-    refuse_sync_batch_norm,
 )
 from unbroken.training.memory_plan import RankMemory, plan_memory
+from unbroken.training.run import refuse_sync_batch_norm
+from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
-from unbroken.training.session.restore import Counters, Restorer, fact_items
+from unbroken.training.session.generation import Generation
+from unbroken.training.session.options import adopt_options, new_run_options
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.timing import latest_moments
 
 
 @pytest.fixture(autouse=True)
@@ -46,41 +48,32 @@ def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: 
     """A start that has not begun: data of 40 samples, 8 per step."""
     source = as_source(Batches(TensorDataset(torch.zeros(40, 2)), global_batch=8, seed=data_seed))
     made = RunContext("runs/x", configure("60s", "auto", options), stack_of(nn.Linear(2, 2), seed=9), source, CPU, SystemClock())  # type: ignore[arg-type]
-    made.exchange = exchange or Exchange(CPU)
-    made.start = Restorer(
-        directory="runs/x",
-        tier=MemoryTier(),
-        exchange=made.exchange,
-        stack=made.stack,
-        clock=made.clock,
-        resume="auto",
-        options={},
-    )
+    made.use_group(exchange or Exchange(CPU))
     return made
 
 
 def born(**changed: Any) -> Plan:
     """The plan of a run that was born like `startup()`, but for the changes."""
-    return Plan(generation=1, step=4, source="disk", stored_world_size=2, options=startup()._birth_facts() | changed)
+    return Plan(generation=1, step=4, source="disk", stored_world_size=2, options=new_run_options(startup()) | changed)
 
 
 # -- birth facts ---------------------------------------------------------------------------------------------------------------
 
 
 def test_birth_facts_are_the_arguments_or_good_defaults() -> None:
-    facts = startup()._birth_facts()
+    facts = new_run_options(startup())
     assert (facts["units"], facts["seed"], facts["threads"], facts["reduce"], facts["grade"]) == (1, 9, 1, "ordered", "exact")
     assert facts["data"]["global_batch"] == 8
     assert msgspec.json.decode(msgspec.json.encode(facts)) == facts, "they travel, and are stored"
-    given = startup(units=4, threads=3, keep=7, reduce="ring")._birth_facts()
+    given = new_run_options(startup(units=4, threads=3, keep=7, reduce="ring"))
     assert (given["units"], given["threads"], given["keep"], given["reduce"]) == (4, 3, 7, "ring")
-    three = all_ranks(3, lambda exchange: startup(exchange)._birth_facts()["units"])
+    three = all_ranks(3, lambda exchange: new_run_options(startup(exchange))["units"])
     assert three == [4] * 3
 
 
 def test_a_resumed_run_keeps_what_it_was_born_with() -> None:
     made = startup()
-    made._adopt(born(units=8, seed=77, threads=2))
+    adopt_options(made, born(units=8, seed=77, threads=2))
     assert (made.num_units, made.stack.streams.seed, torch.get_num_threads()) == (8, 77, 2)
 
 
@@ -97,41 +90,41 @@ def test_an_argument_that_contradicts_the_birth_is_refused_by_name(given: dict[s
     made = startup(**given)
     seed = made.stack.streams.seed
     with pytest.raises(LayoutMismatch, match=words) as caught:
-        made._adopt(born(units=8, seed=77, threads=2))
+        adopt_options(made, born(units=8, seed=77, threads=2))
     assert any(words in text for text in caught.value.mismatched)
     assert (made.num_units, made.stack.streams.seed) == (0, seed), "nothing may have been taken over"
 
 
 def test_all_contradictions_are_listed_at_once() -> None:
     with pytest.raises(LayoutMismatch) as caught:
-        startup(units=2, seed=5, threads=4)._adopt(born(units=8, seed=77, threads=2))
+        adopt_options(startup(units=2, seed=5, threads=4), born(units=8, seed=77, threads=2))
     assert len(caught.value.mismatched) == 3
-    startup(units=8, seed=77, threads=2)._adopt(born(units=8, seed=77, threads=2))
+    adopt_options(startup(units=8, seed=77, threads=2), born(units=8, seed=77, threads=2))
 
 
 def test_other_data_than_at_birth_are_refused() -> None:
     with pytest.raises(LayoutMismatch, match="seed"):
-        startup(data_seed=4)._adopt(born())
+        adopt_options(startup(data_seed=4), born())
 
 
 def test_a_folder_of_plain_checkpoints_is_no_run() -> None:
     with pytest.raises(Refused, match=r"checkpoints of a Store, not a run: use another folder"):
-        startup()._adopt(Plan(generation=1, step=4, source="disk", options={"writer": "store"}))
+        adopt_options(startup(), Plan(generation=1, step=4, source="disk", options={"writer": "store"}))
 
 
 def test_ring_keeps_its_world_size_and_equal_shares() -> None:
     ring = born(reduce="ring", units=4)
-    all_ranks(2, lambda exchange: startup(exchange, reduce="ring")._adopt(ring))
+    all_ranks(2, lambda exchange: adopt_options(startup(exchange, reduce="ring"), ring))
 
     def other(exchange: Exchange) -> None:
         with pytest.raises(LayoutMismatch, match=r"world size: 2 at the checkpoint, now 4"):
-            startup(exchange, reduce="ring")._adopt(ring)
+            adopt_options(startup(exchange, reduce="ring"), ring)
 
     all_ranks(4, other)
 
     def uneven(exchange: Exchange) -> None:
         with pytest.raises(ValueError, match=r"units=4 .* equally"):
-            startup(exchange, reduce="ring")._adopt(Plan(generation=0, step=0, source="fresh", options=ring.options))
+            adopt_options(startup(exchange, reduce="ring"), Plan(generation=0, step=0, source="fresh", options=ring.options))
 
     all_ranks(3, uneven)
 
@@ -147,7 +140,9 @@ def test_the_position_in_the_data_is_counted_in_samples() -> None:
 
 
 def test_the_fact_sheet_says_what_is_compared_and_what_only_recorded() -> None:
-    items = fact_items(startup()._fact_sheet(born()))
+    made = startup()
+    made.record_facts(born())
+    items = made.facts()
     roles = {i.piece.pointer.split("/")[1]: (i.piece.role, i.piece.scope) for i in items}
     assert roles == {
         "model": ("compared", "logical"),
@@ -167,7 +162,7 @@ def test_each_moment_is_the_last_ranks() -> None:
     def rank(exchange: Exchange) -> dict[str, float]:
         made = startup(exchange)
         made.moments = {"process": float(exchange.rank), "align": 10.0 - exchange.rank}
-        return made.latest_moments()
+        return latest_moments(made)
 
     assert all_ranks(3, rank) == [{"process": 2.0, "align": 10.0}] * 3
 
@@ -182,9 +177,9 @@ def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: py
     def rank(exchange: Exchange) -> None:
         made = startup(exchange)
         made.num_units = 4
-        made.start.differences = ("threads: 1 -> 2",) if exchange.rank else ()
-        made.start.notes = ("streams start anew",)
-        announce(made, Plan(generation=1, step=4, source="memory", options={"threads": 1}, notes=("step 5 was damaged",)), MEMORY)
+        plan = Plan(generation=1, step=4, source="memory", options={"threads": 1}, notes=("step 5 was damaged",))
+        differences = ("threads: 1 -> 2",) if exchange.rank else ()
+        announce(made, Generation(plan, differences=differences, notes=("streams start anew",)), MEMORY)
 
     all_ranks(3, rank)
     err = capsys.readouterr().err
@@ -196,16 +191,16 @@ def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: py
 def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(capsys: pytest.CaptureFixture[str]) -> None:
     made, plan = startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1})
     made.room = Capacity(available_bytes=2 << 20, held_bytes=1 << 20, free_bytes=9 << 20, stored_bytes=0)
-    announce(made, plan, MEMORY)
+    announce(made, Generation(plan), MEMORY)
     err = capsys.readouterr().err
     assert "unbroken: needs up to 4.0 MiB on disk for 4 checkpoints" in err
     assert "does not fit" not in err
     made.num_units = 1
-    announce(made, Plan(generation=1, step=4, source="memory", options={"threads": 1}), MEMORY)
+    announce(made, Generation(Plan(generation=1, step=4, source="memory", options={"threads": 1})), MEMORY)
     assert len(capsys.readouterr().err.splitlines()) == 1, "after a rollback, only the step is logged"
     made = startup()
     made.room = Capacity(available_bytes=1 << 20, held_bytes=0, free_bytes=3 << 20, stored_bytes=0)
-    announce(made, plan, plan_memory(MEMORY.ranks, 1 << 20))
+    announce(made, Generation(plan), plan_memory(MEMORY.ranks, 1 << 20))
     err = capsys.readouterr().err
     assert "needs up to 4.0 MiB on disk" in err
     assert "0 of 2 slots stay in memory, and 2.1 MiB are staged on disk" in err
@@ -214,36 +209,35 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(cap
 
 def test_peer_copies_are_part_of_the_memory_that_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     plan = Plan(generation=0, step=0, source="fresh", options={"threads": 1})
-    announce(startup(), plan, plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=2 << 20))
+    announce(startup(), Generation(plan), plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=2 << 20))
     assert (
         "adds 7.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients, 2.0 MiB for peer"
         in capsys.readouterr().err
     )
-    announce(startup(), plan, plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=1 << 30))
+    announce(startup(), Generation(plan), plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=1 << 30))
     assert "snapshots need 1.0 GiB of host memory, which do not fit" in capsys.readouterr().err
 
 
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
     made.config = replace(made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3"))
-    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
+    announce(made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
     assert "unbroken: keep=5 from UNBROKEN_KEEP, units=2 from /a/unbroken.toml:3\n" in capsys.readouterr().err
 
 
 def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
-    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
+    announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
     assert "runs/x: a fresh start, generation 0" in capsys.readouterr().err
 
 
 def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    made = startup()
-    made.start.differences = ("a: 1 -> 2", "b: 3 -> 4")
+    generation = Generation(Plan(generation=1, step=4, source="disk", options={"threads": 1}), differences=("a: 1 -> 2", "b: 3 -> 4"))
     with pytest.warns(EnvironmentChanged) as caught:
-        announce(made, Plan(generation=1, step=4, source="disk", options={"threads": 1}), MEMORY)
+        announce(startup(), generation, MEMORY)
     assert [str(w.message).rpartition("may differ: ")[2] for w in caught] == ["a: 1 -> 2", "b: 3 -> 4"]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        announce(startup(), Plan(generation=1, step=4, source="disk", options={"threads": 1}), MEMORY)
+        announce(startup(), Generation(Plan(generation=1, step=4, source="disk", options={"threads": 1})), MEMORY)
 
 
 def test_what_was_never_opened_can_be_closed() -> None:
@@ -290,7 +284,7 @@ def test_grades_that_limit_the_claim_are_explained(capsys: pytest.CaptureFixture
     made = startup()
     loader = torch.utils.data.DataLoader(TensorDataset(torch.zeros(8)), batch_size=2)
     made.source = as_source(loader, units=2)
-    announce(made, Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
+    announce(made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
     assert "exact resume is limited: this loader keeps its own order" in capsys.readouterr().err
 
 
@@ -302,6 +296,6 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
     monkeypatch.setenv("UNBROKEN_KEEEP", "5")
     if by_launcher:
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", "x")
-    announce(startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1}), MEMORY)
+    announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
     told = "unbroken: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
     assert (told in capsys.readouterr().err) is not by_launcher

@@ -1,0 +1,77 @@
+"""The result of a recovery."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec import Struct, structs
+
+from unbroken.core.messages import Plan
+from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.slots import Hashes
+from unbroken.data.split import SplitChange
+from unbroken.state.rewind import RestoreSource
+from unbroken.training.context import Counters
+
+
+class Owed(Struct, frozen=True, array_like=True):
+    """The snapshots that a loss may have prevented: a periodic one, taken at the next boundary, and a milestone of the current step."""
+
+    periodic: bool = False
+    milestone: bool = False
+
+
+class Handover(Struct, frozen=True, array_like=True):
+    """What a checkpointer passes to its successor. Times are on the monotonic clock of the host `boot_id`, read at `now_s`."""
+
+    backlog: list[StepRecord | EventRecord]
+    saved_step: int
+    saved_s: float
+    now_s: float
+    boot_id: str
+
+    def backlog_shifted(self, shift_s: float) -> list[StepRecord | EventRecord]:
+        """Return the backlog with its times on another host's clock."""
+        return [_shifted(record, shift_s) for record in self.backlog] if shift_s else self.backlog
+
+
+@dataclass(frozen=True)
+class Generation:
+    """Where training continues. Each recovery replaces it whole.
+
+    Attributes:
+        plan: The generation's number, and the stored step that it descends from.
+        counters: Those of the live state. The loop driver advances them.
+        root: The state root when the state was last loaded or created.
+        hashes: Those of its pieces at that time.
+        origin: Describes the run's `start_from`, if it was loaded.
+        loader_state: This rank's saved data position.
+        split_change: How an external loop's batch split differs from the saved one.
+        differences: What has changed since the state was saved, and may change the bits.
+        notes: What else the banner tells about the restore.
+        source: Reads the loaded step again.
+        handover: After a regrouping, the work that the next checkpointer continues.
+    """
+
+    plan: Plan
+    counters: Counters = field(default_factory=Counters)
+    root: str = ""
+    hashes: dict[str, Hashes] = field(default_factory=dict)
+    origin: dict[str, Any] = field(default_factory=dict)
+    loader_state: dict[str, Any] = field(default_factory=dict)
+    split_change: SplitChange | None = None
+    differences: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    source: RestoreSource | None = None
+    handover: Handover | None = None
+
+    def current_source(self) -> RestoreSource | None:
+        """Return `source`, or None after the first step, when newer snapshots may have replaced it."""
+        return self.source if self.counters.step == self.plan.step else None
+
+
+def _shifted(record: StepRecord | EventRecord, shift_s: float) -> StepRecord | EventRecord:
+    if isinstance(record, StepRecord):
+        return structs.replace(record, time_s=record.time_s + shift_s)
+    return structs.replace(record, at={name: at_s + shift_s for name, at_s in record.at.items()})

@@ -1,0 +1,312 @@
+"""The stages of `Session.recover`, in its order.
+
+All ranks run each stage together. Collectives are matched by their order, so a condition that guards one must be equal on all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from msgspec import structs
+
+from unbroken.cluster.parking import parking
+from unbroken.core.errors import Fenced, NoCheckpoint, SaveFailed, UnbrokenError, describe
+from unbroken.core.limits import STAY_S
+from unbroken.core.messages import Begin, Failed, Opened, Plan
+from unbroken.core.ports import set_environment
+from unbroken.core.records import MAIN_LINEAGE
+from unbroken.health.doctor.capacity import look_around
+from unbroken.state.environment import nondeterminism
+from unbroken.state.finite import first_poison
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import is_object, require_apart, tier_at
+from unbroken.training.context import Counters, RunContext
+from unbroken.training.own_data import OwnLoopData
+from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far, tell_launcher
+from unbroken.training.recovery.collective import on_rank_0, together
+from unbroken.training.recovery.replays import require_place
+from unbroken.training.recovery.resident import Resident
+from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
+from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.generation import Generation
+from unbroken.training.session.heal import receive_state, send_state
+from unbroken.training.session.membership import Identity, Member, Membership
+from unbroken.training.session.options import adopt_options, new_run_options, require_sound_parts, rules_of, scale_batch
+from unbroken.training.session.restore import Restorer
+from unbroken.training.session.standby import follow_until_promoted
+from unbroken.training.session.start_from import take_over
+from unbroken.training.step.exchange import leave_world
+
+REMOVED = "the run folder has been removed or replaced: training continues unsaved, and the folder is not recreated"
+
+PERSIST_WAIT_S = 60.0
+"""How long a new generation waits for the newest snapshot to become a checkpoint. After that, it starts at an older one."""
+
+PERSIST_POLL_S = 0.002
+
+
+class Stages:
+    """Carries out the recoveries of one session, and remembers what the next one needs."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self._run_id = ""
+        self._options: dict[str, Any] = {}
+        self._has_saved = False
+        self._newest_tried = -1  # the newest generation that this process has tried to open
+        self._resident: Resident | None = None  # tensors that the next load may keep
+
+    def form_group(self, cause: Cause, previous: Generation, checkpointer: Checkpointer | None) -> None:
+        """Connect the ranks that continue. A rollback and a lost agent keep their process group."""
+        context = self._context
+        match cause:
+            case Start():
+                self._wait_as_standby()
+                self._meet_all_ranks()
+            case Rejoin():
+                self._wait_for_replacements()
+                self._resident = Resident.of(context.stack, previous.counters.step, self._newest_tried)
+                self._meet_all_ranks()
+            case Rollback():
+                self._mark("process")
+            case Regroup(membership, report, admit):
+                membership.connect(admit=admit)
+                if checkpointer is None:  # a replacement
+                    membership.meet(Member(report))
+                    self._run_id, self._newest_tried = membership.group.identity.run_id, -1
+                else:
+                    membership.meet(Member(report, checkpointer.owed(), Identity(self._run_id, previous.root, previous.origin)))
+
+    @contextmanager
+    def reporting_failure(self, cause: Cause, step: int) -> Iterator[None]:
+        """Training may continue without an agent, so keep the error for the report at the end of the run."""
+        try:
+            yield
+        except (UnbrokenError, OSError) as error:
+            if cause.keeps_state and (link := self._context.close_link()):
+                link.failures.append(Failed(step=step, generation=0, text=describe(error)))
+            raise
+
+    def attach_agent(self, cause: Cause) -> None:
+        """Connect to this node's agent, and start it if necessary. Raises SaveFailed if the run folder was removed or replaced."""
+        context, keeps_state = self._context, cause.keeps_state
+        failures = []
+        if before := context.close_link():
+            # A load leaves the non-finite snapshots behind. Other failed saves are reported when the run closes.
+            failures = [failure for failure in before.failures if keeps_state or not failure.poisoned]
+            self._has_saved |= keeps_state and before.committed is not None
+        if not isinstance(cause, Start | Rejoin):
+            on_rank_0(context.exchange, self._require_own_run)  # a new agent would create a new run in an empty folder
+        context.nodes.discover()
+        context.link = context.nodes.connect(stays=context.can_stay())
+        context.link.compares_replicas = context.compares_replicas
+        context.link.failures += failures
+        if not keeps_state:
+            self._mark("rendezvous")
+
+    def plan(self, cause: Cause) -> Plan:
+        """Have the agent choose the stored step that the generation descends from."""
+        context = self._context
+        match cause:
+            case Start() | Rejoin():
+                return self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to))
+            case Rollback(at_most):
+                return self._ask(resume="must", at_most=at_most, from_copy=False)
+
+        # A state that is kept must descend from a checkpoint, whose root is known.
+        ask_for_base = partial(self._ask, resume="auto", from_copy=False, from_peers=False)
+        if not context.policy.continues:
+            return ask_for_base()
+        # After a regrouping the agent is alive, and may hold snapshots that are not durable.
+        on_rank_0(context.exchange, self._wait_for_checkpoint)
+        plan = ask_for_base()
+        while plan.source == "memory" and not plan.state_root:
+            plan = ask_for_base(at_most=plan.step - 1)
+        return plan
+
+    def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:
+        """Continue with the live state. Raises SaveFailed or Fenced unless it descends from the planned step."""
+        context = self._context
+        if plan.run_id != self._run_id or (plan.source == "fresh" and self._has_saved):
+            raise SaveFailed(REMOVED)
+        if 0 <= self._newest_tried < plan.stored_generation:
+            text = "another job has continued this run meanwhile, so this one can commit nothing. Restart it"
+            context.link.fenced = f"{context.directory}: {text}"
+            raise Fenced(context.link.fenced)
+        if isinstance(cause, Regroup) and cause.is_replacement:
+            identity = cause.membership.group.identity
+            previous = replace(previous, root=identity.root, origin=identity.origin)
+        return replace(previous, plan=plan, differences=(), notes=(), source=None, handover=None)
+
+    def load(self, plan: Plan) -> tuple[Plan, Restorer]:
+        """Load the planned step into the live objects, or an older one if it is damaged. A new run loads its `start_from`, if any."""
+        context = self._context
+        restorer, self._resident = Restorer(context, self._resident), None
+        plan = restorer.load(context.link, plan, partial(adopt_options, context))
+        if context.config.start_from is not None:
+            plan = take_over(context, restorer, plan, context.config.start_from, is_first=not self._run_id)
+        restorer.notes += scale_batch(context, plan, restorer.counters)
+        context.record_facts(plan)
+        return plan, restorer
+
+    def verify(self, plan: Plan, restorer: Restorer, previous: Generation) -> Generation:
+        """Find what has changed since the state was saved, and check that all ranks hold what was read (I3, I5)."""
+        context, source, counters = self._context, self._context.source, restorer.counters
+        loader_state, split_change, differences = restorer.loader_state, None, tuple[str, ...]()
+        if plan.source != "fresh":
+            # Settings that an older version did not store are not differences.
+            known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
+            differences = restorer.compare(restorer.stored, known)
+            if isinstance(source, OwnLoopData):
+                loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)
+            if split_change is not None:
+                differences += (str(split_change),)
+        elif context.config.anomalies.nan != "ignore":
+            together(context.exchange, partial(self._require_finite, counters))  # of a sharded state each rank sees its own part
+        if not self._run_id:
+            restorer.notes += self._inspect_host()
+
+        pieces = together(context.exchange, lambda: [*context.pieces(counters), *context.facts()])
+        # Under a policy that continues, a replacement gets another rank's state, so no rank may have state of its own.
+        if context.exchange.world_size > 1 and not context.policy.continues:
+            reducers = source.reducers if isinstance(source, OwnLoopData) else None
+            context.differences.begin(context.exchange, reducers, restorer.distrust)
+            context.differences.compare_live(pieces)
+        if plan.source == "fresh":
+            pieces = context.differences.as_stored(pieces)
+        return Generation(
+            plan=plan,
+            counters=counters,
+            root=restorer.verify(plan, pieces),
+            hashes=restorer.hashes,
+            origin=restorer.origin or previous.origin,
+            loader_state=loader_state,
+            split_change=split_change,
+            differences=differences,
+            notes=restorer.notes,
+            source=restorer.source,
+        )
+
+    def open(self, cause: Cause, generation: Generation) -> None:
+        """Have the agent log the generation, which fences all older writers (I6), and watch this rank again."""
+        context, plan = self._context, generation.plan
+        self._newest_tried = plan.generation
+        root = plan.state_root or generation.root
+        differences, origin = generation.differences, generation.origin
+        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=root, differences=differences, origin=origin)
+        context.nodes.open_generation(context.link, plan, opened)
+        context.watchdog.start(context.link)
+        if not cause.keeps_state:
+            self._mark("rollback")
+        if isinstance(cause, Rejoin | Rollback):
+            context.stack.notes.clear()  # they name options that the script has set since, which have been put back
+        match cause:
+            case Start() | Rejoin():
+                self._tell_launcher()
+                self._run_id, self._has_saved = plan.run_id, plan.source != "fresh"
+            case Rollback():
+                context.link.poll()
+                context.link.forget_poison()  # of the generation that was left
+            case _ if context.policy.continues:  # the ranks have changed
+                self._tell_launcher()
+                if isinstance(cause, Regroup) and cause.is_replacement:
+                    adopt_options(context, plan)
+                context.record_facts(plan)
+
+    def send_or_receive(self, membership: Membership, generation: Generation, checkpointer: Checkpointer | None) -> Generation:
+        """Bring the ranks that are behind, and the replacements, to the newest live state."""
+        context, donors = self._context, membership.group.donors
+        if context.exchange.rank in donors:
+            counters, handover = receive_state(context, membership.store)
+        else:
+            assert checkpointer is not None
+            counters, handover = generation.counters, checkpointer.handover()
+            if receivers := [receiver for receiver, donor in donors.items() if donor == context.exchange.rank]:
+                send_state(context, counters, handover, membership.store, receivers)
+        plan = structs.replace(generation.plan, last_step=0)  # no step is recomputed
+        return replace(generation, plan=plan, counters=counters, handover=handover)
+
+    def _wait_as_standby(self) -> None:
+        """A hot standby follows the run's checkpoints here, until it is needed."""
+        context, lineage = self._context, self._context.config.lineage
+        if (parked := parking()) is not None:
+            self._resident = follow_until_promoted(
+                parked, context.directory, lineage, context.stack, device=context.device, clock=context.clock
+            )
+            self._mark("process")
+
+    def _wait_for_replacements(self) -> None:
+        context = self._context
+        context.launcher.report("joining")
+        context.close()
+        leave_world(context.device)
+        while (notice := context.launcher.wait(STAY_S, started=True)) is None:  # the launcher ends this process if no node arrives
+            pass
+        self._mark("process")
+        for name, value in notice.env.items():
+            set_environment(name, value)
+
+    def _meet_all_ranks(self) -> None:
+        """Connect, and refuse what cannot work before an agent creates anything."""
+        context, config = self._context, self._context.config
+        context.connect_ranks()
+        require_apart(config.copies_to, context.directory)
+        together(context.exchange, partial(require_sound_parts, context))
+        tier = tier_at(context.directory)
+        self._options = new_run_options(context)
+        if config.lineage != MAIN_LINEAGE:
+            on_rank_0(context.exchange, lambda: require_place(tier, context.directory, config.lineage, config.replay))
+
+    def _require_own_run(self) -> None:
+        try:
+            is_own = Repository.open(tier_at(self._context.directory)).facts.run_id == self._run_id
+        except NoCheckpoint:
+            is_own = False
+        if not is_own:
+            raise SaveFailed(REMOVED)
+
+    def _ask(self, *, from_peers: bool = True, **terms: Any) -> Plan:
+        context = self._context
+        restarts, elsewhere = must_find(context.directory, attempt(), opened_so_far())
+        begin = Begin(
+            world_size=context.exchange.world_size,
+            options=self._options,
+            restart_count=restarts,
+            rules=rules_of(context.config),
+            followers=context.nodes.followers if from_peers else {},
+            from_peers=from_peers,
+            **terms,
+        )
+        return context.nodes.plan(context.link, begin, elsewhere)
+
+    def _wait_for_checkpoint(self) -> None:
+        clock = self._context.clock
+        deadline_s = clock.monotonic() + PERSIST_WAIT_S
+        while self._context.phase() != "idle" and clock.monotonic() < deadline_s:
+            clock.sleep(PERSIST_POLL_S)
+
+    def _require_finite(self, counters: Counters) -> None:
+        """Raise ValueError if the initial state has non-finite values, which would later be treated as an anomaly."""
+        found = first_poison(self._context.pieces(counters))
+        if found:
+            raise ValueError(
+                f"{found} before the first step: fix its initialization or, if this is intended, make it a buffer (infinities) or give "
+                'anomalies=unbroken.Anomalies(nan="ignore")'
+            )
+
+    def _inspect_host(self) -> tuple[str, ...]:
+        """Measure the free disk space, which a bucket does not limit. Returns notes on nondeterministic kernels."""
+        context = self._context
+        if context.exchange.rank == 0 and not is_object(context.directory):
+            context.room = look_around(context.directory, 0)
+        return nondeterminism(context.device, context.stack.parts.models.values())
+
+    def _tell_launcher(self) -> None:
+        tell_launcher(self._context.directory, self._context.config.lineage, self._context.nodes.first_rank)
+
+    def _mark(self, moment: str) -> None:
+        self._context.moments[moment] = self._context.clock.monotonic()
