@@ -20,7 +20,7 @@ from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
 from unbroken.training.context import Counters
 from unbroken.training.integrity.verifier import Coverage
-from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
 from unbroken.training.step.anomalies import Action, Anomalies, Window, judge, window_of
@@ -126,10 +126,8 @@ class AnomalyGuard:
         A non-finite loss schedules a scan of the state after the update. A report of earlier non-finite state schedules a rollback.
         """
         loss = reduced.loss
-        try:
+        with as_step_lost(f"the replicas could not be compared in step {self._counters.step + 1}"):
             is_told = self._is_told(reduced)
-        except ExchangeFailed as error:
-            raise StepLost(f"the replicas could not be compared in step {self._counters.step + 1}: {error}") from error
         if is_told or self.rules.nan == "ignore" or loss is None or math.isfinite(loss):
             return
         if self.rules.nan == "stop":
@@ -181,20 +179,16 @@ class AnomalyGuard:
         A scan is due during a careful replay, before a skipped window, and after a manual update with a bad loss. `asked` forces one: after
         the final step, which no later loss would check, and when the loop waits for a checkpoint.
         """
-        try:
+        with as_step_lost(f"the replicas could not be compared after step {self._counters.step}"):
             if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):  # a manual update only schedules its rollback
                 return True
-        except ExchangeFailed as error:
-            raise StepLost(f"the replicas could not be compared after step {self._counters.step}: {error}") from error
         step, asked, self._doubt = self._counters.step, asked or self._doubt, False
         is_careful = 0 < step <= self._careful_until
         is_before_window = bool(self.passes_over(step + 1)) and not self.passes_over(step)
         if self.rules.nan == "ignore" or not step or not (is_careful or is_before_window or asked):
             return False
-        try:
+        with as_step_lost(f"the state after step {step} could not be compared"):
             found = self._poison_anywhere(self._counters, "the norm of the gradient was not finite" if bad_norm else "")
-        except ExchangeFailed as error:
-            raise StepLost(f"the state after step {step} could not be compared: {error}") from error
         if found:
             reason = f"after step {step} {found}"
             window = Window(step, step, f"the update of this step makes the state non-finite: {found}") if is_careful else None
@@ -244,13 +238,11 @@ class AnomalyGuard:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
         step, at_most, self._distrusted = self._counters.step, self._distrusted - 1, 0
         self._checkpointer.note("rollback", step=step, reason="steering: a device has reported memory errors", at_most=str(at_most))
-        try:
+        with as_step_lost(f"the run could not roll back from step {step}"):
             try:
                 self._session.recover(Rollback(at_most))
             except NoCheckpoint:
                 self._session.recover(Rollback(step))
-        except ExchangeFailed as error:
-            raise StepLost(f"the run could not roll back from step {step}: {error}") from error
 
     def _plan_back(self, back: _Pending) -> None:
         known = {(window.first, window.last) for window in self._planned}

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, NoReturn, Unpack
 
 import torch
@@ -44,12 +44,12 @@ from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers,
 from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.joins import JoinWatcher
 from unbroken.training.own_data import OwnLoopData, config_of, ranks_per_batch
+from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.replica_buffers import track_buffers
 from unbroken.training.session.checkpointer import SaveRequest
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
-from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.update import Applied
 from unbroken.training.step_report import ReportGatherer, StepReport, StepTotal, add_reports, on_device
@@ -499,15 +499,14 @@ class OwnLoop:
 
     def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:
         """After a corruption, discard the suspect snapshots and raise StepLost, because only a restart can rewind the loop."""
-        try:
+        with as_step_lost(f"the replicas could not be compared after step {self.completed}"):
             if not finds_corruption():
                 return
-        except ExchangeFailed as error:
-            raise StepLost(f"the replicas could not be compared after step {self.completed}: {error}") from error
         self._is_inside = self._gave_up = True
         self._boundary_open = False
-        plan = self._session.leave_corruption().plan
-        raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {plan.step}")
+        self._session.leave_corruption()
+        step = self._session.generation.plan.step
+        raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {step}")
 
     def _give_up(self, why: str) -> NoReturn:
         self._is_inside = self._gave_up = True  # nothing of it may be saved
@@ -521,9 +520,5 @@ class OwnLoop:
             raise RuntimeError("this run is closed; its loop has ended, or close() was called")
 
 
-@contextmanager
-def _as_lost(when: str) -> Iterator[None]:
-    try:
-        yield
-    except ExchangeFailed as error:
-        raise StepLost(f"{when} the connection between the ranks is lost: {error}") from error
+def _as_lost(when: str) -> AbstractContextManager[None]:
+    return as_step_lost(f"{when} the connection between the ranks is lost")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
-from unbroken.core.errors import GaveUp, StepLost
+from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
 from unbroken.core.hosts import own_node_name
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -27,7 +27,7 @@ from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.integrity.digests import balanced_term, is_compared
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
-from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.step.facts import Flags
 
 MAX_STRIKES = 3
@@ -73,7 +73,6 @@ class IntegrityMonitor:
         self._checked_step = -1
         self._awaits_first_step = context.is_followed
         self._wants_snapshot = False
-        self._is_still_here = False  # the corrupt device should have been replaced before
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
@@ -158,32 +157,32 @@ class IntegrityMonitor:
         properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
         return f"{own_node_name()} {device} {getattr(properties, 'uuid', '')}".rstrip()
 
-    def begin_rollback(self) -> Corruption:
-        """Journal and store the corruption, while its generation is still open."""
+    def roll_back(self, recover: Callable[[int], Plan]) -> None:
+        """Return to the last verified step with `recover`, which takes the newest acceptable step. Call on all ranks.
+
+        Raises:
+            StepLost: A device is persistently faulty. The launcher may replace its node.
+            GaveUp: That device was not replaced, the fault keeps recurring and cannot be located, or no verified snapshot is left.
+        """
         corruption, record = self.corruption, self.record
         assert corruption is not None
         self._journal(corruption.event())
         facts = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
         self._journal(EventRecord(name="rollback", step=corruption.step, facts=facts))
         if corruption.persistent:
-            self._is_still_here = bool(set(corruption.devices) & set(record.evicted))
             self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
         self._store()
-        return corruption
-
-    def end_rollback(self, corruption: Corruption, step: int) -> None:
-        """Decide whether this process may continue from `step`.
-
-        Raises:
-            StepLost: A device is persistently faulty. The launcher may replace its node.
-            GaveUp: That device was not replaced, or the fault keeps recurring and cannot be located.
-        """
+        try:
+            with as_step_lost(f"{corruption}. The rollback failed"):
+                step = recover(corruption.verified_step).step
+        except NoCheckpoint as error:
+            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
         link = self._context.link
         link.failures = [failure for failure in link.failures if failure.step <= step]
         text = f"{corruption}. Rolled back to step {step}"
         if corruption.persistent and not corruption.ranks:
             raise GaveUp(f"{text}. It recurs: test the devices, and check that the script treats the weights alike on all ranks")
-        if self._is_still_here:
+        if corruption.persistent and set(corruption.devices) & set(record.evicted):
             raise GaveUp(f"{text}. The device is still in the job: replace it, and start the run again")
         if corruption.persistent:
             raise StepLost(f"{text}. Exiting, so that the device can be replaced")

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from msgspec import Struct
 
-from unbroken.core.errors import UnbrokenError
+from unbroken.core.errors import StepLost, UnbrokenError
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS, TASK_TIMEOUT_S
 from unbroken.core.messages import Error
 from unbroken.core.os import available_memory_bytes, boot_id
 from unbroken.core.ports import Clock
 from unbroken.training.recovery.agent_client import raise_error
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
 T = TypeVar("T")
 
@@ -47,6 +48,15 @@ def together(exchange: Exchange, action: Callable[[], T]) -> T:
 def on_rank_0(exchange: Exchange, action: Callable[[], T]) -> T | None:
     """Like `together`, for an action that only rank 0 runs."""
     return together(exchange, lambda: action() if exchange.rank == 0 else None)
+
+
+@contextmanager
+def as_step_lost(what: str) -> Iterator[None]:
+    """Turn a failed collective into StepLost, where it cannot be repeated."""
+    try:
+        yield
+    except ExchangeFailed as error:
+        raise StepLost(f"{what}: {error}") from error
 
 
 def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock, name: str = "") -> T:

@@ -27,14 +27,10 @@ def wait_for_copy(link: AgentClient, clock: Clock, timeout_s: float) -> None:
                 break
             if waited_s >= _QUIET_S and not is_told:
                 is_told = True
-                _say(f"waiting up to {timeout_s:g} s for the last checkpoint to be in {facts.get('to')}")
+                logger.warning(f"waiting up to {timeout_s:g} s for the last checkpoint to be in {facts.get('to')}")
             clock.sleep(_LOOK_S)
     if facts.get("is_wanted"):
-        _say(f"the last checkpoint is not in {facts.get('to')} yet; the agent continues to copy it in the background")
+        logger.warning(f"the last checkpoint is not in {facts.get('to')} yet; the agent continues to copy it in the background")
     elif facts.get("error"):
         there = "none is" if facts.get("last_step") is None else f"the newest there is of step {facts['last_step']}"
-        _say(f"the last checkpoint is not in {facts.get('to')}, {there}: {facts['error']}")
-
-
-def _say(text: str) -> None:
-    logger.warning(text)
+        logger.warning(f"the last checkpoint is not in {facts.get('to')}, {there}: {facts['error']}")

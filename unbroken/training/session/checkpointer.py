@@ -32,7 +32,7 @@ from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
 from unbroken.training.protection import NO_MEMORY, STORAGE, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
-from unbroken.training.recovery.collective import together
+from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.replication import wait_for_copy
 from unbroken.training.recovery.snapshots import Snapshots
@@ -242,10 +242,8 @@ class Checkpointer:
             return True
 
         exchange = self._context.exchange
-        try:
+        with as_step_lost(f"the ranks could not meet after step {self._counters.step}"):
             return all(exchange.share(together(exchange, can_flatten), bool))
-        except ExchangeFailed as error:
-            raise StepLost(f"the ranks could not meet after step {self._counters.step}: {error}") from error
 
     def pass_over(self, told: list[Flags]) -> None:
         """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
@@ -11,6 +12,8 @@ from unbroken.core.messages import Plan, Rules
 from unbroken.core.order.ledger import check_same
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.data.loader import OrderedSource
+from unbroken.store.logs.log import Log, replay_of
+from unbroken.store.tiers.choose import tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.context import Counters, RunContext
@@ -39,6 +42,22 @@ def _require_reducible(context: RunContext) -> None:
         roles_of(stack, context.exchange)
     elif is_ring:
         require_fixed_buckets(stack.parts.models, context.exchange.world_size)
+
+
+def require_place(context: RunContext) -> None:
+    """Raise Refused if a replay opens another folder, or ordinary training opens a replay's lineage. Reads the lineage's log."""
+    directory, lineage, replay = context.directory, context.config.lineage, context.config.replay
+    if replay is not None and os.path.realpath(directory) != os.path.realpath(replay.directory):
+        raise Refused(
+            f"this process makes step {replay.step} of {replay.directory} again, but opens a Run in {directory}, which it would train on: "
+            "give `unbroken materialize` the script and the arguments of that run"
+        )
+    step = replay_of(Log.open(tier_at(directory), lineage).state)
+    if replay is None and step is not None:
+        raise Refused(
+            f"lineage {lineage!r} holds step {step} as a recomputation and cannot be trained: "
+            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` creates a branch that can"
+        )
 
 
 def new_run_options(context: RunContext) -> dict[str, Any]:

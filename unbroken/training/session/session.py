@@ -21,7 +21,7 @@ import torch
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.cluster.preempt import StopRequest
-from unbroken.core.errors import Fenced, GaveUp, NoCheckpoint, Refused, StepLost, UnbrokenError
+from unbroken.core.errors import Fenced, Refused, StepLost, UnbrokenError
 from unbroken.core.faults import arm_from_environment
 from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
@@ -37,7 +37,7 @@ from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -243,18 +243,10 @@ class Session:
         self.checkpointer.take_over(handover, group.owed, is_attached=bool(group.joined))
         return group
 
-    def leave_corruption(self) -> Generation:
-        """Roll back to the last verified step. Raises GaveUp if it is gone, and as `IntegrityMonitor.end_rollback` does."""
+    def leave_corruption(self) -> None:
+        """Give up this generation's snapshots and roll back. See `IntegrityMonitor.roll_back`."""
         self.checkpointer.give_up_snapshots()
-        corruption = self.checkpointer.integrity.begin_rollback()
-        try:
-            generation = self.recover(Rollback(corruption.verified_step))
-        except ExchangeFailed as error:
-            raise StepLost(f"{corruption}. The rollback failed: {error}") from error
-        except NoCheckpoint as error:
-            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
-        self.checkpointer.integrity.end_rollback(corruption, generation.plan.step)
-        return generation
+        self.checkpointer.integrity.roll_back(lambda at_most: self.recover(Rollback(at_most)).plan)
 
     def changed_parameters(self) -> list[str]:
         """Return the names of the parameters that have changed since they were loaded. Reads all parameters."""

@@ -28,14 +28,13 @@ from unbroken.training.context import Counters, RunContext
 from unbroken.training.own_data import OwnLoopData
 from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far, tell_launcher
 from unbroken.training.recovery.collective import on_rank_0, together
-from unbroken.training.recovery.replays import require_place
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.heal import receive_state, send_state
 from unbroken.training.session.membership import Identity, Member, Membership
-from unbroken.training.session.options import adopt_options, new_run_options, require_sound_parts, rules_of, scale_batch
+from unbroken.training.session.options import adopt_options, new_run_options, require_place, require_sound_parts, rules_of, scale_batch
 from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
 from unbroken.training.session.start_from import take_over
@@ -256,10 +255,10 @@ class Stages:
         context.connect_ranks()
         require_apart(config.copies_to, context.directory)
         together(context.exchange, partial(require_sound_parts, context))
-        tier = tier_at(context.directory)
+        tier_at(context.directory)  # raises for a bad URL or a missing extra
         self._options = new_run_options(context)
         if config.lineage != MAIN_LINEAGE:
-            on_rank_0(context.exchange, lambda: require_place(tier, context.directory, config.lineage, config.replay))
+            on_rank_0(context.exchange, partial(require_place, context))
 
     def _require_own_run(self) -> None:
         try:
