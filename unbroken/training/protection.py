@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from unbroken.core.errors import GaveUp
 from unbroken.core.log import logger
 from unbroken.core.messages import Failed, Note
-from unbroken.core.unprotected import EVENT, Unprotected
+from unbroken.core.unprotected import EVENT, STORAGE, Unprotected
 from unbroken.training.context import RunContext
 from unbroken.training.recovery.agent_client import AgentLost
 
@@ -21,7 +21,6 @@ MAX_REASON_CHARS = 1000
 
 UNSTORABLE = "Nothing is saved until that value is replaced or left out"
 NO_MEMORY = "Check the job's memory limit and the free space of the run folder"
-STORAGE = "Check that the run folder exists, is writable on all nodes and has free space"
 DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update"
 
 

@@ -22,6 +22,7 @@ from unbroken.core.messages import Status, StatusReply
 from unbroken.core.os import available_memory_bytes, boot_id
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
+from unbroken.core.unprotected import STORAGE
 from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval, retune
 from unbroken.state.freeze import Replicas, layout_of
@@ -30,7 +31,7 @@ from unbroken.store.tiers.choose import absolute, local_folder, tier_at
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
-from unbroken.training.protection import NO_MEMORY, STORAGE, UNSTORABLE, Protection
+from unbroken.training.protection import NO_MEMORY, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.recovery.journal_client import JournalClient
