@@ -70,7 +70,7 @@ def test_I10_a_folder_that_changes_in_another_way_is_refused_with_the_remedy(tmp
     job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/try${oc.env:TORCHELASTIC_RESTART_COUNT}")
     assert job.done.returncode == 3, job.done.stderr
     (first,) = job.opened
-    assert f"unbroken: {first['directory']}: a fresh start" in job.done.stderr, "the absolute path is shown at the start"
+    assert f"Starting a new run in {first['directory']}." in job.done.stderr, "the absolute path is shown at the start"
     said = next(line for line in job.done.stderr.splitlines() if "NoCheckpoint: " in line)
     assert "this is restart 1 of a job, but no run is here" in said
     assert f"the attempt before trained in {first['directory']}" in said

@@ -40,7 +40,7 @@ def test_the_ranks_resume_after_a_kill_and_commit_their_step_at_a_stop(tmp_path,
     done = run_python("-m", "unbroken", "run", "--max-restarts", "1", "train.py", cwd=tmp_path)
     first, *links = sorted(tmp_path.glob("outputs/*/run"))
     end_agent(first)
-    assert "step 3 from" in done.stderr and "asked to stop" in done.stderr, done.stderr
+    assert "Resumed from step 3 " in done.stderr and "asked to stop" in done.stderr, done.stderr
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert [link.resolve() for link in links] == [first.resolve()]
     certificate = unbroken.open(first).certify()

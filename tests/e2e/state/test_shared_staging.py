@@ -27,6 +27,6 @@ def test_I13_a_frozen_tensor_that_changes_resumes_exactly(tmp_path: Path, free_b
             logs = [rank.communicate(timeout=120)[1] for rank in start_ranks([*SCRIPT, str(tmp_path / "run"), *free_bytes], 3, env)]
     finally:
         end_agent(tmp_path / "run")
-    assert "step 3 from memory" in logs[0]
+    assert "Resumed from step 3 (memory snapshot)" in logs[0]
     assert ("0 of 2 slots stay in memory" in logs[0]) == bool(free_bytes)
     assert commits(tmp_path / "run")[-1].state_root == commits(tmp_path / "whole")[-1].state_root

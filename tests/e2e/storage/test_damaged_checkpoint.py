@@ -56,7 +56,7 @@ def test_I3_the_older_good_one_is_used_with_one_warning(
     capsys.readouterr()
     losses = train(directory, 6, **OPTIONS)
     spoken = capsys.readouterr()
-    assert "step 3 from disk, generation 1" in spoken.err
+    assert "Resumed from step 3 (checkpoint)" in spoken.err and "generation 1;" in spoken.err
     warnings = [line for line in spoken.err.splitlines() if pack in line]
     assert len(warnings) == 1, spoken.err
     assert "step 4" in warnings[0] and "does not match its digest" in warnings[0]
@@ -120,7 +120,7 @@ def test_I3_two_bad_ones_in_a_row_are_both_passed_over(damaged: tuple[Path, Comm
     capsys.readouterr()
     train(directory, 5, **OPTIONS)
     spoken = capsys.readouterr()
-    assert "step 2 from disk, generation 1" in spoken.err
+    assert "Resumed from step 2 (checkpoint)" in spoken.err and "generation 1;" in spoken.err
     assert [sum(path in line for line in spoken.err.splitlines()) for path in (pack, third)] == [1, 1], spoken.err
     certificate = unbroken.open(directory).certify()
     assert certificate.certified and certificate.fell_back and certificate.steps_lost_total == 2
@@ -220,7 +220,7 @@ def test_I3_what_a_device_refuses_to_give_is_passed_over_and_not_condemned(
     capsys.readouterr()
     run = tiny_run.open_run(directory, **OPTIONS)
     spoken = capsys.readouterr()
-    assert "step 3 from disk" in spoken.err
+    assert "Resumed from step 3 (checkpoint)" in spoken.err
     assert f"passed over: step 4 of generation 0 (disk): {pack}: cannot be read" in spoken.err, spoken.err
     run.close()
     assert condemned(directory) == []

@@ -8,9 +8,9 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
+from unbroken.core.messages import Plan
 from unbroken.core.records import MAIN_LINEAGE
-from unbroken.health.doctor.capacity import Capacity
-from unbroken.health.doctor.findings import size
+from unbroken.health.doctor.findings import Finding, size
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
@@ -43,18 +43,10 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         )
     if context.exchange.rank != 0:
         return
-    config = context.config
-    origin = "a fresh start" if plan.source == "fresh" else f"step {plan.step} from {plan.source}"
-    units = f"{_count(context.num_units, 'unit')} per step on {_count(context.exchange.world_size, 'rank')}, "
-    units += f"{_count(plan.options['threads'], 'thread')} each"
-    where = context.directory if config.lineage == MAIN_LINEAGE else f"{context.directory}, lineage {config.lineage}"
-    logger.info(f"{where}: {origin}, generation {plan.generation}; {units}")
-    if (idle := context.exchange.world_size - context.num_units) > 0:
-        ranks = f"{idle} of {context.exchange.world_size} ranks"
-        logger.info(f"{ranks} have nothing to compute: units={context.num_units} was fixed when the run was created")
+    logger.info(_describe_start(context, plan))
     if not context.has_logged_settings:  # a process that rolls back or outlives another has logged them already
         context.has_logged_settings = True
-        _log_settings(context, memory, local)
+        _log_settings(context, plan, memory, local)
     if plan.source == "fresh":
         warn_of_unsaved_plateau(context.stack.parts)
     for note in (*plan.notes, *generation.notes, *context.stack.notes):
@@ -63,25 +55,63 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
 
 
-def _log_settings(context: RunContext, memory: MemoryPlan, local: str) -> None:
-    config = context.config
-    logger.info(f"{config.interval}; {describe_memory(memory)}")
-    if context.exchange.device_bytes:
-        logger.info(f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on {context.device}")
-    if config.origins:
-        logger.info(", ".join(config.origins))
+def _describe_start(context: RunContext, plan: Plan) -> str:
+    where = context.directory
+    if context.config.lineage != MAIN_LINEAGE:
+        where += f", lineage {context.config.lineage}"
+    if plan.source == "fresh":
+        return f"Starting a new run in {where}."
+    source = "memory snapshot" if plan.source == "memory" else "checkpoint"
+    seconds = context.clock.monotonic() - context.moments["process"]
+    return f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s. The run is in {where}."
+
+
+def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: str) -> None:
+    config, disk = context.config, _judge_room(context, memory.state_bytes)
+    if context.is_followed:
+        logger.info(_summary(context, memory))
+    else:
+        _log_details(context, plan, memory, disk)
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
         logger.info(told_copies(config, memory.state_bytes))
     if local != context.directory:
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
-    if context.room is not None:
-        report_disk(context.room, config, memory.state_bytes)
-    if context.source.grade == "equal-world-size" and context.is_followed:
-        logger.info(f"exact resume requires the same number of ranks ({context.exchange.world_size})")
-    elif context.source.grade != "exact":
+    if disk is not None and disk.remedy:
+        logger.warning(f"{disk.name}: {disk.remedy}")
+    is_usual = context.source.grade == "exact" or (context.is_followed and context.source.grade == "equal-world-size")
+    if not is_usual:
         logger.warning(f"exact resume is limited: {getattr(context.source, 'limit', '') or GRADES[context.source.grade]}")
+
+
+def _summary(context: RunContext, memory: MemoryPlan) -> str:
+    """Return the settings and costs in one line, for a script that has its own loop and its own output."""
+    text = f"Taking {context.config.interval}, with {size(memory.host_bytes)} of host memory on this node"
+    if device_bytes := memory.device_bytes + context.exchange.device_bytes:
+        text += f", {size(device_bytes)} per device"
+    if context.room is not None:
+        text += f" and up to {size(_needs(context.config, memory.state_bytes).disk_bytes)} on disk"
+    if context.source.grade == "equal-world-size":
+        text += f". An exact resume needs the same number of ranks ({context.exchange.world_size})"
+    if context.config.origins:
+        text += f". Using {', '.join(context.config.origins)}"
+    return f"{text}."
+
+
+def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Finding | None) -> None:
+    config, world_size = context.config, context.exchange.world_size
+    units, ranks, threads = _count(context.num_units, "unit"), _count(world_size, "rank"), _count(plan.options["threads"], "thread")
+    logger.info(f"generation {plan.generation}; {units} per step on {ranks}, {threads} each")
+    if (idle := world_size - context.num_units) > 0:
+        logger.info(f"{idle} of {world_size} ranks have nothing to compute: units={context.num_units} was fixed when the run was created")
+    logger.info(f"{config.interval}; {describe_memory(memory)}")
+    if context.exchange.device_bytes:
+        logger.info(f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on {context.device}")
+    if config.origins:
+        logger.info(", ".join(config.origins))
+    if disk is not None:
+        logger.info(f"needs {disk.seen}")
 
 
 def describe_memory(memory: MemoryPlan) -> str:
@@ -92,13 +122,16 @@ def describe_memory(memory: MemoryPlan) -> str:
     return f"{text} and {size(memory.device_bytes)} per device" if memory.device_bytes else text
 
 
-def report_disk(room: Capacity, config: RunConfig, state_bytes: int) -> None:
-    """Log the disk space that this node's checkpoints need, and warn if the folder does not have it."""
+def _needs(config: RunConfig, state_bytes: int) -> Needs:
     keep = config.keep + (config.keep_hours or 0) + (config.keep_best.num if config.keep_best is not None else 0)
-    found = judge_disk(Needs(state_bytes=state_bytes, keep=keep), room.free_bytes, room.stored_bytes)
-    logger.info(f"needs {found.seen}")
-    if found.remedy:
-        logger.warning(f"{found.name}: {found.remedy}")
+    return Needs(state_bytes=state_bytes, keep=keep)
+
+
+def _judge_room(context: RunContext, state_bytes: int) -> Finding | None:
+    """Compare the disk space that this node's checkpoints need with what is free. A bucket has no limit."""
+    if context.room is None:
+        return None
+    return judge_disk(_needs(context.config, state_bytes), context.room.free_bytes, context.room.stored_bytes)
 
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ from unbroken.training.context import (
     device_of,
 )
 from unbroken.training.memory_plan import RankMemory, plan_memory
+from unbroken.training.own_data import OwnLoopData
 from unbroken.training.run import refuse_sync_batch_norm
 from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
@@ -49,6 +51,7 @@ def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: 
     source = as_source(Batches(TensorDataset(torch.zeros(40, 2)), global_batch=8, seed=data_seed))
     made = RunContext("runs/x", configure("60s", "auto", options), stack_of(nn.Linear(2, 2), seed=9), source, CPU, SystemClock())  # type: ignore[arg-type]
     made.use_group(exchange or Exchange(CPU))
+    made.clock, made.moments = SimpleNamespace(monotonic=lambda: 1.4), {"process": 1.0}
     return made
 
 
@@ -183,7 +186,10 @@ def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: py
 
     all_ranks(3, rank)
     err = capsys.readouterr().err
-    assert err.startswith("unbroken: runs/x: step 4 from memory, generation 1; 4 units per step on 3 ranks, 1 thread each\n")
+    assert err.splitlines()[:2] == [
+        "unbroken: Resumed from step 4 (memory snapshot) in 0.4 s. The run is in runs/x.",
+        "unbroken: generation 1; 4 units per step on 3 ranks, 1 thread each",
+    ]
     assert "adds 5.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients; 1.0 GiB available)" in err
     assert err.endswith("unbroken: step 5 was damaged\nunbroken: streams start anew\n")
 
@@ -227,7 +233,19 @@ def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str
 
 def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
     announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
-    assert "runs/x: a fresh start, generation 0" in capsys.readouterr().err
+    assert "Starting a new run in runs/x." in capsys.readouterr().err
+
+
+def test_a_followed_loop_gets_two_plain_lines(capsys):
+    made = startup()
+    made.source, made.config = OwnLoopData({}, per_step=1), replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",))
+    made.room = Capacity(available_bytes=2 << 20, held_bytes=0, free_bytes=9 << 20, stored_bytes=0)
+    announce(made, Generation(Plan(generation=3, step=12, source="disk")), MEMORY)
+    assert capsys.readouterr().err.splitlines() == [
+        "unbroken: Resumed from step 12 (checkpoint) in 0.4 s. The run is in runs/x.",
+        "unbroken: Taking a snapshot every 60 s, with 5.1 MiB of host memory on this node and up to 4.0 MiB on disk. "
+        "An exact resume needs the same number of ranks (1). Using keep=3 from UNBROKEN_KEEP.",
+    ]
 
 
 def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
