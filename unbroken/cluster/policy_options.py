@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-from unbroken.core.settings import Found, Setting, Table, gather, number, one_of, whole
+from unbroken.core.settings import Found, Setting, Table, choice, gather, number, whole
 
 POLICIES = ("barrier", "async", "shadow")
 COMPENSATIONS = ("replay", "reweight", "extrapolate")
@@ -14,21 +14,18 @@ SETTINGS = (
     Setting(
         name="policy",
         default="barrier",
-        accepts='"barrier", "async" or "shadow"',
         help="When a worker dies: all ranks wait for its replacement, the others keep training, or a redundant rank takes over.",
-        check=lambda value: one_of(value, dict.fromkeys(POLICIES, "")),
+        check=choice(*POLICIES),
     ),
     Setting(
         name="compensate",
         default="replay",
-        accepts='"replay", "reweight" or "extrapolate"',
         help="Under async or shadow, what replaces a lost rank's gradients in the failed step. Only replay is exact.",
-        check=lambda value: one_of(value, dict.fromkeys(COMPENSATIONS, "")),
+        check=choice(*COMPENSATIONS),
     ),
     Setting(
         name="shadows",
         default=None,
-        accepts="a whole number from 1",
         help="Under the shadow policy, how many replicas of the model are redundant. Default: 1.",
         check=whole,
         from_text=number,

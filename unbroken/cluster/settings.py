@@ -9,7 +9,7 @@ from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
 from unbroken.cluster.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.intervals import to_seconds
-from unbroken.core.settings import Setting, Table, find_file, gather, number, one_of, read_file, whole
+from unbroken.core.settings import Setting, Table, choice, find_file, gather, number, read_file, whole
 
 MAX_HOT_STANDBYS = 64
 
@@ -41,7 +41,7 @@ def _node_timeout(value: Any) -> float:
 def _standby(value: Any) -> str | int:
     if isinstance(value, str) and not value.isdecimal():
         with suppress(ValueError):
-            return str(one_of(value, {"plain": "", "context": ""}))
+            return choice("plain", "context")(value)
         raise ValueError('give "plain", "context" or a number of hot standbys')
     return whole(int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS)
 
@@ -65,14 +65,12 @@ LAUNCH = Table(
         Setting(
             name="preload",
             default=PRELOAD,
-            accepts="names of modules, separated by commas",
             help="Modules that the fork server imports; empty turns it off. If unset, it also adds the libraries that the script imports.",
             check=_modules,
         ),
         Setting(
             name="max_restarts",
             default=None,
-            accepts="a whole number from 0",
             help="Restarts without a new committed step before the launcher gives up. Default: 100, and 3 equal errors before any step.",
             check=lambda value: whole(value, at_least=0),
             from_text=number,
@@ -80,35 +78,30 @@ LAUNCH = Table(
         Setting(
             name="survivors",
             default="restart",
-            accepts='"restart" or "stay"',
             help="After a failure, restart all workers, or only the lost ones while the others stay. Hot standbys make 'stay' the default.",
-            check=lambda value: one_of(value, {"restart": "", "stay": ""}),
+            check=choice("restart", "stay"),
         ),
         Setting(
             name="standby",
             default="plain",
-            accepts='"plain", "context" or a number',
             help='What waits for a restart: "plain" processes, ones that hold a device "context", or this many hot standbys per node.',
             check=_standby,
         ),
         Setting(
             name="node_timeout_s",
             default=NODE_TIMEOUT_S,
-            accepts=f"seconds, from {MIN_NODE_TIMEOUT_S:g} to {MAX_NODE_TIMEOUT_S:g}",
             help="A node that is silent for this long is lost. The other timeouts between launchers derive from it.",
             check=_node_timeout,
         ),
         Setting(
             name="grace_s",
             default=GRACE_S,
-            accepts="seconds, 0 or more",
             help="What workers get to finish their step and commit after a signal, before they are killed.",
             check=_seconds,
         ),
         Setting(
             name="dashboard",
             default=None,
-            accepts="a port, or HOST:PORT",
             help="Serve the dashboard and its /metrics on the node of rank 0.",
             check=_address,
         ),

@@ -1,6 +1,7 @@
 """Resolve settings and record their source. Precedence: argument, UNBROKEN_* variable, unbroken.toml, default.
 
-A `Table` defines one section of unbroken.toml. Variable names, validation, error messages and documentation all derive from it.
+A `Table` defines one section of unbroken.toml. Variable names, validation and error messages all derive from it. A dataclass that
+holds the parsed values can declare its settings itself, with `option` and `settings_of`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from unbroken.core.limits import MAX_SETTINGS_BYTES, MAX_SETTINGS_KEY_DOTS
@@ -48,7 +49,6 @@ class Setting:
     """The definition of one setting. If its default is None, passing None means unset.
 
     Attributes:
-        accepts: Description of the valid values.
         check: Returns the parsed value, or raises ValueError with only the remedy.
         from_text: Converts an environment variable before `check`.
         shown: Formats a value for errors, without secrets.
@@ -57,7 +57,6 @@ class Setting:
 
     name: str
     default: Any
-    accepts: str
     help: str
     check: Callable[[Any], Any]
     from_text: Callable[[str], Any] = str
@@ -68,6 +67,17 @@ class Setting:
     def variable(self) -> str:
         """The environment variable."""
         return PREFIX + self.name.upper()
+
+
+def option(default: Any, check: Callable[[Any], Any], help: str, **more: Any) -> Any:
+    """Return a dataclass field that is also a `Setting`, with these attributes. Its name is the field's, unless `more` has one."""
+    setting = {"default": default, "check": check, "help": help, **more}
+    return field(default_factory=lambda: None if default is None else check(default), metadata=setting)
+
+
+def settings_of(holder: type, prefix: str = "") -> tuple[Setting, ...]:
+    """Return the settings that a dataclass declares with `option`, in order."""
+    return tuple(Setting(**{"name": prefix + one.name, **one.metadata}) for one in fields(holder) if one.metadata)
 
 
 @dataclass(frozen=True)
@@ -297,3 +307,8 @@ def one_of(value: Any, allowed: Mapping[str, str]) -> str:
         words = [f'"{word}"' + (f" ({meaning})" if meaning else "") for word, meaning in allowed.items()]
         raise ValueError(f"give {', '.join(words[:-1])} or {words[-1]}")
     return value
+
+
+def choice(*words: str) -> Callable[[Any], str]:
+    """Return the check for choices that need no explanation."""
+    return lambda value: one_of(value, dict.fromkeys(words, ""))

@@ -1,7 +1,7 @@
 """Parse and validate the options of a run.
 
-Precedence: explicit argument, UNBROKEN_* environment variable, unbroken.toml, default. `RUN` defines the options, `Options` is their type
-as passed, and `RunConfig` is the frozen result.
+Precedence: explicit argument, UNBROKEN_* environment variable, unbroken.toml, default. `RunConfig` declares the options and holds their
+parsed values. `Options` gives type checkers and `help()` their types as passed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Literal, TypedDict
 from msgspec import Struct
 from msgspec.structs import replace
 
-from unbroken.checkpoint.importing.spec import PARTS, StartFrom, check_start_from
+from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.settings import LAUNCH
 from unbroken.core.intervals import Interval, to_interval, to_interval_or_both, to_steps
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, EVAL_TIMEOUT_S, KEEP_NEWEST, MAX_THREADS, MAX_UNITS, MIN_HANG_TIMEOUT_S
@@ -26,15 +26,17 @@ from unbroken.core.records import MAIN_LINEAGE, Best, Keep
 from unbroken.core.replay import Replay, replay_in_force
 from unbroken.core.settings import (
     Found,
-    Setting,
     Table,
     boolean,
     check,
+    choice,
     find_file,
     gather,
     number,
     one_of,
+    option,
     read_file,
+    settings_of,
     strange_variables,
     told_strange,
     whole,
@@ -132,68 +134,6 @@ class Options(TypedDict, total=False):
     grad_norm: Literal["torch", "sharded"] | None
 
 
-@dataclass(frozen=True, kw_only=True)
-class RunConfig:
-    """The validated options of a run."""
-
-    interval: Interval
-    resume: Resume
-    reduce: Reduce = "ordered"
-    total_steps: int | None = None
-    units: int | None = None
-    seed: int | None = None
-    threads: int | None = None
-    keep: int = KEEP_NEWEST
-    keep_every: int | None = None
-    keep_hours: int | None = None
-    keep_best: Best | None = None
-    hang_timeout: float | Literal["auto"] | None = "auto"
-    log_to: tuple[Target, ...] = (Target(JSON_LINES),)
-    if_unprotected: Literal["continue", "stop"] = "continue"
-    snapshot_every: int | None = None
-    milestone_every: int | None = None
-    full_every: Interval | None = None
-    peer_mb_per_s: int = 1000
-    scrub_every: float | None = None
-    copy_to: str | None = None
-    copy_every: Interval | None = None
-    copy_keep: int = KEEP_NEWEST
-    lineage: str = MAIN_LINEAGE
-    anomalies: Anomalies = field(default_factory=Anomalies)
-    replay: Replay | None = None
-    trial: Trial | None = None
-    collective_timeout: float = COLLECTIVE_TIMEOUT_S
-    start_from: StartFrom | None = None
-    allow_lossy: bool = False
-    verify: float | None = 0.0
-    """The share of units to recompute, or None if replicas are not compared either."""
-    steer: bool = False
-    batch_scaling: Literal["keep", "linear", "sqrt"] = "keep"
-    grad_norm: Literal["torch", "sharded"] | None = None
-    origins: tuple[str, ...] = field(default=(), compare=False)
-    """Options set outside the script, such as "keep=5 from UNBROKEN_KEEP"."""
-
-    @property
-    def rules(self) -> Keep:
-        """The retention rules."""
-        return Keep(
-            newest=self.keep,
-            every_steps=self.keep_every,
-            hours=self.keep_hours or 0,
-            best=self.keep_best,
-            reach_back=max(self.anomalies.reach_back, 2 * math.ceil(1 / self.verify) if self.verify else 0),
-        )
-
-    @property
-    def copies_to(self) -> str | None:
-        """The URL of this lineage's backup."""
-        return None if self.copy_to is None else place_of(self.copy_to, self.lineage)
-
-    def is_milestone(self, step: int) -> bool:
-        """Return whether `milestone_every` selects this step."""
-        return self.milestone_every is not None and step > 0 and step % self.milestone_every == 0
-
-
 def _scrub_seconds(text: Any) -> float:
     with contextlib.suppress(ValueError):
         if (seconds := to_interval(text).seconds) is not None and seconds >= 1:
@@ -248,245 +188,179 @@ def _lose_at_most(value: Any) -> Interval:
     return AutoInterval(seconds=1.0) if isinstance(value, str) and value.strip().lower() == "auto" else to_interval(value)
 
 
-RUN = Table(
-    "run",
-    (
-        Setting(
-            name="lose_at_most",
-            default="60s",
-            accepts='a time such as "30s", "5 min", "1h", "100 steps", or "auto"',
-            help='How much work a failure may lose. Sets the interval between snapshots; "auto" tunes it while training.',
-            check=_lose_at_most,
-        ),
-        Setting(
-            name="resume",
-            default="auto",
-            accepts='"auto", "must" or "never"',
-            help='"auto" resumes if it can and otherwise starts a new run, "must" requires a checkpoint, "never" refuses an existing '
-            'run. A restart by a launcher implies "must".',
-            check=lambda value: one_of(value, {"auto": "", "must": "", "never": ""}),
-        ),
-        Setting(
-            name="reduce",
-            default="ordered",
-            accepts='"ordered" or "ring"',
-            help="How gradients are summed. Fixed when the run is created.",
-            check=lambda value: one_of(value, {"ordered": "bit-identical at any world size", "ring": "plain DDP loop"}),
-        ),
-        Setting(
-            name="total_steps",
-            default=None,
-            accepts="a whole number",
-            help="Stop after this many steps. Default: when the data ends.",
-            check=whole,
-            from_text=number,
-        ),
-        Setting(
-            name="units",
-            default=None,
-            accepts=f"a whole number up to {MAX_UNITS}",
-            help="Micro-batches per step, fixed when the run is created. Default: the smallest power of two that is at least the world"
-            " size and divides the global batch.",
-            check=lambda value: whole(value, at_most=MAX_UNITS, what=" micro-batches make a step"),
-            from_text=number,
-        ),
-        Setting(
-            name="seed",
-            default=None,
-            accepts="an integer from 0 to 2**64 - 1",
-            help="Seed of the random streams inside micro-batches, fixed when the run is created. Default: the data's seed.",
-            check=check_seed,
-            from_text=number,
-        ),
-        Setting(
-            name="threads",
-            default=None,
-            accepts=f"a whole number up to {MAX_THREADS}",
-            help="Intra-op threads per rank, fixed when the run is created. Default: 1 on CPU.",
-            check=lambda value: whole(value, at_most=MAX_THREADS, what=" per rank"),
-            from_text=number,
-        ),
-        Setting(
-            name="keep",
-            default=KEEP_NEWEST,
-            accepts="a whole number",
-            help="Number of recent checkpoints to keep, in addition to milestones.",
-            check=retention.newest,
-            from_text=number,
-        ),
-        Setting(
-            name="keep_every",
-            default=None,
-            accepts='steps, such as "1000 steps"',
-            help="Also keep the first checkpoint at or after each multiple of this many steps.",
-            check=to_steps,
-        ),
-        Setting(
-            name="keep_hours",
-            default=None,
-            accepts="a whole number",
-            help="Also keep the last checkpoint of each hour (UTC), for this many of the latest hours that have one.",
-            check=retention.hours,
-            from_text=number,
-        ),
-        Setting(
-            name="keep_best",
-            default=None,
-            accepts='the name of a metric given to `run.log`, then "min" or "max", then how many: "val_loss", "accuracy max 3"',
-            help="Also keep the best checkpoints by this metric. Steps that did not log it are not considered.",
-            check=retention.best,
-        ),
-        Setting(
-            name="snapshot_every",
-            default=None,
-            accepts='steps, such as "5 steps"',
-            help="Also take a snapshot that stays in memory at each multiple of this many steps.",
-            check=to_steps,
-        ),
-        Setting(
-            name="milestone_every",
-            default=None,
-            accepts='steps, such as "1000 steps"',
-            help="Save a milestone at each multiple of this many steps. Milestones are never removed.",
-            check=to_steps,  # not a time, which would differ between ranks and in a replay
-        ),
-        Setting(
-            name="full_every",
-            default=None,
-            accepts='steps such as "1000 steps", a time such as "6h", or both: "1000 steps or 6h"',
-            help="Store lossless deltas, with a full checkpoint at least this often and at each milestone. Default: all are full.",
-            check=to_interval_or_both,
-        ),
-        Setting(
-            name="peer_mb_per_s",
-            default=1000,
-            accepts="a whole number of MB per second, or 0",
-            help="The rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off.",
-            check=lambda value: whole(value, 0, 10**9),
-            from_text=number,
-        ),
-        Setting(
-            name="scrub_every",
-            default=None,
-            accepts='a time, such as "24h"',
-            help="How often the agent verifies all stored checkpoints, at up to 32 MiB/s, and warns of damage. Default: never. Loading"
-            " always verifies.",
-            check=_scrub_seconds,
-        ),
-        Setting(
-            name="copy_to",
-            default=None,
-            accepts='"s3://bucket/run", "gs://...", "az://..." or "file:///other/disk/run"',
-            help="Second location that checkpoints are copied to in the background. A run resumes from it if it is ahead of the "
-            "folder. Credentials come from the environment, never from the URL.",
-            check=check_place,
-            shown=shown,
-        ),
-        Setting(
-            name="copy_every",
-            default=None,
-            accepts='a time such as "10m", or "100 steps"',
-            help="Interval between copies. Default: every checkpoint; when copying falls behind, it skips to the newest.",
-            check=to_interval,
-        ),
-        Setting(
-            name="copy_keep",
-            default=KEEP_NEWEST,
-            accepts="a whole number",
-            help="Number of recent copies to keep, in addition to milestones.",
-            check=whole,
-            from_text=number,
-        ),
-        Setting(
-            name="collective_timeout",
-            default=f"{COLLECTIVE_TIMEOUT_S:g}s",
-            accepts='a time of at least 5 minutes, such as "2h"',
-            help="How long a rank waits for the others in a collective. Raise it if one rank evaluates alone for longer.",
-            check=_collective_seconds,
-        ),
-        Setting(
-            name="hang_timeout",
-            default="auto",
-            accepts='"auto", a time such as "600s", or None ("none")',
-            help='How long a rank may stall within a step before all ranks are restarted. "auto" derives it from step times; None '
-            "turns detection off.",
-            check=_hang_timeout,
-        ),
-        Setting(
-            name="log_to",
-            default=JSON_LINES,
-            accepts='"jsonl", "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT", "mlflow:URI", "swanlab:PROJECT", a list of them, or None',
-            help="Where metrics are sent. In the environment variable, separate sinks with commas or write none.",
-            check=targets,
-            from_text=_sinks,
-        ),
-        Setting(
-            name="if_unprotected",
-            default="continue",
-            accepts='"continue" or "stop"',
-            help="Whether training continues, with a warning, while its snapshots cannot be saved.",
-            check=lambda value: one_of(value, {"continue": "", "stop": ""}),
-        ),
-        Setting(
-            name="anomalies",
-            default="skip",
-            accepts='"skip", "stop" or "ignore"; in a script also unbroken.Anomalies(...)',
-            help="How to handle steps with NaN or infinity. `unbroken.Anomalies` can also handle loss spikes.",
-            check=_anomalies,
-        ),
-        Setting(
-            name="lineage",
-            default=MAIN_LINEAGE,
-            accepts="the name of a branch",
-            help="Branch to train, created by `unbroken branch`.",
-            check=check_lineage,
-        ),
-        Setting(
-            name="start_from",
-            default=None,
-            accepts=f"the path of a checkpoint, or a table of source, step, take ({', '.join(PARTS)}), strict and cast",
-            help="Checkpoint that initialises a new run. An existing run resumes from its own checkpoints and reports that.",
-            check=check_start_from,
-        ),
-        Setting(
-            name="batch_scaling",
-            default="keep",
-            accepts='"keep", "linear" or "sqrt"',
-            help="Keep the global batch on another number of ranks, or scale it with this learning-rate rule. Fixed at creation.",
-            check=lambda value: one_of(value, {"keep": "", "linear": "", "sqrt": ""}),
-        ),
-        Setting(
-            name="grad_norm",
-            default=None,
-            accepts='"torch" or "sharded"',
-            help='How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a sharded model, otherwise "torch".',
-            check=lambda value: one_of(value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}),
-        ),
-        Setting(
-            name="verify",
-            default="replicas",
-            accepts='"replicas", "off", or a share such as "2%"',
-            help="Checks for silent data corruption. Replicas are compared at each snapshot; a share of the units is also recomputed.",
-            check=_verify,
-        ),
-        Setting(
-            name="steer",
-            default=False,
-            accepts="true or false",
-            help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks. Also `unbroken run --steer`.",
-            check=boolean,
-        ),
-        Setting(
-            name="allow_lossy",
-            default=False,
-            accepts="true or false",
-            help="Allow a quantised checkpoint in start_from, or for resuming when no newer exact one is usable. The certificate "
-            "records it.",
-            check=boolean,
-        ),
-    ),
-)
-"""Every option of a run. To add one, add a row here, a key to `Options` and a field to `RunConfig`."""
+@dataclass(frozen=True, kw_only=True)
+class RunConfig:
+    """The validated options of a run. To add one, add a field here and a key to `Options`."""
+
+    interval: Interval = option(
+        "60s",
+        _lose_at_most,
+        'How much work a failure may lose. Sets the interval between snapshots; "auto" tunes it while training.',
+        name="lose_at_most",
+    )
+    resume: Resume = option(
+        "auto",
+        choice("auto", "must", "never"),
+        '"auto" resumes if it can and otherwise starts a new run, "must" requires a checkpoint, "never" refuses an existing '
+        'run. A restart by a launcher implies "must".',
+    )
+
+    reduce: Reduce = option(
+        "ordered",
+        lambda value: one_of(value, {"ordered": "bit-identical at any world size", "ring": "plain DDP loop"}),
+        "How gradients are summed. Fixed when the run is created.",
+    )
+    total_steps: int | None = option(None, whole, "Stop after this many steps. Default: when the data ends.", from_text=number)
+    units: int | None = option(
+        None,
+        lambda value: whole(value, at_most=MAX_UNITS, what=" micro-batches make a step"),
+        "Micro-batches per step, fixed when the run is created. Default: the smallest power of two that is at least the world"
+        " size and divides the global batch.",
+        from_text=number,
+    )
+    seed: int | None = option(
+        None,
+        check_seed,
+        "Seed of the random streams inside micro-batches, fixed when the run is created. Default: the data's seed.",
+        from_text=number,
+    )
+    threads: int | None = option(
+        None,
+        lambda value: whole(value, at_most=MAX_THREADS, what=" per rank"),
+        "Intra-op threads per rank, fixed when the run is created. Default: 1 on CPU.",
+        from_text=number,
+    )
+
+    keep: int = option(KEEP_NEWEST, retention.newest, "Number of recent checkpoints to keep, in addition to milestones.", from_text=number)
+    keep_every: int | None = option(None, to_steps, "Also keep the first checkpoint at or after each multiple of this many steps.")
+    keep_hours: int | None = option(
+        None,
+        retention.hours,
+        "Also keep the last checkpoint of each hour (UTC), for this many of the latest hours that have one.",
+        from_text=number,
+    )
+    keep_best: Best | None = option(
+        None, retention.best, "Also keep the best checkpoints by this metric. Steps that did not log it are not considered."
+    )
+
+    snapshot_every: int | None = option(None, to_steps, "Also take a snapshot that stays in memory at each multiple of this many steps.")
+    # Not a time, which would differ between ranks and in a replay.
+    milestone_every: int | None = option(
+        None, to_steps, "Save a milestone at each multiple of this many steps. Milestones are never removed."
+    )
+    full_every: Interval | None = option(
+        None,
+        to_interval_or_both,
+        "Store lossless deltas, with a full checkpoint at least this often and at each milestone. Default: all are full.",
+    )
+    peer_mb_per_s: int = option(
+        1000,
+        lambda value: whole(value, 0, 10**9),
+        "The rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off.",
+        from_text=number,
+    )
+    scrub_every: float | None = option(
+        None,
+        _scrub_seconds,
+        "How often the agent verifies all stored checkpoints, at up to 32 MiB/s, and warns of damage. Default: never. Loading"
+        " always verifies.",
+    )
+
+    copy_to: str | None = option(
+        None,
+        check_place,
+        "Second location that checkpoints are copied to in the background. A run resumes from it if it is ahead of the "
+        "folder. Credentials come from the environment, never from the URL.",
+        shown=shown,
+    )
+    copy_every: Interval | None = option(
+        None, to_interval, "Interval between copies. Default: every checkpoint; when copying falls behind, it skips to the newest."
+    )
+    copy_keep: int = option(KEEP_NEWEST, whole, "Number of recent copies to keep, in addition to milestones.", from_text=number)
+
+    collective_timeout: float = option(
+        f"{COLLECTIVE_TIMEOUT_S:g}s",
+        _collective_seconds,
+        "How long a rank waits for the others in a collective. Raise it if one rank evaluates alone for longer.",
+    )
+    hang_timeout: float | Literal["auto"] | None = option(
+        "auto",
+        _hang_timeout,
+        'How long a rank may stall within a step before all ranks are restarted. "auto" derives it from step times; None '
+        "turns detection off.",
+    )
+    log_to: tuple[Target, ...] = option(
+        JSON_LINES,
+        targets,
+        "Where metrics are sent. In the environment variable, separate sinks with commas or write none.",
+        from_text=_sinks,
+    )
+    if_unprotected: Literal["continue", "stop"] = option(
+        "continue", choice("continue", "stop"), "Whether training continues, with a warning, while its snapshots cannot be saved."
+    )
+    anomalies: Anomalies = option(
+        "skip", _anomalies, "How to handle steps with NaN or infinity. `unbroken.Anomalies` can also handle loss spikes."
+    )
+
+    lineage: str = option(MAIN_LINEAGE, check_lineage, "Branch to train, created by `unbroken branch`.")
+    start_from: StartFrom | None = option(
+        None, check_start_from, "Checkpoint that initialises a new run. An existing run resumes from its own checkpoints and reports that."
+    )
+    batch_scaling: Literal["keep", "linear", "sqrt"] = option(
+        "keep",
+        choice("keep", "linear", "sqrt"),
+        "Keep the global batch on another number of ranks, or scale it with this learning-rate rule. Fixed at creation.",
+    )
+    grad_norm: Literal["torch", "sharded"] | None = option(
+        None,
+        lambda value: one_of(value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}),
+        'How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a sharded model, otherwise "torch".',
+    )
+    verify: float | None = option(
+        "replicas",
+        _verify,
+        "Checks for silent data corruption. Replicas are compared at each snapshot; a share of the units is also recomputed.",
+    )
+    """The share of units to recompute, or None if replicas are not compared either."""
+    steer: bool = option(
+        False,
+        boolean,
+        "Adapt the snapshot interval and the verify budget to the failure rate and to health risks. Also `unbroken run --steer`.",
+    )
+    allow_lossy: bool = option(
+        False,
+        boolean,
+        "Allow a quantised checkpoint in start_from, or for resuming when no newer exact one is usable. The certificate records it.",
+    )
+
+    # These are no options.
+    replay: Replay | None = None
+    trial: Trial | None = None
+    origins: tuple[str, ...] = field(default=(), compare=False)
+    """Options set outside the script, such as "keep=5 from UNBROKEN_KEEP"."""
+
+    @property
+    def rules(self) -> Keep:
+        """The retention rules."""
+        return Keep(
+            newest=self.keep,
+            every_steps=self.keep_every,
+            hours=self.keep_hours or 0,
+            best=self.keep_best,
+            reach_back=max(self.anomalies.reach_back, 2 * math.ceil(1 / self.verify) if self.verify else 0),
+        )
+
+    @property
+    def copies_to(self) -> str | None:
+        """The URL of this lineage's backup."""
+        return None if self.copy_to is None else place_of(self.copy_to, self.lineage)
+
+    def is_milestone(self, step: int) -> bool:
+        """Return whether `milestone_every` selects this step."""
+        return self.milestone_every is not None and step > 0 and step % self.milestone_every == 0
+
+
+RUN = Table("run", settings_of(RunConfig))
 
 
 def resolve(lose_at_most: str | timedelta, resume: str, options: Options) -> RunConfig:
@@ -499,7 +373,7 @@ def configure(lose_at_most: str | timedelta | None, resume: str | None, options:
     explicit = {name: value for name, value in (("lose_at_most", lose_at_most), ("resume", resume)) if value is not None}
     found = gather(RUN, explicit | dict(options), read_file(find_file()))
     values = {name: one.value for name, one in found.items()} | _of_replay(replay_in_force()) | _of_trial(trial_in_force())
-    return _config(values, tuple(map(_told, filter(_is_foreign, found.values()))))
+    return _config(values, tuple(_told(one) for one in found.values() if one.is_foreign))
 
 
 def _of_replay(replay: Replay | None) -> dict[str, Any]:
@@ -522,10 +396,6 @@ def _config(values: dict[str, Any], origins: tuple[str, ...] = ()) -> RunConfig:
     if values["start_from"] is not None:
         values["start_from"] = replace(values["start_from"], allow_lossy=values["allow_lossy"])
     return RunConfig(interval=values.pop("lose_at_most"), origins=origins, **values)
-
-
-def _is_foreign(found: Found) -> bool:
-    return found.is_foreign
 
 
 def _told(found: Found) -> str:

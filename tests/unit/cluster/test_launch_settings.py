@@ -57,7 +57,7 @@ def test_a_wrong_file_is_a_usage_error(place: Path, text: str, words: str) -> No
 
 
 def test_every_setting_has_words_for_people() -> None:
-    assert all(setting.help.endswith(".") and setting.accepts for setting in LAUNCH.settings)
+    assert all(setting.help.endswith(".") for setting in LAUNCH.settings)
 
 
 def test_a_look_at_a_command_line_leaves_nothing(place: Path) -> None:

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 from collections.abc import Mapping
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -15,85 +16,9 @@ from msgspec import Struct
 
 from unbroken.core.intervals import to_seconds
 from unbroken.core.restart_policy import Failure
-from unbroken.core.settings import Found, Setting, boolean, number, one_of, whole
+from unbroken.core.settings import Found, Setting, boolean, choice, number, option, settings_of, whole
 from unbroken.health.files import NODES
 from unbroken.store.tiers.choose import is_object
-
-
-class HealthOptions(Struct, frozen=True):
-    """The values of `SETTINGS`, without the prefix `health_`."""
-
-    interval_s: float = 30.0
-    dir: str | None = None
-    record_mib: int = 32
-    node: str | None = None
-    check: str | None = None
-    dcgm: str | None = None
-    model: str | None = None
-    notify: str | None = None
-    migrate: bool = False
-    cordon: str | None = None
-    preemption_url: str | None = None
-    prepare_s: int = 120
-
-
-class Placement(Struct, frozen=True, kw_only=True):
-    """This node's position in the job.
-
-    Attributes:
-        job: A name that all nodes of the job share.
-        node: This node's name.
-        launcher: The launcher's id.
-        index: -1 while the node has no ranks.
-        min_nodes: None if the job has a fixed size and takes no spare.
-        master: The address of node 0.
-        scratch: The launcher's temporary directory.
-        folder: The run's location, which spares know too.
-        run: The run folder, the lineage and the agent's first rank, once the workers have opened a run.
-    """
-
-    job: str
-    node: str
-    launcher: str = ""
-    index: int
-    num_nodes: int
-    min_nodes: int | None = None
-    ranks: tuple[int, ...]
-    master: str
-    scratch: str
-    folder: str = ""
-    run: tuple[str, str, int] | None = None
-
-    @property
-    def is_spare(self) -> bool:
-        """True if the node has no ranks: it waits, or is drained."""
-        return self.index < 0
-
-    def shared_directory(self, options: HealthOptions) -> Path | None:
-        """Return the directory with the drain requests and the roster, if the nodes share one."""
-        return self._run_folder() or (Path(options.dir) if options.dir else None)
-
-    def verdicts_directory(self, options: HealthOptions) -> Path:
-        """Return the directory with the nodes' verdicts and telemetry."""
-        return Path(options.dir or Path(self._run_folder() or self.scratch, NODES))
-
-    def _run_folder(self) -> Path | None:
-        exists = self.folder and not is_object(self.folder) and os.path.exists(f"{self.folder}/run.json")
-        return Path(self.folder) if exists else None
-
-
-class Update(Struct, frozen=True):
-    """One line on the monitor's standard input. `failures` are those since the previous line."""
-
-    options: HealthOptions
-    placement: Placement
-    failures: tuple[Failure, ...] = ()
-
-
-def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
-    """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
-    values = {name: settings[f"health_{name}"].value for name in HealthOptions.__struct_fields__}
-    return HealthOptions(**values) if settings["health"].value else None
 
 
 def is_webhook(target: str) -> bool:
@@ -164,66 +89,97 @@ def _target(value: Any) -> str:
     return str(value)
 
 
-SETTINGS = (
-    Setting(name="health", default=True, accepts="true or false", help="Monitor the hardware, the network and the ranks.", check=boolean),
-    Setting(name="health_interval_s", default=HealthOptions().interval_s, accepts="seconds", help="Time between samples.", check=_interval),
-    Setting(
-        name="health_dir",
-        default=None,
-        accepts="a directory that all nodes share",
-        help="Where verdicts and telemetry are kept. Default: in the run folder.",
-        check=_directory,
-    ),
-    Setting(
-        name="health_record_mib",
-        default=HealthOptions().record_mib,
-        accepts="a whole number from 0",
-        help="Telemetry kept per node. 0 records none.",
-        check=lambda value: whole(value, at_least=0, at_most=1 << 13),
-        from_text=number,
-    ),
-    Setting(name="health_node", default=None, accepts="a host name", help="This node's name in all reports.", check=_node),
-    Setting(
-        name="health_check",
-        default=None,
-        accepts="a command line",
-        help="Your own check, run with each sample.",
-        check=_command,
+@dataclass(frozen=True)
+class HealthOptions:
+    """The monitor's settings. Their names in `[launch]` begin with `health_`."""
+
+    interval_s: float = option(30.0, _interval, "Time between samples.")
+    dir: str | None = option(None, _directory, "Where verdicts and telemetry are kept. Default: in the run folder.")
+    record_mib: int = option(
+        32, lambda value: whole(value, at_least=0, at_most=1 << 13), "Telemetry kept per node. 0 records none.", from_text=number
+    )
+    node: str | None = option(None, _node, "This node's name in all reports.")
+    check: str | None = option(
+        None,
+        _command,
+        "Your own check, run with each sample.",
         shown=lambda value: re.sub(r"(?s)\s.*", " <hidden>", str(value).strip()),
         is_secret=True,
-    ),
-    Setting(name="health_dcgm", default=None, accepts="an HTTP address", help="A DCGM exporter to scrape.", check=_exporter),
-    Setting(name="health_model", default=None, accepts="a file", help="A model from `unbroken health train`.", check=_model),
-    Setting(
-        name="health_notify",
-        default=None,
-        accepts="a URL or a command line",
-        help="Receives each alert as JSON.",
-        check=_target,
-        shown=lambda value: "<hidden>",
-        is_secret=True,
-    ),
-    Setting(name="health_migrate", default=False, accepts="true or false", help="Move off a node that is at risk.", check=boolean),
-    Setting(
-        name="health_cordon",
-        default=None,
-        accepts='"slurm" or "kubernetes"',
-        help="Keep new jobs off a node that is at risk.",
-        check=lambda value: one_of(value, {"slurm": "", "kubernetes": ""}),
-    ),
-    Setting(
-        name="health_preemption_url",
-        default=None,
-        accepts="an HTTP address",
-        help="Where the cloud announces this node's preemption. A notice drains the node.",
-        check=_metadata_url,
-    ),
-    Setting(
-        name="health_prepare_s",
-        default=HealthOptions().prepare_s,
-        accepts="whole seconds from 0",
-        help="How long a drain waits for the spare to start the script. 0 starts it only at the switch.",
-        check=lambda value: whole(value, at_least=0, at_most=86400),
+    )
+    dcgm: str | None = option(None, _exporter, "A DCGM exporter to scrape.")
+    model: str | None = option(None, _model, "A model from `unbroken health train`.")
+    notify: str | None = option(None, _target, "Receives each alert as JSON.", shown=lambda value: "<hidden>", is_secret=True)
+    migrate: bool = option(False, boolean, "Move off a node that is at risk.")
+    cordon: str | None = option(None, choice("slurm", "kubernetes"), "Keep new jobs off a node that is at risk.")
+    preemption_url: str | None = option(None, _metadata_url, "Where the cloud announces this node's preemption. A notice drains the node.")
+    prepare_s: int = option(
+        120,
+        lambda value: whole(value, at_least=0, at_most=86400),
+        "How long a drain waits for the spare to start the script. 0 starts it only at the switch.",
         from_text=number,
-    ),
+    )
+
+
+SETTINGS = (
+    Setting(name="health", default=True, help="Monitor the hardware, the network and the ranks.", check=boolean),
+    *settings_of(HealthOptions, prefix="health_"),
 )
+
+
+class Placement(Struct, frozen=True, kw_only=True):
+    """This node's position in the job.
+
+    Attributes:
+        job: A name that all nodes of the job share.
+        node: This node's name.
+        launcher: The launcher's id.
+        index: -1 while the node has no ranks.
+        min_nodes: None if the job has a fixed size and takes no spare.
+        master: The address of node 0.
+        scratch: The launcher's temporary directory.
+        folder: The run's location, which spares know too.
+        run: The run folder, the lineage and the agent's first rank, once the workers have opened a run.
+    """
+
+    job: str
+    node: str
+    launcher: str = ""
+    index: int
+    num_nodes: int
+    min_nodes: int | None = None
+    ranks: tuple[int, ...]
+    master: str
+    scratch: str
+    folder: str = ""
+    run: tuple[str, str, int] | None = None
+
+    @property
+    def is_spare(self) -> bool:
+        """True if the node has no ranks: it waits, or is drained."""
+        return self.index < 0
+
+    def shared_directory(self, options: HealthOptions) -> Path | None:
+        """Return the directory with the drain requests and the roster, if the nodes share one."""
+        return self._run_folder() or (Path(options.dir) if options.dir else None)
+
+    def verdicts_directory(self, options: HealthOptions) -> Path:
+        """Return the directory with the nodes' verdicts and telemetry."""
+        return Path(options.dir or Path(self._run_folder() or self.scratch, NODES))
+
+    def _run_folder(self) -> Path | None:
+        exists = self.folder and not is_object(self.folder) and os.path.exists(f"{self.folder}/run.json")
+        return Path(self.folder) if exists else None
+
+
+class Update(Struct, frozen=True):
+    """One line on the monitor's standard input. `failures` are those since the previous line."""
+
+    options: HealthOptions
+    placement: Placement
+    failures: tuple[Failure, ...] = ()
+
+
+def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
+    """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
+    values = {one.name: settings[f"health_{one.name}"].value for one in fields(HealthOptions)}
+    return HealthOptions(**values) if settings["health"].value else None
