@@ -107,11 +107,12 @@ class ProgressMonitor:
 
     def committed(self) -> int | None:
         """The newest committed step as the agent says, or, when it has gone, the folder; None where neither does."""
-        committed, directory = self.progress().committed, self.directory
-        if committed is not None or directory is None:
+        committed, told = self.progress().committed, last_told(self._launch_file)
+        if committed is not None or told is None:
             return committed
+        directory, lineage, _ = told
         try:
-            return max((commit.step for commit in Repository.open(tier_at(directory)).visible()), default=None)
+            return max((commit.step for commit in Repository.open(tier_at(directory), lineage).visible()), default=None)
         except WORLDS_FAULT:
             return None
 

@@ -9,8 +9,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 
+import unbroken
 from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, accept, address, listen
 from unbroken.cluster.progress import MAX_LAUNCH_FILE_BYTES, Progress, ProgressMonitor, _progress, last_told
@@ -175,6 +177,16 @@ def test_whether_a_run_got_on_since_it_was_opened(serve: Serve, monitor: Progres
     serve(lambda message: answers(message) if isinstance(message, Hello) else [StatusReply(phase="idle", facts=facts)])
     assert monitor.has_trained() is expected
     assert not ProgressMonitor("no such file").has_trained(), "none was opened"
+
+
+@pytest.mark.parametrize(("lineage", "step"), [("main", 2), ("other", 1), ("missing", None)])
+def test_without_an_agent_the_committed_step_is_that_of_the_runs_lineage(tmp_path, lineage, step):
+    with unbroken.Store(tmp_path / "run") as store:
+        for number in (1, 2):
+            store.save(number, {"weight": np.full(2, number)})
+    unbroken.open(tmp_path / "run").branch(1, "other")
+    (tmp_path / "launch.jsonl").write_bytes(msgspec.json.encode({"directory": str(tmp_path / "run"), "lineage": lineage}))
+    assert ProgressMonitor(str(tmp_path / "launch.jsonl")).committed() == step
 
 
 def test_the_run_opened_last_is_asked_and_the_agent_of_the_one_before_let_go(
