@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import importlib.util
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
 from unbroken.cluster.progress import last_told
+from unbroken.cluster.sidecar import start_sidecar, supervise
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import dashboard_token
-from unbroken.core.log import logger
 from unbroken.core.os import current_pid
-from unbroken.core.ports import whole_environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.planner.launches import FOLDER
 
 POLL_S = 1.0
-MAX_FAILURES = 5
 
 
 def require_dashboard(host: str) -> None:
@@ -35,19 +31,12 @@ class DashboardSupervisor:
     def __init__(self, address: tuple[str, int], launch_file: str, log_dir: str | None) -> None:
         self._address, self._launch_file, self._log_dir = address, launch_file, log_dir
         self._closing = threading.Event()
-        threading.Thread(target=self._supervise, name="dashboard supervisor", daemon=True).start()
+        arguments = "dashboard", self._serve, self._closing, POLL_S, "it stays off"
+        threading.Thread(target=supervise, args=arguments, name="dashboard supervisor", daemon=True).start()
 
     def close(self) -> None:
         """End the dashboard, without waiting for it."""
         self._closing.set()
-
-    def _supervise(self) -> None:
-        failures = 0
-        while failures < MAX_FAILURES and not self._closing.wait(POLL_S * 2**failures):
-            if (target := self._target()) and (cause := self._run(target)):
-                failures += 1
-                outlook = "it will be restarted" if failures < MAX_FAILURES else "it stays off"
-                logger.warning("The dashboard stopped (%s). Training continues, and %s.", cause, outlook)
 
     def _target(self) -> tuple[str, str] | None:
         if run := last_told(self._launch_file):
@@ -56,22 +45,15 @@ class DashboardSupervisor:
             return self._log_dir, MAIN_LINEAGE
         return None
 
-    def _run(self, target: tuple[str, str]) -> str | None:
-        """Serve until the launcher ends or the target changes. Returns the cause if the process ends before that."""
-        environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
-        environment.pop("UNBROKEN_LAUNCH_FILE", None)  # it marks the processes that are killed with the workers
+    def _serve(self) -> int | None:
+        """Serve until the launcher ends or the target changes. Returns the exit code if the process ends before that."""
+        if (target := self._target()) is None:
+            return None
         (host, port), (directory, lineage) = self._address, target
         options = [f"--launcher={current_pid()}", f"--host={host}", f"--port={port}", f"--lineage={lineage}"]
-        command = [sys.executable, "-m", "unbroken", "dashboard", *options, "--", directory]
-        try:
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=environment, start_new_session=True
-            )
-        except OSError as error:
-            return str(error)
-        with process:
+        with start_sidecar("unbroken", "dashboard", *options, "--", directory) as process:
             while not self._closing.wait(POLL_S) and self._target() == target:
                 if process.poll() is not None:
-                    return f"exit code {process.returncode}"
+                    return process.returncode
             process.kill()
         return None

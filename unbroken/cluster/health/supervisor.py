@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Sequence
 
@@ -13,14 +12,13 @@ from msgspec.structs import replace
 
 from unbroken.cluster.health.drainer import Drainer, Standing
 from unbroken.cluster.health.options import HealthOptions, Placement, Update
-from unbroken.core.log import logger
-from unbroken.core.ports import SystemClock, whole_environment
+from unbroken.cluster.sidecar import start_sidecar, supervise
+from unbroken.core.ports import SystemClock
 from unbroken.core.restart_policy import Failure
 
 START_DELAY_S = 10.0
 """The monitor does not compete with the workers' start, and a shorter launch never pays for it."""
 POLL_S = 2.0
-MAX_STARTS = 5
 MAX_FAILURES_SENT = 8
 EXIT_TIMEOUT_S = 2.0
 
@@ -46,10 +44,12 @@ class HealthSupervisor:
         self._sent_failures: set[float] = set()
         self._process: subprocess.Popen[bytes] | None = None
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._supervise, name="health supervisor", daemon=True)
+        delay_s = min(START_DELAY_S, options.interval_s)
+        monitoring = "health monitor", self._run_monitor, self._closing, delay_s, "this node is no longer monitored"
+        self._thread = threading.Thread(target=supervise, args=monitoring, name="health supervisor", daemon=True)
         self._thread.start()
-        arguments = placement, self._closing, min(START_DELAY_S, options.interval_s)
-        self._drainer = threading.Thread(target=Drainer(options, publish, SystemClock()).run, args=arguments, name="drainer", daemon=True)
+        drainer = Drainer(options, publish, SystemClock())
+        self._drainer = threading.Thread(target=drainer.run, args=(placement, self._closing, delay_s), name="drainer", daemon=True)
         self._drainer.start()
 
     def close(self) -> None:
@@ -60,25 +60,8 @@ class HealthSupervisor:
         if self._process is not None:
             self._process.kill()
 
-    def _supervise(self) -> None:
-        for attempt in range(MAX_STARTS):
-            if self._closing.wait(min(START_DELAY_S, self._options.interval_s) * 2**attempt):
-                return
-            try:
-                cause = f"exit code {self._run_monitor()}"
-            except OSError as error:
-                cause = str(error)
-            if not self._closing.is_set():
-                outlook = "it will be restarted" if attempt + 1 < MAX_STARTS else "this node is no longer monitored"
-                logger.warning("The health monitor stopped (%s). Training continues, and %s.", cause, outlook)
-
     def _run_monitor(self) -> int:
-        environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
-        environment.pop("UNBROKEN_LAUNCH_FILE", None)  # it marks the processes that are killed with the workers
-        command = [sys.executable, "-m", "unbroken.cluster.health"]
-        self._process = process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment, start_new_session=True
-        )
+        self._process = process = start_sidecar("unbroken.cluster.health", stdin=subprocess.PIPE)
         assert process.stdin is not None
         with contextlib.suppress(BrokenPipeError), process.stdin as pipe:
             sent, is_last = None, False
