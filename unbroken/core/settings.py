@@ -6,7 +6,6 @@ holds the parsed values can declare its settings itself, with `option` and `sett
 
 from __future__ import annotations
 
-import codecs
 import difflib
 import os
 import re
@@ -17,6 +16,7 @@ from typing import Any
 
 from unbroken.core.limits import MAX_SETTINGS_BYTES, MAX_SETTINGS_KEY_DOTS
 from unbroken.core.ports import environment
+from unbroken.core.text import decode
 from unbroken.core.values import as_bool, as_choice, as_int
 
 FILE_NAME = "unbroken.toml"
@@ -163,7 +163,7 @@ def read_file(path: str | None) -> SettingsFile | None:
     if len(raw) > MAX_SETTINGS_BYTES:
         raise ValueError(f"{path}: larger than {MAX_SETTINGS_BYTES} bytes, the limit for a settings file")
     try:
-        text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        text = decode(raw)
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"{path}:{line}: not UTF-8: save it as UTF-8") from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
@@ -11,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from unbroken.core.text import decode, delimiters, read_file
 from unbroken.planner.quantities import to_money
 
 MAX_FILE_BYTES = 32 << 20
 _MAX_TITLE_LINES = 50
-_DELIMITERS = ",;\t|"
 _EMPTY = frozenset({"", "-", "n/a", "#n/a", "na", "none", "null", "unknown"})
 
 T = TypeVar("T")
@@ -51,14 +50,11 @@ class Row:
 def read_text(path: str) -> str:
     """Read a text file in UTF-8, UTF-16 or Windows-1252, with any line ends. Raises ValueError if that is not possible."""
     try:
-        with open(path, "rb") as file:
-            raw = file.read(MAX_FILE_BYTES + 1)
-    except OSError as error:
-        raise ValueError(f"{path}: {error.strerror}") from None
-    if len(raw) > MAX_FILE_BYTES:
-        raise ValueError(f"{path}: the limit is {MAX_FILE_BYTES >> 20} MiB; export fewer rows or columns")
+        raw = read_file(path, MAX_FILE_BYTES)
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from None
     try:
-        text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        text = decode(raw)
     except UnicodeDecodeError:
         text = raw.decode("cp1252", errors="replace")
     if "\0" in text:
@@ -111,7 +107,7 @@ def read_rows(
 
 def _find_header(path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]) -> tuple[int, str, list[str]]:
     for skipped, line in zip(range(_MAX_TITLE_LINES), lines, strict=False):
-        for delimiter in sorted(_DELIMITERS, key=line.count, reverse=True):
+        for delimiter in delimiters(line):
             titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
             if {names.get(_key(title)) for title in titles}.issuperset(required):
                 return skipped, delimiter, titles

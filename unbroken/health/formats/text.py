@@ -1,43 +1,23 @@
-"""Decode saved files, whichever system or editor wrote them."""
+"""Clean the saved output of tools, and split it into tables or JSON."""
 
 from __future__ import annotations
 
-import codecs
 import csv
-import gzip
 import io
 import re
-import sys
-import zlib
 
-from unbroken.health.records import MIB
+from unbroken.core.text import decode, delimiters, read_file
 
 
 def read_text(path: str, max_bytes: int) -> str:
-    """Read a file, or standard input for "-". Accepts gzip, UTF-8, UTF-16, any line ending and terminal colours.
-
-    Raises:
-        ValueError: The file is unreadable or holds more than `max_bytes`.
-    """
-    try:
-        if path == "-":
-            raw = sys.stdin.buffer.read(max_bytes + 1)
-        else:
-            with open(path, "rb") as file:
-                raw = file.read(max_bytes + 1)
-        if raw.startswith(b"\x1f\x8b"):
-            raw = gzip.GzipFile(fileobj=io.BytesIO(raw)).read(max_bytes + 1)
-    except (OSError, EOFError, zlib.error) as error:
-        raise ValueError(f"cannot read the file: {getattr(error, 'strerror', None) or error}") from None
-    if len(raw) > max_bytes:
-        raise ValueError(f"the file exceeds the limit of {max_bytes // MIB} MiB. Split or filter it.")
-    text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig", "replace")
+    """Read a file as `read_file` does. Invalid bytes are replaced, line ends are unified and terminal colours are dropped."""
+    text = decode(read_file(path, max_bytes), "replace")
     return re.sub(r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " "))
 
 
 def delimiter(text: str) -> str:
     """Detect the delimiter of a table from its first line."""
-    return max(",;\t|", key=text.partition("\n")[0].count)
+    return delimiters(text.partition("\n")[0])[0]
 
 
 def table_rows(text: str) -> list[dict[str, str]]:
