@@ -12,11 +12,11 @@ from collections import deque
 from typing import Any
 
 from unbroken.agent.folder import RunFolder
-from unbroken.core.errors import Fenced, Refused, UnbrokenError, describe
+from unbroken.core.errors import Refused, UnbrokenError, describe
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, EventRecord
-from unbroken.store.copies.copier import Ends
+from unbroken.store.copies.copier import Abandoned, Ends
 from unbroken.store.copies.copying import Cadence
 
 IDLE_WAIT_S = 60.0
@@ -28,10 +28,6 @@ MAX_PAUSE_S = 60.0
 
 MAX_EVENTS = 64
 MAX_REASON_CHARS = 1000
-
-
-class _Ending(Exception):
-    """The agent ends: what is being copied is given up."""
 
 
 class Copier:
@@ -126,7 +122,7 @@ class Copier:
                 self._error = ""
                 with self._turn:
                     self._is_settled = not self._woken
-            except _Ending:
+            except Abandoned:
                 return
             except Exception as error:  # noqa: BLE001  a copy that fails must not harm the run or end the agent (I9); it is reported
                 self._failed(error)
@@ -143,7 +139,7 @@ class Copier:
             self._last = ends.newest
             return False
         began_s, self._copying = self._clock.monotonic(), commit.step
-        sent_bytes = ends.carry(commit, self._look_up)
+        sent_bytes = ends.carry(commit, lambda: self._ending)
         if sent_bytes is not None:
             self._copied(ends, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
@@ -163,13 +159,8 @@ class Copier:
             facts["failed_for_s"] = round(self._clock.monotonic() - self._failing_since_s, 1)
         self._last = commit
         self._events.append(EventRecord(name="copied", step=commit.step, facts=facts))
-        try:
-            ends.thin(self._folder.rules.copy_keep)
-        except Fenced:
-            raise
-        except (OSError, UnbrokenError) as error:
-            # Safe: what could not be removed is removed by a later collection; the copy itself is committed.
-            self._tell("copy_collect_failed", describe(error))
+        if failure := ends.thin(self._folder.rules.copy_keep):
+            self._tell("copy_collect_failed", failure)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, (OSError, UnbrokenError)):
@@ -191,7 +182,3 @@ class Copier:
         step, url = self._copying or 0, self._folder.rules.copy_to
         print(f"{self._folder.clock.utc()} {name} to {url}: {reason}", flush=True)
         self._events.append(EventRecord(name=name, step=step, facts={"to": url, "reason": reason}))
-
-    def _look_up(self) -> None:
-        if self._ending:
-            raise _Ending

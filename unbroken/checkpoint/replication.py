@@ -20,7 +20,7 @@ from unbroken.core.log import logger
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import Clock, SystemClock, Tier
 from unbroken.core.records import CommitEntry
-from unbroken.store.copies.copier import RETRY_S, Ends
+from unbroken.store.copies.copier import RETRY_S, Abandoned, Ends
 from unbroken.store.copies.copying import Cadence
 from unbroken.store.copies.fetch import bring_back
 from unbroken.store.copies.repair import Repair
@@ -37,10 +37,6 @@ _MIN_TRIES = 5
 
 class _Busy(Exception):
     """Another process of this host writes the folder: it may be restoring the very same checkpoint."""
-
-
-class _GivenUp(Exception):
-    """The copy in progress was abandoned."""
 
 
 class _Place:
@@ -151,7 +147,7 @@ class Copies:
         self._at_once = True
         self.go_on(self._saving)
         if not self._background.join(WAIT_NEWS_S):
-            self._say(f"waiting until step {step} is copied to {self.url}, for at most {COPY_WAIT_S:.0f} s")
+            logger.warning(f"waiting until step {step} is copied to {self.url}, for at most {COPY_WAIT_S:.0f} s")
             if not self._background.join(max(0.0, end_s - self._clock.monotonic())):
                 self._is_given_up = True
                 return SaveFailed(
@@ -169,9 +165,11 @@ class Copies:
         try:
             ends = self._reach(saving)
             while (commit := ends.due(self._cadence, at_once=self._at_once)) is not None:
-                if ends.carry(commit, self._look_up) is not None:
-                    self._thin(ends)
-        except _GivenUp:
+                if ends.carry(commit, lambda: self._is_given_up) is None:
+                    continue
+                if failure := ends.thin(self._keep):
+                    self.notes.append(f"old checkpoints in {self.url} could not be removed ({failure}); the next copy tries again")
+        except Abandoned:
             return
         except Exception as error:  # noqa: BLE001  (a copy that fails harms no save (I9); wait() and close() raise this)
             self._failed(saving, error)
@@ -182,16 +180,9 @@ class Copies:
     def _reach(self, saving: CheckpointWriter) -> Ends:
         if self._ends is None:
             self._ends = Ends(self.directory, saving.repository, self.url, writer=self._place.writer, clock=self._clock)
-            self.notes += [f"{self.url}: {self._ends.note}"] * bool(self._ends.note)
+            if self._ends.note:
+                self.notes.append(f"{self.url}: {self._ends.note}")
         return self._ends
-
-    def _thin(self, ends: Ends) -> None:
-        try:
-            ends.thin(self._keep)
-        except Fenced:
-            raise
-        except (OSError, UnbrokenError) as error:  # safe: the copy is committed, and what stays is removed by a later one
-            self.notes.append(f"old checkpoints in {self.url} could not be removed ({describe(error)}); the next copy tries again")
 
     def _failed(self, saving: CheckpointWriter, error: Exception) -> None:
         self._ends = None  # the cached state of the destination may have caused the error
@@ -242,23 +233,17 @@ class Copies:
             except _Busy as busy:
                 if waited_s > WAIT_NEWS_S and not is_told:
                     is_told = True
-                    self._say(f"{busy}; waiting for that process, because the copy in {self.url} is needed, for at most {timeout_s:.0f} s")
+                    logger.warning(
+                        f"{busy}; waiting for that process, because the copy in {self.url} is needed, for at most {timeout_s:.0f} s"
+                    )
             finally:
                 self._place.release()
             time.sleep(_POLL_S)
 
-    def _look_up(self) -> None:
-        if self._is_given_up:
-            raise _GivenUp
-
     def _news(self, text: str) -> None:
         """Report restore progress, except for the wait for the copy's first response."""
         if not text.startswith("waiting"):
-            self._say(text)
-
-    @staticmethod
-    def _say(text: str) -> None:
-        logger.warning(text)
+            logger.warning(text)
 
 
 def copies_of(tier: Tier, lineage: str, copy_to: str | os.PathLike[str] | None, cadence: Cadence, *, keep: int) -> Copies | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from unbroken.core.errors import Fenced, UnbrokenError, describe
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import CommitEntry, Writer
 from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
@@ -18,6 +19,10 @@ from unbroken.store.tiers.single_writer import settled
 
 RETRY_S = 5.0
 """Retry time per call, beyond the client's own. After it the copy is reported as failed and retried later."""
+
+
+class Abandoned(Exception):
+    """The caller gave up the copy in progress."""
 
 
 class Ends:
@@ -49,8 +54,17 @@ class Ends:
         carrier.follow()
         return next_to_copy(self._source.state, self._there.state, cadence, at_once=at_once)
 
-    def carry(self, commit: CommitEntry, pause: Callable[[], None]) -> int | None:
-        """Copy and commit a checkpoint. Return the bytes sent, or None if it no longer needs copying."""
+    def carry(self, commit: CommitEntry, is_abandoned: Callable[[], bool]) -> int | None:
+        """Copy and commit a checkpoint. Return the bytes sent, or None if it no longer needs copying.
+
+        Raises:
+            Abandoned: `is_abandoned`, which is asked before each block, returned True.
+        """
+
+        def pause() -> None:
+            if is_abandoned():
+                raise Abandoned
+
         carrier = self._carrier(pause)
         with self.repository.holds.keeping(key_of(commit)):
             self._source.refresh()
@@ -62,9 +76,21 @@ class Ends:
                 return None
         return carrier.sent_bytes
 
-    def thin(self, keep: int) -> None:
-        """Keep only milestones and the newest `keep` at the destination. Raise Fenced if another job has resumed from it."""
-        self._thinner.run(keep, newest_number(self._source.state), writer=self._writer, clock=self._clock)
+    def thin(self, keep: int) -> str:
+        """Keep only milestones and the newest `keep` at the destination. Return why that failed, or "".
+
+        A failure is harmless: the copy is committed, and a later call removes what is left.
+
+        Raises:
+            Fenced: Another job has resumed from the destination.
+        """
+        try:
+            self._thinner.run(keep, newest_number(self._source.state), writer=self._writer, clock=self._clock)
+        except Fenced:
+            raise
+        except (OSError, UnbrokenError) as error:
+            return describe(error)
+        return ""
 
     def _carrier(self, pause: Callable[[], None]) -> Carrier:
         return Carrier(source=self._source, there=self._there, writer=self._writer, clock=self._clock, pause=pause)
