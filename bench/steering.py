@@ -25,7 +25,7 @@ from bench.ettr import Arm, running
 from unbroken.core.records import EventRecord
 from unbroken.planner.formulas import best_interval_s
 from unbroken.planner.ledger import read_ledger
-from unbroken.planner.timeline import read_attempts
+from unbroken.planner.timeline import AttemptReader
 from unbroken.store.logs.journal import read_ends
 
 FLAGS = {"fixed": "", "steered": "--steer"}
@@ -46,7 +46,9 @@ for batch in run:
 def measure_stall_s(arm: Arm, scratch: str) -> float:
     with running(arm, 500, scratch) as job:
         time.sleep(4)
-    return median(read_attempts(job.repository())[0][0].stalls_s.values())
+    reader = AttemptReader(job.repository())
+    reader.read()
+    return median(reader.attempts()[0].stalls_s.values())
 
 
 def campaign(arm: Arm, interval_s: float, schedule_s: list[float], wall_s: float, scratch: str) -> dict[str, Any]:

@@ -34,7 +34,6 @@ from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
 from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
 from unbroken.store.logs.log import is_exact, visible
-from unbroken.store.packs.deltas import Encoding, FullEvery
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.disk import DiskTier
@@ -240,11 +239,6 @@ class RunFolder:
         self._start, self._tier.is_starting = None, False
         self._live_journal = journal
         return journal
-
-    def encoding(self, repository: Repository, step: int, *, milestone: bool) -> Encoding | None:
-        """Return the delta encoding for this step's checkpoint, or None to store it unencoded."""
-        full_every = FullEvery(self.rules.full_steps, self.rules.full_s)
-        return full_every.encoding(repository.visible(), step, self.clock.utc(), milestone=milestone)
 
     def collect(self, repository: Repository) -> None:
         """Remove old checkpoints. Called in the persist thread, and skipped during startup."""

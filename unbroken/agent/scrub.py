@@ -64,7 +64,6 @@ class Scrub:
         self._known: deque[str] = deque(maxlen=MAX_FINDINGS)
         self._ending = threading.Event()
         self._thread: threading.Thread | None = None
-        self.num_passes = 0
 
     def begin(self, repository: Repository, root: str, every_s: float | None) -> None:
         """Scrub this run every `every_s` seconds. None disables scrubbing."""
@@ -93,7 +92,6 @@ class Scrub:
                 self._read_all(repository, tier, ending)
             except (OSError, UnbrokenError) as error:  # safe: it is said, and the next pass tries again
                 print(f"stored checkpoints could not be read through: {describe(error)}", flush=True)
-            self.num_passes += 1
             pause_s = every_s
 
     def _read_all(self, repository: Repository, tier: Tier, ending: threading.Event) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Sequence
-
 LEAF_BYTES = 1 << 20
 """Size of a Merkle leaf: small enough to locate corruption, and large enough that hashes are 0.003 % of the data."""
 
@@ -201,16 +198,6 @@ ORDERS: tuple[tuple[str, float, str, float], ...] = (
     ("EXIT_TIMEOUT_S", EXIT_TIMEOUT_S, "DRAIN_TIMEOUT_S", DRAIN_TIMEOUT_S),
 )
 """Other nested timeouts: a caller must wait longer than the operation it waits for."""
-
-
-def ladder_faults(ladder: Sequence[tuple[str, float]] = LADDER, orders: Sequence[tuple[str, float, str, float]] = ORDERS) -> list[str]:
-    """Describe the timeouts that are out of order (I12)."""
-    pairs = [(*low, *high) for low, high in itertools.pairwise(ladder)]
-    return [
-        f"{low} waits {low_s:g} s and must be shorter than {high}, which waits {high_s:g} s"
-        for low, low_s, high, high_s in (*pairs, *orders)
-        if not 0 < low_s < high_s
-    ]
 
 
 MAX_METRIC_NAME_CHARS = 200

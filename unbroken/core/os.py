@@ -179,9 +179,9 @@ def raise_open_files_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MAX_OPEN_FILES)), hard))
 
 
-def die_with_parent(sig: int = signal.SIGKILL) -> None:
-    """Ask the kernel to signal this process when the thread that forked it exits."""
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(sig), 0, 0, 0)
+def die_with_parent() -> None:
+    """Ask the kernel to kill this process when the thread that forked it exits."""
+    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
 
 def adopt_orphans(is_wanted: bool) -> None:
@@ -205,10 +205,10 @@ def peek_exit(pid: int) -> int | None:
     return info.si_status if info.si_code == os.CLD_EXITED else -info.si_status
 
 
-def kill_group(leader: int, sig: int = signal.SIGKILL) -> None:
-    """Signal the process group of `leader`, even if the leader has exited. An empty group is ignored."""
+def kill_group(leader: int) -> None:
+    """Kill the process group of `leader`, even if the leader has exited. An empty group is ignored."""
     with contextlib.suppress(ProcessLookupError):
-        os.killpg(leader, sig)
+        os.killpg(leader, signal.SIGKILL)
 
 
 def processes_with(entry: str) -> Iterator[tuple[int, int]]:

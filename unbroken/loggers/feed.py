@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable
 from dataclasses import replace
 
 from unbroken.core import progress
@@ -68,10 +67,10 @@ class Feed:
     `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and is "" otherwise.
     """
 
-    def __init__(self, target: Target, start: RunInfo, made: Callable[[Target], Sink] = make) -> None:
+    def __init__(self, target: Target, start: RunInfo) -> None:
         self.name = str(target)
         self.failure = ""
-        self._target, self._make = target, made
+        self._target = target
         self._start = start
         self._sink: Sink | None = None
         self._rows: Rows | None = None
@@ -133,7 +132,7 @@ class Feed:
                 raise SaveFailed("the run folder has been replaced by another run's")
             self._rows = rows
         if self._sink is None:
-            self._sink = self._make(self._target)
+            self._sink = make(self._target)
             newest = max(self._start.step, self._rows.committed())
             self._held = self._sink.open(replace(self._start, step=newest))
         self._held = catch_up(self._sink, self._rows, self._held)

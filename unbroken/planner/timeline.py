@@ -122,13 +122,6 @@ def entries_of(repository: Repository, generation: int, first: int | None = None
         yield entry
 
 
-def read_attempts(repository: Repository, since_s: float = 0.0) -> tuple[list[Attempt], list[str]]:
-    """Read the generations opened from Unix time `since_s` on. Also returns a note for everything that could not be read."""
-    reader = AttemptReader(repository, since_s)
-    reader.read()
-    return reader.attempts(), reader.notes()
-
-
 @dataclass
 class _Journal:
     """The position in one generation's records. `commits` has Unix times by step, and stands in while the journal has no steps."""

@@ -65,20 +65,8 @@ def buffers(model: nn.Module) -> dict[str, torch.Tensor]:
     return found
 
 
-def buffers_once(models: Mapping[str, nn.Module]) -> dict[str, torch.Tensor]:
-    """Return each buffer once, under its first name. With several models, the name starts with the model's key."""
-    found: dict[str, torch.Tensor] = {}
-    seen: set[int] = set()
-    for key, model in models.items():
-        for name, value in buffers(model).items():
-            if id(value) not in seen:
-                seen.add(id(value))
-                found[f"{key}.{name}" if key else name] = value
-    return found
-
-
 def transient_buffers(models: Mapping[str, nn.Module]) -> list[str]:
-    """Return all names of the non-persistent buffers, prefixed as in `buffers_once`."""
+    """Return all names of the non-persistent buffers. With several models, each name starts with the model's key."""
     found = []
     for key, model in models.items():
         for prefix, module in modules(model):

@@ -19,7 +19,7 @@ import os
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -39,13 +39,6 @@ _MAX_EXACT = 1 << 53
 _MAX_TORCH_INT_BITS = 255 * 8 - 1
 """`weights_only=True` rejects a file with a longer integer, so such a value is exported as a hexadecimal string."""
 SIDECAR = "state.json"
-
-
-class Exported(NamedTuple):
-    """The names of the written files, and notes for the user."""
-
-    files: tuple[str, ...]
-    notes: tuple[str, ...]
 
 
 def is_needed(stored: StoredPiece) -> bool:

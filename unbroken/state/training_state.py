@@ -160,10 +160,6 @@ class TrainingState:
         """Return each initialized parameter once, by its first name, in registration order."""
         return {name: p for name, p in names.parameters_once(self.parts.models).items() if not is_lazy(p)}
 
-    def buffers(self) -> dict[str, torch.Tensor]:
-        """Return each buffer once, by its first name."""
-        return names.buffers_once(self.parts.models)
-
     def collect(self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]) -> list[Item]:
         """Return all restored pieces. `loader` is this rank's own. Raises TypeError with the path of a value that cannot be stored."""
         if self._unreadable is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from unbroken.cluster.settings import GRACE_S
@@ -14,10 +16,19 @@ from unbroken.core.limits import (
     ORDERS,
     STEP_TIMEOUT_S,
     VERDICT_TIMEOUT_S,
-    ladder_faults,
 )
 
 NAMES = ["heartbeat", "collective", "quorum", "step", "restart", "scheduler"]
+
+
+def ladder_faults(ladder=LADDER, orders=ORDERS):
+    """Describe the timeouts that are out of order (I12)."""
+    pairs = [(*low, *high) for low, high in itertools.pairwise(ladder)]
+    return [
+        f"{low} waits {low_s:g} s and must be shorter than {high}, which waits {high_s:g} s"
+        for low, low_s, high, high_s in (*pairs, *orders)
+        if not 0 < low_s < high_s
+    ]
 
 
 def test_I12_the_timeouts_form_one_ladder() -> None:

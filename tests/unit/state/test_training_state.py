@@ -396,12 +396,11 @@ def test_pieces_carry_the_labels_that_their_place_asks_for() -> None:
     assert not any(name.startswith("/loader") for name in contents(stack)), "a loader without a state leaves no piece"
 
 
-def test_each_parameter_and_buffer_is_counted_once() -> None:
+def test_each_parameter_is_counted_once() -> None:
     model = Net()
     model.add_module("also", model.norm)
     stack = stack_of(model)
     assert list(stack.parameters()) == ["conv.weight", "conv.bias", "norm.weight", "norm.bias", "first.weight", "first.bias"]
-    assert list(stack.buffers()) == ["hidden", "norm.running_mean", "norm.running_var", "norm.num_batches_tracked"]
 
 
 def test_what_cannot_be_stored_is_named_by_its_path() -> None:

@@ -46,7 +46,7 @@ def understand(foreign: Foreign) -> Parts:
         _weights(state, "", parts)
         return parts
     used = set(_TOLD) | set(_OURS) | set(_VERSIONS)
-    used |= _take(state, _MODEL, lambda value, name: _take_model(value, name, parts))
+    used |= _take(state, _MODEL, lambda value, _: _take_model(value, parts))
     used |= _take(state, _OPTIMIZER, lambda value, _: _keyed(value, parts.optimizers, _is_optimizer))
     used |= _take(state, _SCHEDULER, lambda value, _: _keyed(value, parts.schedulers, _is_scheduler))
     used |= _take(state, _SCALER, lambda value, _: _take_scaler(value, parts))
@@ -95,7 +95,7 @@ def _weights(value: Mapping[str, Any], prefix: str, parts: Parts) -> None:
     parts.left_over += [prefix + name for name, one in value.items() if not torch.is_tensor(one)]
 
 
-def _take_model(value: Any, name: str, parts: Parts) -> bool:
+def _take_model(value: Any, parts: Parts) -> bool:
     if _is_weights(value):
         _weights(value, "", parts)
         return True

@@ -46,9 +46,9 @@ def read_safetensors(path: str) -> dict[str, torch.Tensor]:
         raise Damaged(path, f"is not a valid safetensors file ({str(error)[:200]})") from error
 
 
-def read_shards(folder: str, index: str = INDEX) -> dict[str, torch.Tensor]:
+def read_shards(folder: str) -> dict[str, torch.Tensor]:
     """The tensors of all files that an index names. Refused for names outside the folder, Damaged where index and files disagree."""
-    place = member(folder, index, named_by=folder)
+    place = member(folder, INDEX, named_by=folder)
     content = read_json(place)
     table = content.get("weight_map") if isinstance(content, dict) else None
     if not isinstance(table, dict) or not table:
@@ -60,7 +60,7 @@ def read_shards(folder: str, index: str = INDEX) -> dict[str, torch.Tensor]:
         listed = {weight for weight, file in table.items() if file == name}
         if listed != found.keys():
             wrong = sorted(listed ^ found.keys())
-            raise Damaged(path, f"holds other tensors than {index} says: {', '.join(wrong[:5])}{' ...' if len(wrong) > 5 else ''}")
+            raise Damaged(path, f"holds other tensors than {INDEX} says: {', '.join(wrong[:5])}{' ...' if len(wrong) > 5 else ''}")
         out |= found
     return out
 

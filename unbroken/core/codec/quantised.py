@@ -160,11 +160,6 @@ def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = N
     return out.tobytes()
 
 
-def bound_of(stored: Buffer) -> float:
-    """The largest error of any element, as it was measured when they were encoded. ValueError for invalid input."""
-    return _head(stored)[-1]
-
-
 def domain_in(stored: Buffer) -> Domain:
     """Return the stored domain, "plain" if nothing was quantised. Raise ValueError for invalid input."""
     return _head(stored)[1]

@@ -151,18 +151,8 @@ def _integer(record: Mapping[str, Any], name: str) -> int:
     return value
 
 
-def expected(options: Mapping[str, Any], step: int) -> tuple[str, ...] | None:
-    """Digests of all units of `step` (>= 1) for a run created with these options.
-
-    None: the order cannot be recomputed. (): the data ended before this step, so nobody may have computed it.
-    Errors as in `parse`. Cost: O(global batch), 0.5 microseconds per sample.
-    """
-    order = parse(options)
-    return None if order is None else digests(order, step)
-
-
 def digests(order: SampleOrder, step: int) -> tuple[str, ...]:
-    """Like `expected`, for an order that has already been parsed."""
+    """Return the digests of all units of `step` (>= 1), or () if the data ends before it. Costs 0.5 microseconds per sample."""
     if order.num_steps is not None and step > order.num_steps:
         return ()
     return tuple(unit_digest(order.unit_ids(step, unit)) for unit in range(order.units))

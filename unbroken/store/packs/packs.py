@@ -206,7 +206,6 @@ class PackParts:
         self._at_once = at_once
         self._frame = _Frame(tier, path)
         self.lines = frozenset(self._frame.lines)
-        self.size_bytes = self._frame.end + len(self._frame.tail)
 
     def __iter__(self) -> Iterator[Buffer]:
         yield self._frame.header

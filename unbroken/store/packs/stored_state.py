@@ -110,11 +110,6 @@ class StoredState:
             self._checked(node, pointer)
         return self.shards.fragments(nodes, (pointer, box), self.commit.manifests[min(nodes, default=-1)].path)
 
-    def rank_root(self, rank: int) -> str:
-        """Return a rank's root, or "" if the checkpoint has no such rank."""
-        manifest = self._manifest_of(rank)
-        return "" if manifest is None else manifest.rank_roots[manifest.ranks.index(rank)]
-
     def read_rank(self, rank: int, wanted: Callable[[Piece], bool] = lambda piece: True) -> Iterator[tuple[StoredPiece, Buffer]]:
         """Yield the wanted pieces of a rank's own state with their bytes, or nothing if the checkpoint has no such rank."""
         if (manifest := self._manifest_of(rank)) is not None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.rigs.memory import at_most
 from unbroken.core.codec import quantised
 from unbroken.core.codec.items import ITEM_BYTES
-from unbroken.core.codec.quantised import BLOCK, DTYPES, Domain, Scheme, bound_of, domain_of, quantise, restore
+from unbroken.core.codec.quantised import BLOCK, DTYPES, Domain, Scheme, _head, domain_of, quantise, restore
 from unbroken.core.records import Piece
 
 RNG = np.random.default_rng(5)
@@ -44,7 +44,7 @@ def assert_kept(data: bytes, dtype: str, scheme: Scheme, domain: Domain, base: b
     assert quantise(bytearray(data), dtype, scheme, domain, base) == encoded, "not the same bytes twice"
     back = restore(encoded.data, dtype, len(data), base)
     assert len(back) == len(data)
-    assert bound_of(encoded.data) == encoded.bound
+    assert _head(encoded.data)[-1] == encoded.bound
     bound, width = Fraction(encoded.bound), ITEM_BYTES[dtype]
     for number, (was, now) in enumerate(zip(values(data, dtype), values(back, dtype), strict=True)):
         here = slice(number * width, (number + 1) * width)

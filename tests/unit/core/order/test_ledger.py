@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from unbroken.core.errors import Damaged, LayoutMismatch, NewerFormat
-from unbroken.core.order.ledger import ORDER_VERSION, check_same, describe, expected, parse, unit_digest
+from unbroken.core.order.ledger import ORDER_VERSION, check_same, describe, digests, parse, unit_digest
 from unbroken.core.order.units import SampleOrder
 
 DATA = {"kind": "batches", "num_samples": 100, "global_batch": 8, "seed": 7, "shuffle": True, "epochs": None, "order": 1}
@@ -22,6 +22,11 @@ OPTIONS: dict[str, Any] = {"units": 4, "data": DATA}
 
 def changed(**facts: Any) -> dict[str, Any]:
     return OPTIONS | {"data": DATA | facts}
+
+
+def expected(options, step):
+    order = parse(options)
+    return None if order is None else digests(order, step)
 
 
 def test_golden_digests_never_change() -> None:
