@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.fault_tier import Fault, FaultTier
 from unbroken.core.ports import SystemNonces, Tier
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.fault import Fault, FaultTier
 from unbroken.store.tiers.limit import LimitTier
 from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.retry import RetryTier

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.rigs.fault_tier import Fault, FaultTier
 from tests.rigs.store_run import CountedNonces
 from unbroken.core.errors import Permanent, Transient
-from unbroken.store.tiers.fault import Fault, FaultTier
 from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.retry import RetryTier
 

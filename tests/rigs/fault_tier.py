@@ -1,4 +1,4 @@
-"""A tier wrapper that injects deterministic faults by call, path and count, for tests."""
+"""A tier wrapper that injects deterministic faults by call, path and count."""
 
 from __future__ import annotations
 
