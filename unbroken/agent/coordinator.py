@@ -214,10 +214,7 @@ class Coordinator(NodeAgent):
         client.send(self._followers.listen(self._directory, self._folder.lineage, message.host))
 
     def _ready(self, client: Client, message: m.Ready) -> None:
-        only_workers(client)
-        self._current(message.generation)
-        if message.rank != client.rank:
-            raise UnbrokenError(f"rank {client.rank} cannot speak for rank {message.rank}")
+        self._require_own(client, message)
         self._announce(message)
 
     def _journal(self, client: Client, message: m.Journal) -> None:
@@ -230,10 +227,7 @@ class Coordinator(NodeAgent):
         self._registry.settle()
 
     def _refuse(self, client: Client, message: m.Refuse) -> None:
-        only_workers(client)
-        self._current(message.generation)
-        if message.rank != client.rank:
-            raise UnbrokenError(f"rank {client.rank} cannot speak for rank {message.rank}")
+        self._require_own(client, message)
         self._arbiter.refuse(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
@@ -258,6 +252,12 @@ class Coordinator(NodeAgent):
                 facts=facts | {"hang": self._watchdog.facts, "copy": self._copier.facts()} | self._registry.facts(),
             )
         )
+
+    def _require_own(self, client: Client, message: m.Ready | m.Refuse) -> None:
+        only_workers(client)
+        self._current(message.generation)
+        if message.rank != client.rank:
+            raise UnbrokenError(f"rank {client.rank} cannot speak for rank {message.rank}")
 
     def _current(self, generation: int) -> None:
         if generation != self._registry.generation:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds
 from unbroken.cli.progress import showing_progress
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 
 if TYPE_CHECKING:
     from unbroken.health.drains import Drain, Launcher
@@ -62,8 +62,6 @@ def _base(directory: str) -> Path:
 
 
 def _now_s() -> float:
-    from unbroken.health.verdicts import unix_time
-
     return unix_time(SystemClock())
 
 

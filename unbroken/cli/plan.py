@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, size, styled
 from unbroken.cli.progress import showing_progress
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.planner.quantities import Money, duration, to_money
 
 if TYPE_CHECKING:
@@ -133,9 +133,8 @@ def _counted(number: float, noun: str) -> str:
 def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool) -> None:
     from unbroken.health.verdicts import daily_risks
     from unbroken.planner.jobs import place_jobs, read_jobs, read_risks
-    from unbroken.planner.timeline import to_unix
 
-    now_s = to_unix(SystemClock().utc())
+    now_s = unix_time(SystemClock())
     jobs, risks = read_jobs(path, now_s), {}
     if risks_path:
         risks = daily_risks(Path(risks_path), now_s) if Path(risks_path).is_dir() else read_risks(risks_path)

@@ -13,7 +13,7 @@ from unbroken.cli.output import errors_as_exit_codes, print_json, say
 from unbroken.cli.planning import opened
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
@@ -64,7 +64,6 @@ def _summary(outcome: Outcome) -> str:
     """Describe this launch's failures and lost time. The journal is not read after a signal, when the job must end quickly."""
     from unbroken.planner.launches import FOLDER
     from unbroken.planner.ledger import read_ledger
-    from unbroken.planner.timeline import to_unix
 
     restarts = f"{outcome.restarts} restart{'s' * (outcome.restarts != 1)} in {duration(outcome.seconds)}"
     if outcome.directory is None:
@@ -73,6 +72,6 @@ def _summary(outcome: Outcome) -> str:
         return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
     if not outcome.end_signal and not outcome.exit_code:
         with contextlib.suppress(UnbrokenError, OSError, ValueError), opened(outcome.directory) as repository:
-            ledger = read_ledger(repository, since_s=to_unix(SystemClock().utc()) - outcome.seconds)
+            ledger = read_ledger(repository, since_s=unix_time(SystemClock()) - outcome.seconds)
             return f"{ledger.summary()}; see `unbroken report {outcome.directory}`"
     return f"{restarts}; see `unbroken report {outcome.directory}`"

@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.planner.quantities import Money, duration
 
@@ -46,7 +46,6 @@ def command(
     with errors_as_exit_codes(as_json), contextlib.suppress(KeyboardInterrupt), planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
         from unbroken.planner.status import read_status
-        from unbroken.planner.timeline import to_unix
         from unbroken.store.logs.lease import RENEW_S, read_lease
         from unbroken.store.paths import writer_register
         from unbroken.store.tiers.choose import is_object, name_of
@@ -57,7 +56,7 @@ def command(
         per_hour, limit = planning.price_and_budget(price, budget)
         cost, priced_s = None, -math.inf
         while True:
-            now_s = to_unix(clock.utc())
+            now_s = unix_time(clock)
             if per_hour is not None and (cost is None or now_s - priced_s >= COST_INTERVAL_S):
                 cost, priced_s = _cost(repository, per_hour, limit, total_steps), now_s
             health = read_health(folder, repository.lineage, now_s)

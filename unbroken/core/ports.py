@@ -45,6 +45,11 @@ class SystemClock:
         time.sleep(seconds)
 
 
+def unix_time(clock: Clock) -> float:
+    """Return the wall time in seconds since 1970."""
+    return datetime.fromisoformat(clock.utc()).timestamp()
+
+
 class Nonces(Protocol):
     """Source of names that are never reused."""
 

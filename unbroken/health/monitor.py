@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from unbroken.core.hosts import own_node_name
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Finding, Sample
 from unbroken.health.report import Report, build_report
-from unbroken.health.verdicts import unix_time, update_verdict
+from unbroken.health.verdicts import update_verdict
 
 
 class Monitor:

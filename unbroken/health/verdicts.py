@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
 from pathlib import Path
 from typing import Literal
 
@@ -11,7 +10,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.log import logger
-from unbroken.core.ports import Clock
 from unbroken.health.files import NODES, node_directory, read_json, write_json
 from unbroken.health.records import Finding, worst
 
@@ -54,11 +52,6 @@ class NodeVerdict(Struct, frozen=True):
             until_s = max(self.probation_until_s, now_s + PROBATION_S.get(self.state, 0))
             verdict = replace(verdict, state=state, since_s=now_s, probation_until_s=until_s)
         return verdict.at(now_s)
-
-
-def unix_time(clock: Clock) -> float:
-    """Return the time by which verdicts are dated."""
-    return datetime.fromisoformat(clock.utc()).timestamp()
 
 
 def update_verdict(root: Path, node: str, now_s: float, findings: Sequence[Finding], model_risk: float | None = None) -> NodeVerdict:

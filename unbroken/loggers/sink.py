@@ -5,11 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Protocol
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.ports import Clock
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.loggers.rows import Row
 from unbroken.store.tiers.choose import local_folder
@@ -68,8 +66,3 @@ class Sink(Protocol):
 
     def close(self) -> None:
         """Flush and release resources. Also called after a failed `open` or `write`."""
-
-
-def wall_s(clock: Clock) -> float:
-    """Return the current Unix time."""
-    return datetime.fromisoformat(clock.utc()).timestamp()

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from mlflow.entities import Metric
 from mlflow.tracking import MlflowClient
 
-from unbroken.core.ports import Clock, SystemClock, environment
+from unbroken.core.ports import Clock, SystemClock, environment, unix_time
 from unbroken.loggers.rows import Row
-from unbroken.loggers.sink import RunInfo, wall_s
+from unbroken.loggers.sink import RunInfo
 
 _TAG = "unbroken.run_id"
 _LAST = "samples"
@@ -37,7 +37,7 @@ class MLflow:
         return self._look(self._run_id)
 
     def write(self, rows: Sequence[Row]) -> None:
-        now_ms = int(wall_s(self._clock) * 1000)
+        now_ms = int(unix_time(self._clock) * 1000)
         waiting: list[Metric] = []
         for row in rows:
             numbers = {self._key(name): float(value) for name, value in row.values.items() if not isinstance(value, str)}

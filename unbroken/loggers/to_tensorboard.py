@@ -18,10 +18,10 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.os import try_lock
-from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.ports import Clock, SystemClock, unix_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.loggers.rows import Row
-from unbroken.loggers.sink import RunInfo, wall_s
+from unbroken.loggers.sink import RunInfo
 
 _NAME = "events.out.tfevents.{owner}.{step:012d}.unbroken"
 _OURS = re.compile(r"events\.out\.tfevents\.(?:([0-9a-f]{16})\.)?(\d{12,18})\.unbroken")  # names without an owner: of older versions
@@ -60,8 +60,8 @@ class TensorBoard:
             path = os.path.join(self._folder, _NAME.format(owner=self._owner, step=rows[0].step))
             self._file = open(path, "xb")  # noqa: SIM115  held until `close`
             self._writer = RecordWriter(self._file)
-            self._put(Event(wall_time=wall_s(self._clock), file_version="brain.Event:2"))
-        now_s = wall_s(self._clock)
+            self._put(Event(wall_time=unix_time(self._clock), file_version="brain.Event:2"))
+        now_s = unix_time(self._clock)
         for row in rows:
             values = [Summary.Value(tag=name, simple_value=value) for name, value in row.values.items() if not isinstance(value, str)]
             self._put(Event(step=row.step, wall_time=now_s, summary=Summary(value=values)))

@@ -6,10 +6,9 @@ import contextlib
 
 import msgspec
 
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.vector_clock import ClockEntry
 from unbroken.planner.status import read_status
-from unbroken.planner.timeline import to_unix
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import name_of
@@ -21,7 +20,7 @@ def read_clocks(repository: Repository) -> dict[str, list[ClockEntry]]:
     Only memory snapshots can differ between ranks. They are as of the last renewal of the lease, and absent if no agent is running.
     """
     lease = read_lease(name_of(repository.tier), repository.lineage)
-    status = read_status(repository, lease, to_unix(SystemClock().utc()))
+    status = read_status(repository, lease, unix_time(SystemClock()))
     clocks: dict[str, list[ClockEntry]] = {"journal": [], "memory": [], "peer": [], "checkpoint": []}
     if status.generation is not None:
         clocks["journal"].append(ClockEntry(0, status.ranks - 1, status.generation, status.step))

@@ -16,11 +16,11 @@ from msgspec import Meta, Struct
 
 from unbroken.core.errors import Damaged
 from unbroken.core.os import current_pid, process_age_s
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import EventRecord, Generation
 from unbroken.planner.ledger import Ledger, account
 from unbroken.planner.status import State, Status
-from unbroken.planner.timeline import Attempt, to_unix
+from unbroken.planner.timeline import Attempt
 
 FOLDER = "launches"
 SAVE_INTERVAL_S = 30.0
@@ -59,7 +59,7 @@ class LaunchRecorder:
 
     def __init__(self, clock: Clock, log_dir: str | None) -> None:
         self._clock = clock
-        self._offset_s = to_unix(clock.utc()) - clock.monotonic()
+        self._offset_s = unix_time(clock) - clock.monotonic()
         self._saved_s = self._now_s()
         self._log_dir = log_dir
         self._is_first_node = False

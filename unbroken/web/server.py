@@ -14,8 +14,7 @@ import msgspec
 
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import is_loopback
-from unbroken.core.ports import Clock
-from unbroken.planner.timeline import to_unix
+from unbroken.core.ports import Clock, unix_time
 from unbroken.web.chart_data import FIRST_CHARTS, MetricChoice, Panel, Range, device_panel, metric_panel, rank_panel
 from unbroken.web.dashboard import dashboard_page
 from unbroken.web.markup import ASSETS, asset, content_security_policy
@@ -53,7 +52,7 @@ def make_app(watcher: Watcher, token: str | None, clock: Clock) -> Starlette:
 
     def page(request: Request) -> Response:
         _metric_choice(request.query_params)  # the script would pass a wrong address on, and show no chart
-        return HTMLResponse(dashboard_page(watcher.view, to_unix(clock.utc()), request.query_params.get("colour")), headers=headers)
+        return HTMLResponse(dashboard_page(watcher.view, unix_time(clock), request.query_params.get("colour")), headers=headers)
 
     def charts(request: Request) -> Response:
         panel = _panel(watcher.view, request.path_params["source"], request.query_params)
@@ -69,7 +68,7 @@ def make_app(watcher: Watcher, token: str | None, clock: Clock) -> Starlette:
 
     def metrics(request: Request) -> Response:
         encode, media_type = choose_encoder(request.headers.get("accept", ""))
-        return Response(encode(RunCollector(watcher.view, to_unix(clock.utc()))), headers=headers | {"Content-Type": media_type})
+        return Response(encode(RunCollector(watcher.view, unix_time(clock))), headers=headers | {"Content-Type": media_type})
 
     middleware = [Middleware(_Guard, token), Middleware(GZipMiddleware, compresslevel=1)]
     routes = [Route("/", page), Route("/metrics", metrics), Route("/charts/{source}", charts), Route("/static/{name:path}", static)]

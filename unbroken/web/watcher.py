@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from unbroken.core.errors import NoCheckpoint, UnbrokenError
 from unbroken.core.log import logger
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import MAIN_LINEAGE, BeginRecord, EventRecord, StepRecord
 from unbroken.health.files import NODES
 from unbroken.health.job.reports import read_health
@@ -96,7 +96,7 @@ class Watcher:
             stop.wait(POLL_S)
 
     def _now_s(self) -> float:
-        return to_unix(self._clock.utc())
+        return unix_time(self._clock)
 
 
 class _Run:
@@ -119,7 +119,7 @@ class _Run:
         repository.refresh()
         if with_history:
             self._has_news |= self._reader.read()
-        now_s, journals, generations = to_unix(self._clock.utc()), self._reader.journals(), repository.log.state.generations
+        now_s, journals, generations = unix_time(self._clock), self._reader.journals(), repository.log.state.generations
         newest = journals.get(generations[-1].number) if generations else None
         status = read_status(repository, lease, now_s, self._options.total_steps, newest)
         phase = status.generation, status.state, newest and (len(newest.events), len(newest.regroups))

@@ -12,9 +12,8 @@ from unbroken.cli.demo.plan import INTERVAL_STEPS, MOMENTS, Plan
 from unbroken.cli.demo.story import NODE, POWER, Account, Episode, Recovery, read_accounts, recovery_from
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.faults import Fault, Struck, record_strike
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.health.drains import read_drains, read_roster
-from unbroken.health.verdicts import unix_time
 
 STEPS_BETWEEN_FAULTS = 2 * INTERVAL_STEPS
 HEALTH_INTERVAL_S = 1

@@ -21,12 +21,12 @@ from unbroken.cluster.health.schedulers import SCHEDULERS
 from unbroken.core.errors import describe
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, read_new_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS
-from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State, unix_time
+from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State
 
 POLL_S = 2.0
 FAILING_PREPARE_S = 10

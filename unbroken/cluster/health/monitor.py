@@ -22,7 +22,7 @@ from unbroken.core.errors import MissingExtra
 from unbroken.core.log import logger
 from unbroken.core.messages import StatusReply
 from unbroken.core.os import HANG_EXIT_CODE
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.core.restart_policy import Failure
 from unbroken.core.unprotected import Unprotected
 from unbroken.health.collectors.sampler import collect, node_collectors
@@ -39,7 +39,7 @@ from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import MIB, Device, Finding, worst
 from unbroken.health.report import blind_spots
-from unbroken.health.verdicts import unix_time, update_verdict
+from unbroken.health.verdicts import update_verdict
 from unbroken.store.tiers.choose import is_object
 
 PROBES_PER_SAMPLE = 8

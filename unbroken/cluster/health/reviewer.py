@@ -18,7 +18,7 @@ from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, unix_time
 from unbroken.core.unprotected import Unprotected
 from unbroken.health import drains
 from unbroken.health.files import read_json, write_json
@@ -27,7 +27,7 @@ from unbroken.health.job.diagnosis import Problem, bad_links, good_rates, poorly
 from unbroken.health.job.migration import Decision, decide_drain
 from unbroken.health.job.reports import BASELINE_FILE, SUMMARY_FILE, Baseline, JobHealth, NodeReport, RankTimes
 from unbroken.health.records import Finding
-from unbroken.health.verdicts import PROBATION_S, unix_time, update_verdict
+from unbroken.health.verdicts import PROBATION_S, update_verdict
 
 HISTORY_FILE = "alerts.json"
 DRAINED_FILE = "drained.json"

@@ -16,13 +16,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from datetime import datetime
 
 import msgspec
 from msgspec import Struct
 
 from unbroken.core.os import LocksUnsupported, memory_file, publish, try_lock
-from unbroken.core.ports import Clock, whole_environment
+from unbroken.core.ports import Clock, unix_time, whole_environment
 from unbroken.core.preload import ONE_THREAD, Warmed
 from unbroken.store.tiers.direct import BLOCK_BYTES, BlockWriter
 
@@ -171,7 +170,7 @@ def try_writing(folder: str, clock: Clock, free_bytes: int) -> Trial:
     num_bytes = min(TRIAL_BYTES, int(free_bytes * MAX_TRIAL_SHARE)) // BLOCK_BYTES * BLOCK_BYTES
     with _temporary(folder) as path:
         with _opened(path, os.O_CREAT | os.O_EXCL) as fd:
-            ahead_s = os.fstat(fd).st_mtime - datetime.fromisoformat(clock.utc()).timestamp()
+            ahead_s = os.fstat(fd).st_mtime - unix_time(clock)
             direct, bytes_per_s = _write(fd, num_bytes, clock)
         with _opened(path, os.O_APPEND) as fd:
             sync_s = sorted(_sync(fd, clock) for _ in range(NUM_SYNCS))[NUM_SYNCS // 2]
