@@ -208,17 +208,6 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
     return found
 
 
-def check(table: Table, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate explicit arguments and fill in defaults, ignoring the environment and the settings file."""
-    _require_known(table, given)
-    values = {}
-    for setting in table.settings:
-        value = given.get(setting.name, setting.default)
-        left_out = value is None and setting.default is None
-        values[setting.name] = None if left_out else _checked(setting, value, "argument", f"{setting.name}={setting.shown(value)}").value
-    return values
-
-
 def strange_variables(names: Mapping[str, str], *tables: Table) -> dict[str, str]:
     """Map each unknown UNBROKEN_* variable to the closest known name, or ""."""
     known = OTHER_VARIABLES | {setting.variable for table in tables for setting in table.settings}

@@ -160,11 +160,6 @@ def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) ->
     slot.finish([hashes[placed.piece] for placed in index.pieces])
 
 
-def freeze(slot: Slot, index: SlotIndex, items: Sequence[Item]) -> None:
-    """Fill a slot and wait until it is READY."""
-    finish_slot(slot, index, Capture(items, begin_slot(slot, index)).finish())
-
-
 def _copy_and_hash(source: memoryview, target: memoryview | None) -> bytes:
     if target is None:
         return checksum(source)

@@ -28,7 +28,6 @@ from unbroken.core.settings import (
     Found,
     Table,
     boolean,
-    check,
     choice,
     find_file,
     gather,
@@ -361,11 +360,6 @@ class RunConfig:
 
 
 RUN = Table("run", settings_of(RunConfig))
-
-
-def resolve(lose_at_most: str | timedelta, resume: str, options: Options) -> RunConfig:
-    """Validate explicit options. Raises ValueError or TypeError for the first bad one, with the accepted values."""
-    return _config(check(RUN, {"lose_at_most": lose_at_most, "resume": resume, **options}))
 
 
 def configure(lose_at_most: str | timedelta | None, resume: str | None, options: Options) -> RunConfig:

@@ -13,7 +13,7 @@ from tests.rigs.tiny_run import commits, flip, loss_of, open_run, own_pack
 from unbroken.core.records import EventRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.config import resolve
+from unbroken.training.config import configure
 
 
 def events(directory: Path, name: str) -> list[EventRecord]:
@@ -57,6 +57,6 @@ def test_I3_damage_to_a_stored_checkpoint_is_a_warning_and_an_event_and_training
 @pytest.mark.parametrize("text", ["100 steps", "often", "0s", "0.5s", 24])
 def test_how_often_is_a_time(text: object) -> None:
     with pytest.raises(ValueError, match=r'scrub_every=.*such as "24h"'):
-        resolve("60s", "auto", {"scrub_every": text})  # type: ignore[typeddict-item]
-    assert resolve("60s", "auto", {"scrub_every": "24h"}).scrub_every == 86400.0
-    assert resolve("60s", "auto", {}).scrub_every is None
+        configure("60s", "auto", {"scrub_every": text})  # type: ignore[typeddict-item]
+    assert configure("60s", "auto", {"scrub_every": "24h"}).scrub_every == 86400.0
+    assert configure("60s", "auto", {}).scrub_every is None

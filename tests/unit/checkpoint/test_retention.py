@@ -27,7 +27,7 @@ from unbroken.core.records import Keep
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.config import resolve
+from unbroken.training.config import configure
 
 
 def held(folder: Path) -> list[int]:
@@ -203,9 +203,9 @@ def test_B10_b_a_rule_makes_milestones(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["1h", "0 steps", "often", 0, 2.5, True])
 def test_a_rule_for_milestones_counts_steps(text: Any) -> None:
     with pytest.raises(ValueError, match='such as "1000 steps"'):
-        resolve("60s", "auto", {"milestone_every": text})
-    assert resolve("60s", "auto", {"milestone_every": None}).milestone_every is None
-    assert [step for step in range(7) if resolve("60s", "auto", {"milestone_every": "3 steps"}).is_milestone(step)] == [3, 6]
+        configure("60s", "auto", {"milestone_every": text})
+    assert configure("60s", "auto", {"milestone_every": None}).milestone_every is None
+    assert [step for step in range(7) if configure("60s", "auto", {"milestone_every": "3 steps"}).is_milestone(step)] == [3, 6]
     assert parse_interval("3 steps").steps == 3
 
 

@@ -303,8 +303,8 @@ def test_choosing_sinks_imports_none_of_their_libraries() -> None:
     import subprocess
 
     script = (
-        "import sys; from unbroken.training.config import resolve\n"
-        "resolve('30s', 'auto', {'log_to': ['jsonl', 'tensorboard:x', 'wandb:x', 'mlflow:x', 'swanlab:x']})\n"
+        "import sys; from unbroken.training.config import configure\n"
+        "configure('30s', 'auto', {'log_to': ['jsonl', 'tensorboard:x', 'wandb:x', 'mlflow:x', 'swanlab:x']})\n"
         "assert not set(sys.modules) & {'tensorboard', 'wandb', 'mlflow', 'swanlab', 'torch'}, sorted(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

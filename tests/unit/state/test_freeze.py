@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 import torch
 
+from tests.rigs.states import freeze
 from unbroken.core.limits import SMALL_PIECE_BYTES
 from unbroken.core.os import memory_file
 from unbroken.core.ports import arm
 from unbroken.core.records import SlotIndex
 from unbroken.core.slots import Slot
-from unbroken.state.freeze import freeze, needed_bytes, places, plan_slot
+from unbroken.state.freeze import needed_bytes, places, plan_slot
 from unbroken.state.tree import Item, flatten, rebuild
 
 STATE: dict[str, Any] = {

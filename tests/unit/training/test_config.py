@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from unbroken.core.intervals import Interval, parse_interval
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.loggers.choose import Target
-from unbroken.training.config import Options, RunConfig, resolve
+from unbroken.training.config import Options, RunConfig, configure
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_no_text_is_more_than_refused(text: str) -> None:
 @pytest.mark.parametrize("text", ["1000 steps or 6h", "6 hours or 1000 steps"])
 def test_whole_checkpoints_may_be_due_by_steps_or_time_whichever_is_first(text: str) -> None:
     both = Interval(steps=1000, seconds=21600)
-    assert parse_interval(text, "full_every", or_both=True) == both == resolve("60s", "auto", {"full_every": text}).full_every
+    assert parse_interval(text, "full_every", or_both=True) == both == configure("60s", "auto", {"full_every": text}).full_every
     for wrong in ("1 step or 2 steps", "1h or 2h", "1h or", "1h or 1 step or 2h"):
         with pytest.raises(ValueError, match=r'full_every.*"100 steps or 6h"'):
             parse_interval(wrong, "full_every", or_both=True)
@@ -82,17 +82,17 @@ def test_an_interval_in_seconds_is_due_before_another_step_would_exceed_it(since
 
 @pytest.mark.parametrize(("given", "taken"), [(True, True), (False, False), ("true", True), ("false", False)])
 def test_allow_lossy_is_yes_or_no(given: Any, taken: bool) -> None:
-    assert resolve("60s", "auto", {"allow_lossy": given}).allow_lossy is taken
+    assert configure("60s", "auto", {"allow_lossy": given}).allow_lossy is taken
 
 
 @pytest.mark.parametrize("given", ["", "maybe", 2, None])
 def test_allow_lossy_is_nothing_else(given: Any) -> None:
     with pytest.raises(ValueError, match=r"allow_lossy=.*give True or False"):
-        resolve("60s", "auto", {"allow_lossy": given})
+        configure("60s", "auto", {"allow_lossy": given})
 
 
 def test_defaults() -> None:
-    assert resolve("60s", "auto", {}) == RunConfig(interval=Interval(seconds=60), resume="auto", reduce="ordered", keep=KEEP_NEWEST)
+    assert configure("60s", "auto", {}) == RunConfig(interval=Interval(seconds=60), resume="auto", reduce="ordered", keep=KEEP_NEWEST)
 
 
 def test_every_option_is_taken_over() -> None:
@@ -108,10 +108,10 @@ def test_every_option_is_taken_over() -> None:
         keep=7,
         log_to=(Target("wandb", "x"),),
     )
-    assert resolve("3 steps", "must", options) == expected
-    assert resolve("1s", "auto", {"hang_timeout": "10 min"}).hang_timeout == 600.0
+    assert configure("3 steps", "must", options) == expected
+    assert configure("1s", "auto", {"hang_timeout": "10 min"}).hang_timeout == 600.0
     nothing: Options = {"total_steps": None, "units": None, "seed": None, "threads": None}
-    assert resolve("3 steps", "never", nothing) == RunConfig(interval=Interval(steps=3), resume="never")
+    assert configure("3 steps", "never", nothing) == RunConfig(interval=Interval(steps=3), resume="never")
 
 
 @pytest.mark.parametrize(
@@ -139,18 +139,18 @@ def test_every_option_is_taken_over() -> None:
 )
 def test_a_wrong_option_is_named_with_what_is_accepted(options: Any, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
-        resolve("60s", "auto", options)
+        configure("60s", "auto", options)
 
 
 @pytest.mark.parametrize(
     ("given", "meant"), [("auto", "auto"), (None, None), ("none", None), ("1s", 1.0), ("1.5 h", 5400.0), ("600 seconds", 600.0)]
 )
 def test_a_hang_timeout_is_learned_given_or_switched_off(given: str | None, meant: float | str | None) -> None:
-    assert resolve("60s", "auto", {"hang_timeout": given}).hang_timeout == meant
-    assert resolve("60s", "auto", {}).hang_timeout == "auto"
+    assert configure("60s", "auto", {"hang_timeout": given}).hang_timeout == meant
+    assert configure("60s", "auto", {}).hang_timeout == "auto"
 
 
-@pytest.mark.parametrize("resume", ["yes", "", None, "maybe"])
+@pytest.mark.parametrize("resume", ["yes", "", "maybe"])
 def test_a_wrong_resume_is_named_with_what_is_accepted(resume: Any) -> None:
     with pytest.raises(ValueError, match=r'resume=.*give "auto", "must" or "never"'):
-        resolve("60s", resume, {})
+        configure("60s", resume, {})

@@ -14,7 +14,7 @@ import torch
 
 from unbroken.core.codec.digest import MODULUS
 from unbroken.data.source import Unit
-from unbroken.training.config import resolve
+from unbroken.training.config import configure
 from unbroken.training.integrity.digests import balanced_term, combined, tensor_fingerprints
 from unbroken.training.integrity.unit_codec import decode_unit, encode_unit
 from unbroken.training.integrity.verdicts import farther_from, judge_replay, outliers
@@ -111,8 +111,8 @@ def test_a_unit_arrives_with_its_types_and_memory_format():
 
 
 def test_the_verify_option():
-    assert [resolve("1s", "auto", {"verify": text}).verify for text in ("off", "replicas", "2%")] == [None, 0, 0.02]
-    assert resolve("1s", "auto", {"verify": "2%"}).rules.reach_back == 100
+    assert [configure("1s", "auto", {"verify": text}).verify for text in ("off", "replicas", "2%")] == [None, 0, 0.02]
+    assert configure("1s", "auto", {"verify": "2%"}).rules.reach_back == 100
     for wrong in ("0%", "101%", "nan%", 0.02, True):
         with pytest.raises(ValueError, match="share of units"):
-            resolve("1s", "auto", {"verify": wrong})
+            configure("1s", "auto", {"verify": wrong})

@@ -12,6 +12,7 @@ import torch
 from tests.rigs.agent_end import AgentEnd
 from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import plan_for
+from tests.rigs.states import freeze
 from tests.rigs.store_run import WRITER, StillClock, start
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_state import NodeState
@@ -23,7 +24,7 @@ from unbroken.core.messages import Plan
 from unbroken.core.records import CommitEntry, Piece
 from unbroken.core.slots import checksum
 from unbroken.state.flatten import view
-from unbroken.state.freeze import freeze, needed_bytes, plan_slot
+from unbroken.state.freeze import needed_bytes, plan_slot
 from unbroken.state.tensors import name_of
 from unbroken.state.tree import Item
 from unbroken.store import paths

@@ -14,11 +14,12 @@ from torch import nn
 from tests.rigs.agent_end import AgentEnd, flip_bit
 from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import StackRun, items_of, plan_for
+from tests.rigs.states import freeze
 from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.messages import Error, Plan, SlotSource
 from unbroken.core.records import CommitEntry
-from unbroken.state.freeze import freeze, needed_bytes, plan_slot
+from unbroken.state.freeze import needed_bytes, plan_slot
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier

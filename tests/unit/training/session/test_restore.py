@@ -16,6 +16,7 @@ from torch import nn
 
 from tests.rigs.agent_end import AgentEnd, Said, flip_bit
 from tests.rigs.stack_run import StackRun, items_of, plan_for
+from tests.rigs.states import freeze
 from tests.rigs.step_rank import CPU, raw, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.agent.channel import encode
@@ -24,7 +25,7 @@ from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, Unbr
 from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry
-from unbroken.state.freeze import freeze, needed_bytes, plan_slot
+from unbroken.state.freeze import needed_bytes, plan_slot
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
