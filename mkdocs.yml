@@ -6,18 +6,19 @@ use_directory_urls: false
 nav:
   - Overview: README.md
   - getting-started.md
-  - attach.md
   - support.md
-  - Training: [porting.md, run.md, data.md, metrics.md]
-  - Frameworks: [huggingface.md, lightning.md, sharding.md, fsdp.md, dcp.md, engines.md, ray.md, jax.md]
-  - Clusters: [clusters.md, nodes.md, policies.md, slurm.md, kubernetes.md, devices.md, dashboard.md, planning.md, steering.md, corruption.md, health.md, draining.md]
-  - Storage: [storage.md, copies.md, importing.md, history.md]
+  - comparison.md
+  - 1. Attach: [attach.md, huggingface.md, lightning.md]
+  - 2. Add five lines: [porting.md, sharding.md, engines.md, ray.md, jax.md]
+  - 3. Use Run: [run.md, data.md, fsdp.md, policies.md]
+  - Clusters: [clusters.md, nodes.md, slurm.md, kubernetes.md, devices.md]
+  - Watch and plan: [dashboard.md, metrics.md, planning.md, steering.md]
+  - Bad hardware: [health.md, draining.md, corruption.md]
+  - Checkpoints: [storage.md, copies.md, importing.md, history.md, dcp.md]
   - troubleshooting.md
   - guarantees.md
-  - Reference: [api.md, cli.md, configuration.md, format.md]
+  - Reference: [api.md, cli.md, configuration.md, format.md, benchmarks.md]
   - architecture.md
-  - benchmarks.md
-  - comparison.md
   - CONTRIBUTING.md
   - 中文: README.zh.md
 not_in_nav: examples/

@@ -99,6 +99,15 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
             assert match[1] in targets
 
 
+@pytest.mark.parametrize("document", DOCS, ids=lambda path: path.name)
+def test_benchmarks_exist_and_only_their_page_links_to_results(document: Path) -> None:
+    text = document.read_text(encoding="utf-8")
+    named = set(re.findall(r"\bbench[./](\w+)", text))
+    assert named <= {path.stem for path in (ROOT / "bench").iterdir()}
+    if document.name != "benchmarks.md":
+        assert not re.findall(r"\]\([./]*bench/results/.*?\)", text)
+
+
 def test_the_exit_code_of_every_error_is_listed() -> None:
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.UnbrokenError)]
     assert {str(kind.exit_code) for kind in kinds} <= {cells[0] for cells in rows(text_of("docs/cli.md"))}
