@@ -140,6 +140,11 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
         )
         raise LayoutMismatch(text, mismatched=tuple(wrong))
     context.num_units = scaling.units_at(context.exchange.world_size) if scaling else born["units"]
+    if context.is_followed and context.num_units % context.exchange.world_size:
+        raise ValueError(
+            f"the launcher has started {context.exchange.world_size} processes, but the script trains as a single one. "
+            "Call torch.distributed.init_process_group before the run is opened, or start one process"
+        )
     if config.reduce == "ring":
         require_equal_shares(context.num_units, context.exchange.world_size)
     context.stack.streams.seed = born["seed"]
