@@ -62,6 +62,10 @@ def test_llamafactory_ignores_its_own_torn_checkpoint(tmp_path, inputs):
     survive(recipes.llamafactory(inputs, overwrite_output_dir=False), tmp_path, "save:8:0")
 
 
+def test_axolotl_on_one_rank(tmp_path, inputs):
+    survive(recipes.axolotl(inputs), tmp_path, recipes.KILLS.replace(":1", ":0"))
+
+
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")  # the final checkpoint is read in this process
 def test_torchtitans_own_entry_point(tmp_path, inputs):
     job, _ = survive(recipes.torchtitan(inputs), tmp_path, "step:3:1,save:8:0")

@@ -123,6 +123,28 @@ def swift(inputs, *, zero=0, **more):
     return Recipe("swift", ["swift", "sft", *_flags(options | more)], weights, {"NPROC_PER_NODE": "2", "USE_HF": "1"})
 
 
+def axolotl(inputs):
+    """On one rank only: with more, Axolotl loads the model onto the accelerator `LOCAL_RANK`."""
+
+    def dataset(split):
+        return [{"path": str(inputs / "data" / f"{split}.jsonl"), "type": "chat_template", "split": "train"}]
+
+    options = {"base_model": str(inputs / "model"), "datasets": dataset("train"), "test_datasets": dataset("test"), "sequence_len": 64}
+    options |= {"max_steps": 12, "eval_steps": 5, "save_steps": 4, "logging_steps": 1, "learning_rate": 1e-3, "num_epochs": 3}
+    options |= {"micro_batch_size": 2, "gradient_accumulation_steps": 1, "optimizer": "adamw_torch", "seed": 0, "output_dir": "out"}
+    options |= {
+        "bf16": False,
+        "ddp_backend": "gloo",
+        "dataset_num_proc": 1,
+        "dataloader_num_workers": 0,
+        "dataloader_prefetch_factor": None,
+    }
+    options |= {"adapter": "lora", "lora_r": 4, "lora_alpha": 8, "lora_dropout": 0.1, "lora_target_linear": True}
+    (path := inputs / "axolotl.yaml").write_text(json.dumps(options))
+    env = {"ACCELERATE_USE_CPU": "true", "AXOLOTL_DO_NOT_TRACK": "1"}
+    return Recipe("axolotl", ["axolotl", "train", path, "--launcher", "python"], "out/adapter_model.safetensors", env)
+
+
 def torchtitan(inputs, *more):
     command = ["torchrun", "--nproc_per_node=2", "--rdzv_backend", "c10d", "--rdzv_endpoint=localhost:0", "-m", "torchtitan.train"]
     options = {"module": "titan_on_cpu", "config": "tiny", "hf_assets_path": inputs / "model", "dataloader.dataset_path": inputs / "text"}
