@@ -173,13 +173,13 @@ class RunFolder:
             pass
         self._start, self._notes, self._news = None, self._news, []
         exists = self._open()
-        choice, reason = self._choose(request, memory, witnessed, {})
+        choice = self._choose(request, memory, witnessed, {})
         if not exists:
             self.take_lease()
             if self._open():  # another process created the run before we had the lease
-                choice, reason = self._choose(request, memory, witnessed, {})
+                choice = self._choose(request, memory, witnessed, {})
         last_step = self._last_step_on_disk() if last_applied is None else last_applied
-        plan = self._plan(request, choice, reason, last_step)
+        plan = self._plan(request, choice, last_step)
         self._start = _Start(request=request, choice=choice, plan=plan, witnessed=witnessed)
         return plan
 
@@ -195,8 +195,8 @@ class RunFolder:
         start.exclude[start.choice.key] = message.reason[:MAX_NOTE_CHARS]
         if start.choice.commit is not None and not message.is_unreadable:
             self._condemn(start.choice, message)
-        start.choice, reason = self._choose(start.request, memory, start.witnessed, start.exclude)
-        start.plan = self._plan(start.request, start.choice, reason, start.plan.last_step)
+        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude)
+        start.plan = self._plan(start.request, start.choice, start.plan.last_step)
         return start.plan
 
     def planned(self) -> Choice | None:
@@ -334,11 +334,11 @@ class RunFolder:
     def _log_state(self) -> LogState | None:
         return self._repository.log.state if self._repository is not None else None
 
-    def _choose(self, request: Begin, memory: Sequence[MemoryCut], witnessed: bool, exclude: dict[Key, str]) -> tuple[Choice, str]:
+    def _choose(self, request: Begin, memory: Sequence[MemoryCut], witnessed: bool, exclude: dict[Key, str]) -> Choice:
         state = self._log_state()
         lossy = visible(state, lossy=True) if state is not None else ()
         with naming(self.directory, self._lacking or not_used(lossy)):
-            choice, why = choose(
+            choice = choose(
                 memory,
                 lossy if request.rules.allow_lossy else [c for c in lossy if is_exact(c)],
                 request.resume,
@@ -350,7 +350,7 @@ class RunFolder:
             )
             if choice.source == "fresh" and self._repository is not None:
                 require_log(self._repository.log)
-            return choice, why
+            return choice
 
     def _condemn(self, choice: Choice, message: Bad) -> None:
         assert choice.commit is not None
@@ -362,10 +362,10 @@ class RunFolder:
             # Safe: this start passes the checkpoint over anyway, and the next one finds the same damage.
             self._notes.append(f"step {choice.step} could not be condemned ({type(error).__name__}: {error})")
 
-    def _plan(self, request: Begin, choice: Choice, reason: str, last_step: int) -> Plan:
+    def _plan(self, request: Begin, choice: Choice, last_step: int) -> Plan:
         repository, state = self._repository, self._log_state()
         generations = {g.number: g for g in state.generations} if state is not None else {}
-        notes = (*self._notes, *self._damage(), *choice.notes[:MAX_NOTES], reason, *told_of_loss(choice, state, request.at_most))
+        notes = (*self._notes, *self._damage(), *choice.notes[:MAX_NOTES], *told_of_loss(choice, state, request.at_most))
         chosen = choice.cut or choice.commit
         stored_world_size = choice.cut.world_size if choice.cut is not None else 0
         if choice.commit is not None and choice.generation in generations:

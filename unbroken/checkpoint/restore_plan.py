@@ -142,8 +142,8 @@ def choose(
     restart_count: int = 0,
     witnessed: bool = False,
     at_most: int | None = None,
-) -> tuple[Choice, str]:
-    """Return the step that a run resumes from, and the reason. The function is pure.
+) -> Choice:
+    """Return the step that a run resumes from. The function is pure.
 
     Args:
         memory: The complete memory snapshots.
@@ -162,23 +162,20 @@ def choose(
     if resume == "never":
         if state is not None:
             raise Refused('resume="never", but a run exists here: choose another folder, or resume="auto"')
-        return Choice(source="fresh"), 'resume="never" and nothing is here'
+        return Choice(source="fresh")
     passed: dict[Key, str] = dict(exclude) | dict(_condemned(state))
     for cut in memory:
         if (at_most is None or cut.step <= at_most) and (reason := _off_lineage(cut, state)):
             passed.setdefault(cut.key, reason)
     if best := newest(memory, commits, passed, at_most):
-        why = f"step {best.step} of generation {best.generation} is the newest available, from {best.source}"
         notes = tuple(f"passed over: {text}" for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step}))
-        return structs.replace(best, notes=notes), why
+        return structs.replace(best, notes=notes)
     if at_most is not None:
         raise NoCheckpoint(f"no checkpoint of step {at_most} or an earlier one is left to go back to")
     return _nothing_usable(resume, state, passed, restart_count, witnessed)
 
 
-def _nothing_usable(
-    resume: Resume, state: LogState | None, passed: Mapping[Key, str], restart_count: int, witnessed: bool
-) -> tuple[Choice, str]:
+def _nothing_usable(resume: Resume, state: LogState | None, passed: Mapping[Key, str], restart_count: int, witnessed: bool) -> Choice:
     promised = state is not None and bool(state.commits or state.condemned or state.pruned)
     if promised:
         tried = "\n".join(f"  {text}" for text in _listing(passed)) or "  (none is left in the log)"
@@ -186,15 +183,12 @@ def _nothing_usable(
         raise NoCheckpoint(f"this run has made checkpoints, but none is usable:\n{tried}\n{remedy}")
     if resume == "must":
         raise NoCheckpoint('resume="must", but no checkpoint was ever made here: is this the right folder, and is it mounted?')
-    if state is None:
-        if restart_count > 0 and not witnessed:
-            raise NoCheckpoint(
-                f"this is restart {restart_count} of a job, but no run is here: is this the right folder, and is it mounted?"
-            )
-        note = "no run here: starting fresh at step 0"
-    else:
-        note = "the run here never made a checkpoint: starting fresh at step 0"
-    return Choice(source="fresh", notes=(note, *(f"passed over: {text}" for text in _listing(passed)))), note
+    if state is None and restart_count > 0 and not witnessed:
+        raise NoCheckpoint(f"this is restart {restart_count} of a job, but no run is here: is this the right folder, and is it mounted?")
+    notes = [f"passed over: {text}" for text in _listing(passed)]
+    if state is not None:
+        notes.insert(0, "the run here never made a checkpoint: starting fresh at step 0")
+    return Choice(source="fresh", notes=tuple(notes))
 
 
 def lineage(state: LogState | None) -> dict[int, int | None]:

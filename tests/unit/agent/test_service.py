@@ -35,7 +35,7 @@ def test_a_fresh_run_is_opened_frozen_and_committed(directory: str) -> None:
     job = FakeJob(directory, 3)
     plan = job.start()
     assert (plan.source, plan.generation, plan.step, plan.options) == ("fresh", 0, 0, {"units": 4})
-    assert "fresh" in plan.notes[0]
+    assert plan.notes == ()
     first = job.save()
     job.train(5)
     second = job.save()

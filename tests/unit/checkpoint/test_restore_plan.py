@@ -58,9 +58,8 @@ TWO = state(generation(0, None, 0), generation(1, 0, 12), commits=(commit(10),))
 def test_the_newest_step_wins_and_memory_wins_at_the_same_step(
     memory: list[MemoryCut], commits: list[CommitEntry], log: LogState | None, expected: Key
 ) -> None:
-    choice, reason = choose(memory, commits, "auto", {}, state=log)
+    choice = choose(memory, commits, "auto", {}, state=log)
     assert choice.key == expected
-    assert reason
 
 
 @pytest.mark.parametrize(
@@ -75,7 +74,7 @@ def test_the_newest_step_wins_and_memory_wins_at_the_same_step(
     ],
 )
 def test_B38_who_goes_back_gets_nothing_newer_than_asked_for(at_most: int | None, expected: Key) -> None:
-    choice, _ = choose([cut(30), cut(15)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=at_most)
+    choice = choose([cut(30), cut(15)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=at_most)
     assert choice.key == expected
 
 
@@ -86,11 +85,11 @@ def test_B38_nothing_old_enough_to_go_back_to_is_said() -> None:
 
 def test_a_bad_source_is_passed_over_and_named() -> None:
     exclude: dict[Key, str] = {("memory", 20, 0): "its index is torn"}
-    choice, _ = choose([cut(20)], [commit(10), commit(20)], "auto", exclude, state=ONE)
+    choice = choose([cut(20)], [commit(10), commit(20)], "auto", exclude, state=ONE)
     assert choice.key == ("disk", 20, 0)
     assert "its index is torn" in choice.notes[0]
     exclude["disk", 20, 0] = "pack x changed"
-    choice, _ = choose([cut(20)], [commit(10), commit(20)], "auto", exclude, state=ONE)
+    choice = choose([cut(20)], [commit(10), commit(20)], "auto", exclude, state=ONE)
     assert choice.key == ("disk", 10, 0)
     assert len(choice.notes) == 2
 
@@ -117,21 +116,15 @@ def test_I10_must_needs_a_checkpoint_unless_none_was_promised_to_a_restart() -> 
         choose([], [], "must", {}, state=state(generation(0, None, 0)))
     with pytest.raises(NoCheckpoint, match="restart 2"):
         choose([], [], "auto", {}, state=None, restart_count=2)
-    choice, _ = choose([], [], "auto", {}, state=None, restart_count=2, witnessed=True)
+    choice = choose([], [], "auto", {}, state=None, restart_count=2, witnessed=True)
     assert choice.source == "fresh"
-    choice, _ = choose([], [], "auto", {}, state=state(generation(0, None, 0)), restart_count=2)
+    choice = choose([], [], "auto", {}, state=state(generation(0, None, 0)), restart_count=2)
     assert choice.source == "fresh"
     assert "never made a checkpoint" in choice.notes[0]
 
 
-def test_I10_a_fresh_start_is_always_said() -> None:
-    choice, reason = choose([], [], "auto", {}, state=None)
-    assert "fresh" in choice.notes[0]
-    assert "fresh" in reason
-
-
 def test_never_refuses_a_folder_with_a_run() -> None:
-    assert choose([], [], "never", {}, state=None)[0].source == "fresh"
+    assert choose([], [], "never", {}, state=None).source == "fresh"
     with pytest.raises(Refused, match="run exists"):
         choose([], [], "never", {}, state=state(generation(0, None, 0)))
 
