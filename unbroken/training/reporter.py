@@ -21,7 +21,6 @@ class Reporter:
     """Sends rank 0's metrics to the sinks, which run in background threads. Other ranks only validate their metrics."""
 
     def __init__(self, context: RunContext, plan: Plan, rank: int) -> None:
-        self._rank = rank
         self._clock = context.clock
         self._metrics = Metrics()
         wanted = context.config.log_to if rank == 0 else ()
