@@ -118,7 +118,7 @@ def llamafactory(inputs, *, zero=0, **more):
 def swift(inputs, *, zero=0, **more):
     options = _common(inputs, zero) | {"model": inputs / "model", "model_type": "llama", "template": "chatml", "check_model": False}
     options |= {"dataset": inputs / "data" / "train.jsonl", "val_dataset": inputs / "data" / "test.jsonl", "torch_dtype": "float32"}
-    options |= {"tuner_type": "full" if zero else "lora"}
+    options |= {"tuner_type": "full" if zero else "lora", "fp16": False}
     weights = f"out/*/checkpoint-12/{'' if zero else 'adapter_'}model.safetensors"
     return Recipe("swift", ["swift", "sft", *_flags(options | more)], weights, {"NPROC_PER_NODE": "2", "USE_HF": "1"})
 
