@@ -314,6 +314,6 @@ def events_of(directory: str, generation: int) -> dict[str, EventRecord]:
 
 
 def shut(directory: str) -> None:
-    """End the agent in order, so that everything is on disk."""
+    """End the agent in order, so that everything is on disk. It may not hear a message that it has not answered yet."""
     if not threaded_agents.stop(directory):
         kill(agent_pid(directory), signal.SIGINT)

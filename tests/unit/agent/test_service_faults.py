@@ -406,6 +406,7 @@ def test_notes_become_the_first_events_of_the_next_generation(directory: str) ->
     launcher.send(m.Bye())
     launcher.close()
     job.vanish()
+    assert status(directory)
     shut(directory)
     records = journal_of(directory, 1)
     assert records[1] == EventRecord(name="worker_died", step=1, at={"detect": 1.5}, facts={"rank": 0})

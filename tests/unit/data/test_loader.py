@@ -13,7 +13,8 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler, Subset
 
 from tests.rigs.loader_lives import Augmented, Resumable
-from unbroken.core.order.ledger import check_same, digests, expected, unit_digest
+from tests.unit.core.order.test_ledger import expected
+from unbroken.core.order.ledger import check_same, digests, unit_digest
 from unbroken.core.order.units import SampleOrder, blocks
 from unbroken.data.loader import Batches, Sampler, Source, Unit, as_source, keyed
 

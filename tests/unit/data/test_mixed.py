@@ -11,10 +11,11 @@ import pytest
 import torch
 
 from tests.rigs.loader_lives import Augmented
+from tests.unit.core.order.test_ledger import expected
 from tests.unit.data.test_loader import all_ranks, bound, plain, take
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_SHARES, MAX_SKIPPED
-from unbroken.core.order.ledger import check_same, expected, parse, unit_digest
+from unbroken.core.order.ledger import check_same, parse, unit_digest
 from unbroken.core.order.skips import Skips
 from unbroken.data.loader import Batches, as_source, keyed
 from unbroken.data.mixed import read_skips, whole_shares
