@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.attached import ROOT, UNMODIFIED, Job
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
 
@@ -152,3 +152,12 @@ def test_a_plain_loop_is_shown_the_five_lines_and_nothing_is_patched_without_the
 def test_check_takes_an_attached_command(tmp_path):
     job = Job(tmp_path, ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", "torchrun", TRAINER, "out"]).finish()
     assert job.outcome["verdict"] == "exact" and not job.run.exists()
+
+
+def test_the_tutorials_script_is_checked_and_survives_a_kill(tmp_path):
+    command = ["python", ROOT / "examples" / "plain_trainer.py", "out", "12"]
+    job = Job(tmp_path / "job", command, attach=[], kills="step:7:0").finish()
+    assert weights(job) == weights(Job(tmp_path / "plain", command).finish())
+    assert job.steps().count(1) == 1 and unbroken.open(job.run).certify().certified
+    checked = Job(tmp_path / "check", ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", *command]).finish()
+    assert checked.outcome["verdict"] == "exact"

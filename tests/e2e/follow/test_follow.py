@@ -78,3 +78,10 @@ def test_I13_killed_processes_end_in_the_plain_loops_bits(tmp_path, loop, ranks,
     assert (process.returncode, out.strip()) == (0, "same bits"), err
     certificate = unbroken.open(tmp_path / "run").certify()
     assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 4, steps)
+
+
+@pytest.mark.long
+def test_a_script_without_a_process_group_is_told_why_it_cannot_use_two_ranks(tmp_path):
+    process = unbroken_run("--nproc-per-node", "2", "--max-restarts", "0", "examples/train_follow.py", tmp_path / "run", "1", env={})
+    _, err = process.communicate()
+    assert process.returncode and "has started 2 processes, but the script trains as a single one" in err
