@@ -24,7 +24,7 @@ import unbroken
 from tests.rigs.standin.install import install
 from tests.rigs.tiny_run import Tiny, commits, open_run, samples
 from tests.rigs.torture_runs import ROOT, finish, launch, reference
-from unbroken.cluster import forkserver
+from unbroken.cluster import preloading
 from unbroken.state.environment import kernel_settings, versions
 from unbroken.state.finite import fault_of
 from unbroken.state.rng import Streams
@@ -244,11 +244,12 @@ def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)
 def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forkserver, "num_threads", lambda: 1)
+    monkeypatch.setattr(preloading, "num_threads", lambda: 1)
     torch.zeros(1, device=kind)
-    assert "initialised an accelerator" in forkserver.unsafe()
+    assert "initialised an accelerator" in preloading.unsafe()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ACCELERATORS)
 def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: Path) -> None:
     """Up to three ranks with a device each, against one. On the CPU tests/e2e/run/test_exact.py does it."""

@@ -34,6 +34,8 @@ SUB_GROUP_SIZE = 170  # makes other sub-groups on 2, 3 and 4 ranks
 def digest(engine: deepspeed.DeepSpeedEngine) -> str:
     """Of the whole optimizer, put together from all ranks."""
     found = hashlib.sha256()
+    if hasattr(engine.optimizer, "_lazy_init_hp_params_optimizer_state"):  # DeepSpeed 0.16 links loaded moments only at the next step
+        engine.optimizer._lazy_init_hp_params_optimizer_state()
     for param in engine.module.parameters():
         whole = [safe_get_full_fp32_param(param), *(safe_get_full_optimizer_state(param, name) for name in ("exp_avg", "exp_avg_sq"))]
         for tensor in whole:
