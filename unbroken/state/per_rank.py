@@ -31,17 +31,19 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         shared: An 8-byte hash of the pointer of each logical piece that this rank holds.
         trained: Names of a few weights or optimizer states that are this rank's own, if there are any.
+        is_partitioned: The ranks divide one optimizer state among them, so after resharding this rank may need any part of it.
     """
 
     shared: bytes
     trained: tuple[str, ...] = ()
     distrust: Distrust = ""
+    is_partitioned: bool = False
 
 
-def record_items(items: Iterable[Item], trained: tuple[str, ...], distrust: Distrust) -> list[Item]:
+def record_items(items: Iterable[Item], trained: tuple[str, ...], distrust: Distrust, *, is_partitioned: bool) -> list[Item]:
     """Return the piece /per_rank for a rank that stores these items."""
     hashes = np.array([_hash(item.piece) for item in items if item.piece.scope == "logical"], "<u8")
-    data = msgspec.msgpack.encode(Record(shared=hashes.tobytes(), trained=trained, distrust=distrust))
+    data = msgspec.msgpack.encode(Record(shared=hashes.tobytes(), trained=trained, distrust=distrust, is_partitioned=is_partitioned))
     return flatten(data, POINTER, scope="rank", role="recorded", kind="per_rank")
 
 
@@ -60,7 +62,8 @@ def shares_with_first(own: Iterable[tuple[Piece, Buffer]]) -> Callable[[Piece], 
     if record is None:
         return lambda _: True
     hashes = set(np.frombuffer(record.shared, "<u8", len(record.shared) // 8).tolist())
-    return lambda piece: _hash(piece) in hashes
+    has_whole_optimizer = record.is_partitioned and not record.trained
+    return lambda piece: _hash(piece) in hashes or (has_whole_optimizer and "/optimizer/" in piece.pointer)
 
 
 def require_same_ranks(record: Record | None, stored_world_size: int, world_size: int) -> None:

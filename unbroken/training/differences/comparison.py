@@ -102,7 +102,8 @@ class Differences:
             member = self._members.get(item.piece.pointer)
             is_own = member is not None and (member.group in self.separate or (cautious and member.is_minor))
             stored.append(self._as_own(item, member) if member is not None and is_own else item)
-        return stored + self._stack.as_stored(record_items(stored, self._trained_names(), self._distrust))
+        record = record_items(stored, self._trained_names(), self._distrust, is_partitioned=any(item.is_partial for item in items))
+        return stored + self._stack.as_stored(record)
 
     def is_replicated(self, piece: Piece) -> bool:
         """Return True if a difference in this piece would be a fault."""
