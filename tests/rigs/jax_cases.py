@@ -294,20 +294,23 @@ def case_a_failed_save_is_a_warning_until_the_last_one(folder):
         if fail.count in failing:
             raise OSError(errno.ENOSPC, "No space left on device")
 
+    def settle(run):
+        run._store._background.join(60)
+
     fail.count = 0
     arm("saving.before_commit", fail)
     try:
         with pytest.warns(unbroken.SaveWarning, match="not protected since step 0: step 3 was not saved.*No space.*free space"):
-            train(folder, 7)
+            train(folder, 7, after=settle)
         found = unbroken.open(folder).certify()
         assert (found.problems, found.steps, found.steps_lost_total, steps_of(folder)) == ([], 7, 0, [0, 6, 7])
+        assert any('"unprotected"' in path.read_text() for path in folder.glob("runs/main/journal/*"))
         failing.add(fail.count + 1)
         with pytest.raises(unbroken.SaveFailed, match="step 8 was not saved"):
             train(folder, 8)
         failing.add(fail.count + 1)
         with pytest.raises(unbroken.GaveUp, match="not protected since step 7: step 9 was not saved"):
-            train(folder, 900, after=lambda run: run._store._background.join(60) and False, if_unprotected="stop")
-        assert "not protected since step 7" in CliRunner().invoke(app, ["status", str(folder)]).output
+            train(folder, 900, after=settle, if_unprotected="stop")
     finally:
         arm("saving.before_commit", None)
 

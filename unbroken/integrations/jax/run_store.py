@@ -168,9 +168,10 @@ class RunStore(Store):
         while self._failures:
             step, cause = self._failures.pop(0)
             text = str(save_failed(step, cause))
-            if self._saving is not None:
-                last = self._saving.last
-                problem = Unprotected(since=0 if last is None else last.step, step=step, reason=text, remedy=unprotected.STORAGE)
+            last = self._saving and self._saving.last
+            since = last.step if last else -1
+            if self._saving is not None and since < step:  # a later save may have succeeded already
+                problem = Unprotected(since=max(since, 0), step=step, reason=text, remedy=unprotected.STORAGE)
                 self.pytrees.waiting.append(EventRecord(name=unprotected.EVENT, step=step, facts=structs.asdict(problem)))
                 text = str(problem)
                 if self._if_unprotected == "stop":
