@@ -1,4 +1,4 @@
-"""The arithmetic and the refusals of the DeepSpeed adapter. Real engines run in tests/e2e/engines."""
+"""The arithmetic and the refusals of the DeepSpeed adapter. Real engines run in tests/e2e/deepspeed."""
 
 import math
 import random
