@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.store_run import drifting, start, steps
+from tests.rigs.warm import run_python
 from tests.unit.cli.test_commands import json_of, unbroken
 from unbroken.core.os import boot_id, hostname
 from unbroken.core.ports import SystemNonces
@@ -66,8 +68,9 @@ def test_B10_c_nonsense_is_a_usage_error_that_names_the_option(tier: DiskTier, o
 @pytest.mark.long
 def test_B12_refused_with_exit_code_4_while_somebody_writes_and_3_where_nothing_is(tier: DiskTier, tmp_path: Path) -> None:
     lease = WriterLease.acquire(tier.root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
-    error = json_of("prune", tier.root, "--keep", "1", code=4)["error"]
-    assert error["kind"] == "Fenced" and str(os.getpid()) in error["text"]
+    done = run_python("-m", "unbroken", "prune", tier.root, "--keep", "1", "--json")  # another process than the writer
+    error = json.loads(done.stdout)["error"]
+    assert (done.returncode, error["kind"]) == (4, "Fenced") and str(os.getpid()) in error["text"]
     assert json_of("prune", tier.root, "--keep", "1", "--dry-run")["goes"]
     lease.release()
     assert steps(tier) == [1, 2, 3, 4]
