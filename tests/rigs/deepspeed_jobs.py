@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import gc
 import hashlib
 import json
@@ -83,6 +84,7 @@ def with_experts(folder: str, stage: int) -> str:
         model = Experts()
         params = split_params_into_different_moe_groups_for_optimizer({"params": list(model.parameters()), "name": "all"})
         config = SCRIPT["CONFIG"] | {"zero_optimization": {"stage": stage}, "bf16": {"enabled": stage > 0}}
+        config = copy.deepcopy(config)  # DeepSpeed 0.16 removes `torch_adam` from it
         engine, *_ = deepspeed.initialize(model=model, model_parameters=params, config=config)
         engine.backward(engine(torch.randn(8, 8, dtype=model.out.weight.dtype)).float().square().mean())
         engine.step()
