@@ -13,8 +13,8 @@ from unbroken.checkpoint.protocol import Holdings
 
 M = TypeVar("M")
 
-_OMITTED: dict[str, Any] = {"parts": (), "placement": b"", "holdings": Holdings(b"", ())}
-"""Between nodes, none of these fields is ever empty otherwise."""
+_OMITTED: dict[str, Any] = {"parts": (), "placement": b"=", "holdings": Holdings(b"", ())}
+"""Values that these fields never have otherwise. A placement is empty if one node writes all, as after a rescue."""
 
 
 class Repeats:

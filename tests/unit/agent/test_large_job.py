@@ -113,14 +113,14 @@ def test_a_node_that_writes_knows_the_other_shards_of_its_tensors():
 def test_a_placement_and_holdings_travel_only_when_they_change():
     generation = Generation(number=0, parent=None, base_step=0, nonce="n", world_size=12)
     sender, receiver, sizes = Repeats(), Repeats(), []
-    for raw in (b"a" * 1000, b"a" * 1000, b"b" * 1000):
+    for raw in (b"a" * 1000, b"a" * 1000, b"b" * 1000, b""):  # the last is for a checkpoint that one node writes
         ticket = Ticket(log_head=0, generation=generation, step=1, milestone=False, placement=raw, encoding=None, tiled=False)
         task = Task(Write(ticket, False), SNAPSHOT, (m.SnapshotPart(ranks=(0,)),), 0)
-        for message in (task, Done(0, 0, Report(holdings=Holdings(raw, ())))):
+        for message in (task, Done(0, 0, Report(holdings=Holdings(raw or b"c", ())))):
             short = sender.shorten(message)
             sizes.append(len(msgspec.msgpack.encode(short)) // 1000)
             assert receiver.complete(short) == message
-    assert sizes == [1, 1, 0, 0, 1, 1]
+    assert sizes == [1, 1, 0, 0, 1, 1, 0, 0]
 
 
 @pytest.mark.parametrize("nodes_per_domain", [1, 9, 11, 12])
