@@ -24,6 +24,7 @@ from unbroken.state.flatten import view
 from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
 from unbroken.state.training_state import Pieces
 from unbroken.state.tree import Item, rebuild
+from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.recovery.collective import together
@@ -192,6 +193,8 @@ class Restorer:
         except Damaged as error:
             if loaded is not None:
                 loaded.close()
+            if commit is not None:  # raises if this rank cannot see the folder at all, which says nothing about the checkpoint
+                Repository.open(tier, config.lineage)
             # another node's view of the shared folder may be stale, so only the writer's node can condemn a checkpoint
             is_unreadable = isinstance(error, Unreadable) or self.nodes.first_rank != 0
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
