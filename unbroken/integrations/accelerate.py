@@ -13,12 +13,15 @@ See docs/huggingface.md for guarantees and limits.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator, Mapping
+from types import FrameType
 from typing import Any, Unpack
 
 import torch
 
 from unbroken.core.errors import Refused
+from unbroken.core.frames import is_break
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
@@ -158,7 +161,11 @@ class AcceleratedRun(Controls):
             self._epoch = epoch
             if self._loop.is_resumed and not self._is_entered:
                 self._resume_epoch()
-            yield epoch
+            try:
+                yield epoch
+            except GeneratorExit:
+                self._left(sys._getframe().f_back)
+                raise
             if self._is_at_end:
                 self._is_at_end = False
                 self._progress.epoch, self._progress.batches = epoch + 1, 0
@@ -195,7 +202,11 @@ class AcceleratedRun(Controls):
                 continue
             self._digest, self._samples = digest_later(loaded(batch)), num_samples(batch)
             self._loop.computing()
-            yield batch
+            try:
+                yield batch
+            except GeneratorExit:
+                self._left(sys._getframe().f_back)
+                raise
         self._is_inside = not (self._is_at_end or self._loop.no_data())
 
     def step(self, loss: torch.Tensor | float | None = None) -> bool:
@@ -228,6 +239,10 @@ class AcceleratedRun(Controls):
             self._progress.epoch, self._progress.batches = self._epoch + 1, 0
         self._loop.boundary(last=True)
         self._loop.close()
+
+    def _left(self, frame: FrameType | None) -> None:
+        if not is_break(frame):
+            self._loop.rescue()
 
     def _skip_step(self, first: Any, batches: Iterator[Any]) -> None:
         """Use up the batches of one update, without yielding them."""

@@ -508,7 +508,11 @@ class OwnLoop:
         """Note that the loop was left at an unknown point, so that `close` does not save the state."""
         self._is_inside = True
         self._session.heartbeat.mark(Phase.OUTSIDE)
-        self._session.rescuer.rescue()  # before the script's handlers can change the state
+        self.rescue()
+
+    def rescue(self) -> None:
+        """Have the last boundary saved, because an exception is leaving the loop. The script's handlers may change the state."""
+        self._session.rescuer.rescue()
 
     def leave(self, error: BaseException) -> None:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
