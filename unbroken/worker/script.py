@@ -61,7 +61,7 @@ def main(argv: list[str]) -> NoReturn:
         sys.exit(_hidden_code(end))
     except BaseException as error:  # noqa: BLE001  (reported exactly as the interpreter would, then the process ends)
         _report(error)
-        sys.exit(_exit_code(error))
+        exit_without_teardown(_exit_code(error))  # the other ranks wait for the restart meanwhile
     sys.exit(0)
 
 
