@@ -88,6 +88,12 @@ WHERE = "in step 90 (batch 7 of epoch 1)"
             "host_memory",
             "Rank 1 on n1 failed in step 90: SIGKILL: the kernel's OOM killer has ended it.",
         ),
+        (
+            {0: signal.SIGKILL, 1: "KeyError: 'dog'"},  # rank 1 was slow to exit, and the watchdog ended both
+            {"progress": Progress(hang="Rank 1 is busy.", hanging=1)},
+            "script",
+            f"Rank 1 on n1 failed at train.py:12 (loss) {WHERE}: KeyError: 'dog'.",
+        ),
         ({0: TIMEOUT}, {"progress": Progress(late=STUCK)}, "hang", STUCK.text),
         ({0: signal.SIGABRT}, {"progress": Progress(late=STUCK)}, "hang", STUCK.text),
         (

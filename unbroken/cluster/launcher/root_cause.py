@@ -54,6 +54,9 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
         progress: The agent's report on this attempt, or an empty one.
         was_oom_kill: The kernel's OOM killer has ended a process during the attempt.
     """
+    if progress.hang and _has_raised(path := error_files.get(progress.hanging, "")):  # its threads or exit handlers kept it alive
+        rank, error = root_cause({progress.hanging: (1, path)})
+        return _about_exception(replace(failure, rank=rank, error=error, message=whole_message(1, path)), 1, path)
     if progress.hang:
         verdict = progress.late or Late(rank=progress.hanging, text=progress.hang)
         error = f"{describe(HANG_EXIT_CODE)}: {progress.hang}"
@@ -128,6 +131,12 @@ def read_error_file(path: str) -> tuple[str, int]:
     message, moment_ns = _message(path)
     text = message.get("message") if isinstance(message, dict) else message
     return (text, moment_ns) if isinstance(text, str) else ("", 0)
+
+
+def _has_raised(path: str) -> bool:
+    """Return True if the worker of this error file has raised an error of its own."""
+    text, _ = read_error_file(path)
+    return bool(text) and kind_of(text) not in ("peer", "timeout")
 
 
 def _as_hang(failure: Failure, late: Late) -> Failure:
