@@ -30,7 +30,7 @@ from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for
 from unbroken.state.tree import Item, flatten, load_into
-from unbroken.state.walks import walked_once
+from unbroken.state.walks import unchanging, walked_once
 
 Kind = Literal["parameters", "buffers"]
 KINDS: tuple[Kind, ...] = ("parameters", "buffers")
@@ -77,6 +77,7 @@ class ModelState:
             buffers, and the live values as this rank's own state.
     """
 
+    @unchanging()
     def __init__(self, models: Mapping[str, nn.Module], device: torch.device) -> None:
         self.models, self.device = models, device
         self.extended = True

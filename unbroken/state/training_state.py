@@ -42,7 +42,7 @@ from unbroken.state.restore import build_for
 from unbroken.state.rng import Streams
 from unbroken.state.stages import Stages
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
-from unbroken.state.walks import walked_once
+from unbroken.state.walks import unchanging, walked_once
 
 Pieces = Mapping[str, tuple[Piece, Buffer]]
 
@@ -161,6 +161,7 @@ class TrainingState:
         """Return each initialized parameter once, by its first name, in registration order."""
         return {name: p for name, p in names.parameters_once(self.parts.models).items() if not is_lazy(p)}
 
+    @unchanging()
     def collect(self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]) -> list[Item]:
         """Return all restored pieces. `loader` is this rank's own. Raises TypeError with the path of a value that cannot be stored."""
         if self._unreadable is not None:
@@ -223,6 +224,7 @@ class TrainingState:
             pointer = pointer.rpartition("/")[0]
         return pointer not in self._elsewhere
 
+    @unchanging()
     def layout(self) -> dict[str, dict[str, Any]]:
         """Return the stored shape and the placement of each parameter."""
         placement = (lambda _: self._flat.placement) if self._flat else sharded.placement
@@ -256,6 +258,7 @@ class TrainingState:
         found = {name: sharded.innermost(p) for name, p in self.parameters().items() if sharded.is_distributed(p)}
         return {"ranks": str(degree)} | found if degree > 1 else {}
 
+    @unchanging()
     def naming(self) -> str:
         """Return the recorded piece /naming as JSON: non-persistent buffers, the optimizers' order and strides, and the run's origin."""
         optimizers = self.optimizer_views()
@@ -322,6 +325,7 @@ class TrainingState:
         self.notes += settings.overridden(self._script.settings, origin.settings, self._settings()) + self._unsaved()
         self._origin = origin if origin.layouts else msgspec.structs.replace(self._script, capture=origin.capture)
 
+    @unchanging()
     def shares(self, stored: Iterable[Piece]) -> dict[str, Box]:
         """Return this rank's box of each stored tensor that is sharded here."""
         if not self.is_sharded:
@@ -420,6 +424,7 @@ class TrainingState:
             if not isinstance(optimizer, torch.optim.Optimizer):
                 raise TypeError(f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from the model's parameters")
 
+    @unchanging()
     def _check(self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool) -> None:
         parts, fit = self.parts, Fit(pieces, unedited)
         for optimizer in self.optimizer_views().values():

@@ -17,7 +17,8 @@ _results: ContextVar[dict[tuple[object, ...], tuple[Any, Any]] | None] = Context
 @contextmanager
 def unchanging() -> Iterator[None]:
     """Promise that no module, parameter or optimizer is added, removed or replaced in this block, once FSDP has resharded."""
-    token = _results.set({})
+    outer = _results.get()
+    token = _results.set({} if outer is None else outer)
     try:
         yield
     finally:

@@ -2,6 +2,7 @@
 
 The large tensors of a committed snapshot are read from the slots only once: they are copied first, and `check_copied` hashes the result on
 the target device. That is safe because the checkpoint of the same step can overwrite them. Everything else is verified before it is used.
+On a single node, replicas divide that work: each verifies its own slot, and none loads anything until all have succeeded.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
     return snapshot
 
 
-def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str) -> Loaded | None:
+def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str, trusts_replicas: bool) -> Loaded | None:
     """Return views of the pieces that this rank captured, or None if it was on another node or had other shards.
 
     Args:
@@ -51,6 +52,7 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
         shares: The boxes that it needs.
         root: The state root if the snapshot is committed. The large tensors are then left `unverified`, and the caller must call
             `check_copied` after loading them.
+        trusts_replicas: Also leave those `unverified` that are in other ranks' slots.
 
     Raises:
         Damaged: The snapshot does not verify.
@@ -64,7 +66,8 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
     loaded = Loaded({}, own=True, root=root)  # the agent computed the root from bytes with the same checksums
     for one in staged:
         pointer = one.piece.pointer
-        if root and one.piece.kind in COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES:
+        is_large = one.piece.kind in COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES
+        if is_large and (root or (trusts_replicas and one.rank != rank)):
             loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
         else:
             loaded.pieces[pointer] = _verified(one)
@@ -113,8 +116,8 @@ def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:
 
 def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
     """Raise Damaged if an uncommitted snapshot has NaN or infinity. The agent has already scanned a committed one."""
-    for piece, data in () if plan.state_root else loaded.pieces.values():
-        if found := poison(piece, data):
+    for pointer, (piece, data) in () if plan.state_root else loaded.pieces.items():
+        if pointer not in loaded.unverified and (found := poison(piece, data)):  # a replica scans the others
             raise Damaged(f"memory slot of rank {rank}", f"the state of step {plan.step} in it is poisoned: {found}")
 
 

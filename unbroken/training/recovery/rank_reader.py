@@ -90,7 +90,7 @@ class RankReader:
         if plan.source != "memory" or snapshot is None or snapshot.world_size != self.world_size or self.wants is not None:
             return None
         try:
-            loaded = from_own_slot(snapshot, self.rank, self.shares, root=plan.state_root)
+            loaded = from_own_slot(snapshot, self.rank, self.shares, root=plan.state_root, trusts_replicas=not memory.peers)
             if loaded is not None and _has_stripes(plan):
                 loaded.loaders = loaders_in(snapshot)
             return loaded

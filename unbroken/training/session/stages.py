@@ -21,6 +21,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import look_around
 from unbroken.state.environment import nondeterminism
 from unbroken.state.finite import first_poison
+from unbroken.state.walks import without_collections
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.context import Counters, RunContext
@@ -141,6 +142,7 @@ class Stages:
             previous = replace(previous, root=identity.root, origin=identity.origin)
         return replace(previous, plan=plan, differences=(), notes=(), source=None, handover=None)
 
+    @without_collections()
     def load(self, plan: Plan) -> tuple[Plan, Restorer]:
         """Load the planned step into the live objects, or an older one if it is damaged. A new run loads its `start_from`, if any."""
         context = self._context
@@ -152,6 +154,7 @@ class Stages:
         context.record_facts(plan)
         return plan, restorer
 
+    @without_collections()
     def verify(self, plan: Plan, restorer: Restorer, previous: Generation) -> Generation:
         """Find what has changed since the state was saved, and check that all ranks hold what was read (I3, I5)."""
         context, source, counters = self._context, self._context.source, restorer.counters

@@ -18,7 +18,7 @@ from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.messages import Error, Plan, SlotSource
 from unbroken.core.records import CommitEntry
-from unbroken.snapshot.capture.copying import plan_slot, write_slot
+from unbroken.snapshot.capture.copying import Replicas, left_to_others, plan_slot, write_slot
 from unbroken.snapshot.slots import slot_bytes
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import TrainingState
@@ -62,6 +62,28 @@ def agent(stack: TrainingState) -> Iterator[AgentEnd]:
 def memory_plan(agent: AgentEnd, step: int = 5, generation: int = 2) -> Plan:
     (cut,) = agent.table.cuts()
     return Plan(generation=3, step=step, source="memory", stored_generation=generation, slots=cut.slots, stored_world_size=WORLD)
+
+
+@pytest.mark.parametrize("layer", range(WORLD))
+def test_replicas_divide_the_checks_of_a_snapshot_and_leave_none_out(layer):
+    model, agent, ranks = nn.Sequential(*(nn.Linear(80, 80) for _ in range(WORLD))), AgentEnd(), tuple(range(WORLD))
+    model[layer].weight.data[3, 3] = float("nan")
+    for rank in ranks:
+        items = items_of(stack_of(model), 5, rank)
+        others = left_to_others(items, rank, Replicas(ranks, ranks))
+        index = plan_slot(items, generation=2, step=5, rank=rank, world_size=WORLD, elsewhere=others)
+        write_slot(agent.table.need(rank, slot_bytes(index), 1)[0], index, items)
+    plan, finders = memory_plan(agent), []
+    for rank in ranks:
+        loaded = from_memory(agent.link, plan, rank)
+        assert len(loaded.unverified) == WORLD - 1
+        try:
+            require_sound(loaded, plan, rank)
+        except Damaged:
+            finders.append(rank)
+        loaded.close()
+    agent.close()
+    assert finders == [layer]
 
 
 def test_B38_a_poisoned_slot_that_nobody_has_looked_at_is_no_source(agent: AgentEnd, stack: TrainingState) -> None:
