@@ -110,8 +110,11 @@ def main() -> None:
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
     document: dict[str, Any] = {"machine": machine, "seconds_since_save": args.seconds}
     for layers in args.layers * args.trials:
+        peers: dict[Case, dict[str, float]] = {}  # cases that differ only in our flags share one trial of torchrun
         for name in args.cases:
-            arms = {arm: trial(arm, CASES[name], layers, args.seconds) for arm in ("torchrun", "unbroken")}
+            case, peer = CASES[name], CASES[name]._replace(flags=())
+            peers[peer] = peers.get(peer) or trial("torchrun", peer, layers, args.seconds)
+            arms = {"torchrun": peers[peer], "unbroken": trial("unbroken", case, layers, args.seconds)}
             trials.append({"case": name, "state_bytes": layers * WIDTH * (WIDTH + 3) * 12, **arms})
             print(trials[-1], file=sys.stderr, flush=True)
             document |= {"lost_s": summary(trials), "trials": trials}
