@@ -83,7 +83,10 @@ class Checkpointer:
         if plan.source == "memory" and not plan.state_root:
             self._snapshots.unwritten_step = plan.step
         cores = idle_cores(max(map(len, context.nodes.groups)) * torch.get_num_threads())
-        self.memory_schedule = MemorySchedule(context.config.snapshot_every, clock, num_nodes=len(context.nodes.groups), cores=cores)
+        has_replicas = world_size > 1 and not context.stack.is_sharded
+        self.memory_schedule = MemorySchedule(
+            context.config.snapshot_every, clock, num_nodes=len(context.nodes.groups), cores=cores, has_replicas=has_replicas
+        )
         self.reporter = Reporter(context, plan, self._rank)
         self.integrity = IntegrityMonitor(context, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
         self.protection = Protection(context, plan.step)

@@ -19,6 +19,9 @@ from unbroken.core.ports import Clock
 BUDGET = 0.01
 """The share of the training time that automatic snapshots may cost, together with the work at every step."""
 
+RESERVED = 0.005
+"""The share that snapshots keep whatever that work costs, if no replica can stand in for a killed rank."""
+
 FIRST_AFTER_S = 2.0
 """The training time before the first one, whose cost is not known yet."""
 
@@ -55,19 +58,23 @@ class MemorySchedule:
         clock: The source of the training time.
         num_nodes: The size of the job.
         cores: See `idle_cores`.
+        has_replicas: Other ranks hold this rank's state.
     """
 
-    def __init__(self, every: int | Literal["off"] | None, clock: Clock, *, num_nodes: int = 1, cores: float = 1.0) -> None:
+    def __init__(
+        self, every: int | Literal["off"] | None, clock: Clock, *, num_nodes: int = 1, cores: float = 1.0, has_replicas: bool = True
+    ) -> None:
         self._every, self._clock = every, clock
         self._num_nodes, self._cores = num_nodes, cores
         self._costs_s: deque[float] = deque(maxlen=_NUM_COSTS)
         self._ended_s = clock.monotonic()
         self._has_failed = False
         self._spent_s = 0.0
+        self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
 
     def charge(self, seconds: float) -> None:
         """Take other protection's time out of the budget. No debt builds up, so snapshots return soon after that work has stopped."""
-        self._spent_s = min(self._spent_s + seconds, BUDGET * (self._clock.monotonic() - self._ended_s))
+        self._spent_s = min(self._spent_s + seconds, self._max_spent_share * (self._clock.monotonic() - self._ended_s))
 
     def can_afford(self) -> bool:
         """Return True if this rank is ready for an automatic snapshot at the coming boundary."""

@@ -64,6 +64,11 @@ def test_work_that_takes_the_whole_budget_stops_snapshots_only_while_it_lasts():
     assert schedule.can_afford()
 
 
+def test_costly_records_do_not_end_the_snapshots_of_a_rank_without_replicas():
+    assert len(simulate([0.1], step_s=1.0, record_s=0.02)[0]) == 1
+    assert gap(simulate([0.1], step_s=1.0, record_s=0.02, has_replicas=False)[0]) in (20, 21)
+
+
 def test_a_large_job_spares_its_coordinator():
     assert gap(simulate([0.001], step_s=1.0, num_nodes=1951)[0]) == 20
 
