@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from tests.rigs.plans import planned, split_command
 from tests.rigs.timed_run import TimedRun
-from unbroken import cluster
 from unbroken.cli.app import app
+from unbroken.cluster.flags.command import parse
 from unbroken.training.config import configure
 
 GOLDEN = sorted((Path(__file__).parents[2] / "golden").glob("v*/run"))
@@ -30,25 +31,54 @@ def ask(line: str, code: int = 0) -> Any:
     return json.loads(result.stdout)
 
 
-@pytest.mark.matrix(quick=1)
-@pytest.mark.parametrize(("gpus", "params"), [(1, "1B"), (12, "1B"), (64, "8B"), (1024, "70B"), (131072, "1T")])
-def test_the_recommendation_suits_any_script_and_beats_having_no_spare(monkeypatch: pytest.MonkeyPatch, gpus: int, params: str) -> None:
-    plan = json.loads(CliRunner().invoke(app, f"plan --params {params} --gpus {gpus} --json".split()).stdout)
-    (chosen,) = [one for one in plan["strategies"] if one["name"] == plan["recommended"]]
-    assert (chosen["name"], plan["warnings"]) == ("barrier", [])
-    assert chosen["cost"] <= plan["cost_without_spares"] and bool(plan["spares"]) == (gpus > 64)
-    variables, flags = plan["command"].replace("$MASTER_ADDR", "127.0.0.1").split(" unbroken run ")
-    for variable in variables.split():
-        monkeypatch.setenv(*variable.split("="))
-    assert configure(None, None, {}).interval.seconds == chosen["interval_s"]
+JOBS = [(12, "1B"), (1, "1B"), (2, "1B"), (8, "8B"), (64, "8B"), (256, "8B"), (1024, "70B"), (16384, "405B"), (131072, "1T")]
+
+
+def launched(command: str, monkeypatch: pytest.MonkeyPatch, folder: Path):
+    """Set a printed command's variables, and return what `unbroken run` makes of its arguments."""
+    variables, arguments = split_command(command, 29400)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    (folder / "train.py").touch()
+    monkeypatch.chdir(folder)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))  # open files, as on a cluster's node
-    cluster.check([*flags.split()[:-1], __file__])
-    if plan["with_run"]:
-        cluster.check([*plan["with_run"]["command"].replace("$MASTER_ADDR", "127.0.0.1").split(" unbroken run ")[1].split()[:-1], __file__])
-    given = dict(zip(flags.split()[::2], flags.split()[1::2], strict=False))
-    assert "--policy" not in given
-    assert int(given["--nproc-per-node"]) * int(given.get("--nnodes", "1").partition(":")[0]) == gpus
+    return parse(arguments, str(folder))
+
+
+def recommended(plan: dict) -> dict:
+    (chosen,) = [one for one in plan["strategies"] if one["name"] == plan["recommended"]]
+    return chosen
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize(("gpus", "params"), JOBS)
+def test_the_first_command_suits_a_follow_script(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: int, params: str) -> None:
+    plan = planned(f"--params {params} --gpus {gpus}")
+    assert (plan["recommended"], plan["warnings"]) == ("barrier", [])
+
+    launch = launched(plan["command"], monkeypatch, tmp_path)
+    assert launch.program == ("train.py",)
+    assert launch.config.min_nodes * launch.config.nproc_per_node == launch.config.max_nodes * launch.config.nproc_per_node == gpus
+    assert (launch.policy.name, launch.survivors) == ("barrier", "restart"), "anything else needs Run"
+    options = configure(None, None, {"reduce": "ring"})  # as `follow` does
+    assert options.interval.seconds == pytest.approx(recommended(plan)["interval_s"], abs=1)
+    assert options.full_every.seconds > options.interval.seconds
+
     assert plan["attach_command"] == plan["command"].replace("train.py", "--attach runs/NAME -- COMMAND")
+    if more := plan["with_run"]:
+        assert launched(more["command"], monkeypatch, tmp_path).policy.name == more["policy"]
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("repairs", ["", "--days 1", "--set repair_s=30min"])
+@pytest.mark.parametrize(("gpus", "params"), JOBS)
+def test_the_recommendation_costs_no_more_than_a_plan_without_spares(gpus: int, params: str, repairs: str) -> None:
+    job = f"--params {params} --gpus {gpus} {repairs}"
+    plan, without = planned(job), planned(f"{job} --set spares=0")
+    assert without["spares"] == 0
+    assert recommended(plan)["cost"] <= recommended(without)["cost"] <= plan["cost_without_spares"]
+    if not repairs:
+        assert bool(plan["spares"]) == (gpus > 64)
 
 
 def test_a_plan_repeats_its_inputs_and_puts_run_last() -> None:
