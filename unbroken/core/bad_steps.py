@@ -69,7 +69,7 @@ def refusal(skips: Sequence[Skip], step: int, limit: int) -> str:
     """Return why `skip_bad_steps=limit` does not allow to skip this step too, or ""."""
     counted = [skip for skip in skips if not skip.is_spike]
     if not limit:
-        return "skip_bad_steps=N would leave out up to N such steps"
+        return "UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N) would leave out up to N such steps"
     if len(counted) >= limit:
         return f"skip_bad_steps={limit} is used up"
     if num_before(counted, step) >= MAX_IN_A_ROW:

@@ -38,7 +38,7 @@ class Interval:
     seconds: float | None = None
 
     def __str__(self) -> str:
-        return f"a snapshot every {self.steps} steps" if self.steps is not None else f"a snapshot every {self.seconds:g} s"
+        return f"a checkpoint every {self.steps} steps" if self.steps is not None else f"a checkpoint every {self.seconds:g} s"
 
     def due(self, step: int, since_s: float, step_s: float) -> bool:
         """Return whether a snapshot is due after `step`, given the time since the last one and the duration of a step."""

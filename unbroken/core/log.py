@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import re
 import sys
+import threading
+from contextlib import AbstractContextManager, nullcontext
 
 logger = logging.getLogger("unbroken")
 
@@ -17,14 +19,25 @@ def terminal_safe(text: str) -> str:
     return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
+def _above_progress_bars() -> AbstractContextManager[object]:
+    """Clear tqdm's bars and draw them again afterwards. Otherwise a message continues the line of a trainer's bar."""
+    tqdm = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+    # To wait for tqdm's lock could block a report of a hang. Without the lock, only the thread that draws the bars may touch them.
+    if tqdm is None or threading.current_thread() is not threading.main_thread():
+        return nullcontext()
+    cleared: AbstractContextManager[object] = tqdm.external_write_mode(file=sys.stderr, nolock=True)
+    return cleared
+
+
 class _StandardError(logging.Handler):
     """Write to the current `sys.stderr`, which notebooks and forked workers replace after import."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            sys.stderr.write(f"unbroken: {terminal_safe(self.format(record))}\n")
-            sys.stderr.flush()
-        except (OSError, ValueError):
+            with _above_progress_bars():
+                sys.stderr.write(f"unbroken: {terminal_safe(self.format(record))}\n")
+                sys.stderr.flush()
+        except (OSError, ValueError, RuntimeError):
             self.handleError(record)
 
 

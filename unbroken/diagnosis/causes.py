@@ -32,7 +32,7 @@ REMEDIES: dict[CauseKind, str] = {
     "unknown": "Read the job's output and the node's kernel log.",
 }
 
-SKIP = "If only a few steps are affected, the run option skip_bad_steps=N leaves them out."
+SKIP = "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N)."
 _SKIPPABLE = ("script", "data", "host_memory", "device_memory")
 
 

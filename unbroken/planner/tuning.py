@@ -18,7 +18,7 @@ class AutoInterval(Interval):
     """The value of `lose_at_most="auto"`. Its length applies only until the first stalls have been measured."""
 
     def __str__(self) -> str:
-        return "snapshots at a self-tuned interval"
+        return "checkpoints at a self-tuned interval"
 
 
 class Observed(Struct, frozen=True, kw_only=True):

@@ -73,7 +73,7 @@ def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(tmp_path
     assert weights(job) == reference
     assert job.steps() == list(range(1, 13)), "no step was repeated"
     assert (job.outcome["restarts"], job.outcome["directory"]) == (1, str(job.run))
-    assert f"Attached to Trainer of transformers. The run is in {job.run}." in job.errors
+    assert "Attached to Trainer of transformers." in job.errors and f"Starting a new run in {job.run}." in job.errors
 
 
 def test_a_trainer_script_restarts_from_hot_standbys_that_hold_its_state(tmp_path, reference):

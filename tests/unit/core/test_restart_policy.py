@@ -46,7 +46,7 @@ def test_B36_a_a_budget_of_three_means_four_launches() -> None:
     options = Options(max_restarts=3, same_start=None)
     assert decisions([failure(7)] * 10, options) == ["restart"] * 3 + ["stop"]
     decision, reason = decide(42.0, [failure(7, at_s=2.0)] * 4, options)
-    assert (decision, reason) == ("stop", "3 restarts in 40 s brought no new committed step: rank 0 ended with exit code 7")
+    assert (decision, reason) == ("stop", "3 restarts in 40 s brought no new checkpoint: rank 0 ended with exit code 7")
 
 
 def test_B36_b_ranks_share_one_budget() -> None:
@@ -209,7 +209,7 @@ def test_B36_an_eviction_costs_nothing_of_the_budget() -> None:
     assert decide(9.0, bad, options)[0] == "evict"
     rest = [failure(device="0", step=11), failure(device="2", step=12), failure(device="0", step=13)]
     assert [decide(9.0, gone + rest[:num], options)[0] for num in (1, 2, 3)] == ["restart", "restart", "stop"]
-    assert decide(9.0, gone + rest[:1], options)[1].endswith("restart 1 of at most 2 since the last new committed step")
+    assert decide(9.0, gone + rest[:1], options)[1].endswith("restart 1 of at most 2 without a new checkpoint")
 
 
 def test_B36_what_an_evicted_device_did_is_not_held_against_others() -> None:

@@ -379,7 +379,7 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
         at += ", quantised" if origin.get("quantised") else ""
         found.append(f"started from {origin.get('source')} ({origin.get('format')}{at}): earlier training is not certified")
     if options.get("loop") == "foreign":
-        found.append("the loop reduces its own gradients, so results are bit-identical at equal world size only")
+        found.append("the loop does not use Run, so results are bit-identical at equal world size only")
     elif options.get("reduce") == "ring":
         found.append("reduce='ring': the sum depends on the number of ranks, so equal bits are claimed at equal world size only")
     if options.get("buckets") == "moving":

@@ -112,7 +112,7 @@ def parser() -> ArgumentParser:
         made.set_defaults(max_restarts=None)
     helps = {
         "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
-        "max_restarts": "Restarts without a new committed step before giving up (default: 100, and 3 equal errors before any step).",
+        "max_restarts": "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors before any step).",
         "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
         "when a device fails again and again.",
     }

@@ -70,7 +70,7 @@ LAUNCH = Table(
         Setting(
             name="max_restarts",
             default=None,
-            help="Restarts without a new committed step before the launcher gives up. Default: 100, and 3 equal errors before any step.",
+            help="Restarts without a new checkpoint before the launcher gives up. Default: 100, and 3 equal errors before any step.",
             check=lambda value: whole(value, at_least=0),
             from_text=number,
         ),

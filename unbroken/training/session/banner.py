@@ -88,7 +88,7 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
 
 def _summary(context: RunContext, memory: MemoryPlan) -> str:
     """Return the settings and costs in one line, for a script that has its own loop and its own output."""
-    text = f"Taking {context.config.interval}, with {size(memory.host_bytes)} of host memory on this node"
+    text = f"Writing {context.config.interval}. This adds {size(memory.host_bytes)} of host memory on this node"
     if device_bytes := memory.device_bytes + context.exchange.device_bytes:
         text += f", {size(device_bytes)} per device"
     if context.room is not None:
@@ -137,9 +137,9 @@ def _judge_room(context: RunContext, state_bytes: int) -> Finding | None:
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:
     """Describe the backups' destination, interval and maximum size."""
-    often = (
-        "every checkpoint, unless copying falls behind" if config.copy_every is None else str(config.copy_every).replace("snapshot", "copy")
-    )
+    often = "every checkpoint, unless copying falls behind"
+    if config.copy_every is not None:
+        often = str(config.copy_every).replace("checkpoint", "copy")
     each, total = mebibytes(slot_bytes), mebibytes(slot_bytes * (config.copy_keep + 1))
     return (
         f"copies in {config.copies_to}: {often}; at most {each} per checkpoint, {config.copy_keep} kept besides milestones: up to {total}"

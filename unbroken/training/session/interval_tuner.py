@@ -45,7 +45,7 @@ class IntervalTuner:
         if seen is not None and (change := retune(self._schedule.interval.seconds or 1.0, seen)):
             self._schedule.interval = Interval(seconds=change.interval_s)
             self._journal(EventRecord(name="retuned", step=step, facts=asdict(change)))
-            logger.info(f"a snapshot every {duration(change.interval_s)} from step {step}: {change.reason}")
+            logger.info(f"a checkpoint every {duration(change.interval_s)} from step {step}: {change.reason}")
 
     def steer(self) -> bool:
         """Apply and journal a finished decision, if there is one. Returns True if it asks for a snapshot."""

@@ -76,7 +76,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     if rank == 0 and own_directory:
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
     elif rank == 0:
-        logger.info(f"Attached to {trainer}. The run is in {directory}.")
+        logger.info(f"Attached to {trainer}.")
     del os.environ[ATTACHMENT]
     try:
         yield directory

@@ -243,7 +243,7 @@ def test_a_followed_loop_gets_two_plain_lines(capsys):
     announce(made, Generation(Plan(generation=3, step=12, source="disk")), MEMORY)
     assert capsys.readouterr().err.splitlines() == [
         "unbroken: Resumed from step 12 (checkpoint) in 0.4 s. The run is in runs/x.",
-        "unbroken: Taking a snapshot every 60 s, with 5.1 MiB of host memory on this node and up to 4.0 MiB on disk. "
+        "unbroken: Writing a checkpoint every 60 s. This adds 5.1 MiB of host memory on this node and up to 4.0 MiB on disk. "
         "An exact resume needs the same number of ranks (1). Using keep=3 from UNBROKEN_KEEP.",
     ]
 
