@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import inspect
 import os
 import sys
 import traceback
 import zlib
 from types import TracebackType
+from typing import Any
 
 from unbroken.core.os import DUMP_SIGNAL
 from unbroken.core.ports import environment
@@ -18,16 +20,29 @@ STACK_SUFFIX = ".stack"
 
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 
+_WRAPPED_HOOK = {"torch.distributed.distributed_c10d": "old_hook", "unbroken.worker.exitcode": "report"}
+"""The modules that wrap the exception hook only to print or to exit, and the variable in which each keeps the inner one."""
+
 
 def keep_stacks() -> None:
     """Write the Python stacks beside the error file at a fatal signal, or when the launcher asks for them."""
     if _ERROR_FILE not in list(os.environ):  # a lookup would tie a hot standby to the variable's absence
         return
+    if not (error_file := environment(_ERROR_FILE)):  # --log-dir /dev/null
+        return
     with contextlib.suppress(OSError):
-        fd = os.open(environment(_ERROR_FILE) + STACK_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        fd = os.open(error_file + STACK_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         faulthandler.register(DUMP_SIGNAL, file=fd)
         if not faulthandler.is_enabled():  # otherwise the user wants them on stderr
             faulthandler.enable(file=fd)
+
+
+def has_own_hook() -> bool:
+    """Return True if the script or a library has an exception hook. A crash reporter needs the traceback of every rank."""
+    hook: Any = sys.excepthook
+    while inspect.isfunction(hook) and hook.__module__ in _WRAPPED_HOOK:
+        hook = inspect.getclosurevars(hook).nonlocals.get(_WRAPPED_HOOK[hook.__module__])
+    return hook is not sys.__excepthook__
 
 
 def is_first_report(error: BaseException, frames: TracebackType | None) -> bool:

@@ -18,12 +18,12 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
-from unbroken.core.attachment import LOCAL_RANK, add_bootstrap, attachment_in_force
+from unbroken.core.attachment import add_bootstrap, attachment_in_force
 from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
-from unbroken.worker.last_words import is_first_report, keep_stacks
+from unbroken.worker.last_words import has_own_hook, is_first_report, keep_stacks
 from unbroken.worker.restarting import Restarting, exit_without_teardown
 from unbroken.worker.spawned import support_spawned_ranks
 
@@ -41,7 +41,6 @@ def main(argv: list[str]) -> NoReturn:
         sys.exit(USAGE)
     if (attachment := attachment_in_force()) is not None:
         install_hooks()
-        argv = [word.replace(LOCAL_RANK, environment("LOCAL_RANK")) if LOCAL_RANK in word else word for word in argv]  # in a hot standby
         if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process
             add_bootstrap()
     if how == "--exec":
@@ -127,7 +126,8 @@ def _report(error: BaseException) -> None:
     """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
     frames = _programs_frames(error.__traceback__)
     _write_error_file(error, frames)
-    if _is_consequence(error) or not is_first_report(error, frames):
+    says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)
+    if says_nothing_new and not has_own_hook():
         error.__cause__, frames = None, None  # this also hides its context
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
     sys.excepthook(type(error), error, frames)

@@ -105,6 +105,24 @@ def test_a_rank_that_has_lost_a_peer_prints_one_line_and_files_the_traceback(tmp
     assert "1 / 0" in json.loads((tmp_path / "error.json").read_text())["message"]["extraInfo"]["py_callstack"]
 
 
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_a_repeated_traceback_is_left_out_unless_the_script_has_a_hook(tmp_path: Path, has_hook: bool) -> None:
+    hook = "sys.excepthook = lambda *error: traceback.print_exception(*error)\n" * has_hook
+    (tmp_path / "p.py").write_text(f"import sys, traceback\n{hook}from unbroken.worker.exitcode import *\nuse_exit_codes()\n1 / 0\n")
+    env = os.environ | {"UNBROKEN_LAUNCH_FILE": str(tmp_path / "launch")}
+    with open(tmp_path / "err", "w") as err:
+        for _ in range(2):
+            subprocess.run([sys.executable, "-m", "unbroken.worker", "p.py"], cwd=tmp_path, env=env, stderr=err, timeout=60, check=False)
+    text = (tmp_path / "err").read_text()
+    assert (text.count("ZeroDivisionError"), text.count("Traceback")) == (2, 1 + has_hook)
+
+
+def test_a_worker_without_an_error_file_writes_nothing_to_its_working_directory(tmp_path: Path) -> None:
+    (tmp_path / "p.py").touch()
+    assert worker(tmp_path, "p.py", TORCHELASTIC_ERROR_FILE="").returncode == 0
+    assert os.listdir(tmp_path) == ["p.py"]
+
+
 def test_notes_stand_below_the_message_and_a_syntax_error_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "p.py").write_text("e = ValueError('boom')\ne.add_note('while loading sample 3')\nraise e\n")
     (tmp_path / "q.py").write_text("def f(:\n")
