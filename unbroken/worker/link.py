@@ -177,7 +177,7 @@ class LauncherLink:
         self._path, self._attempt = path, 0
         self._newest: Notice | None = None
         self._seen: Notice | None = None
-        self._changed = threading.Condition()
+        self._changed, self._reporting = threading.Condition(), threading.Lock()
         # A worker that cannot reach the launcher, for example from another container, is restarted with its peers.
         with contextlib.suppress(OSError, msgspec.MsgspecError), contextlib.ExitStack() as stack:
             launch, connection, stream = stack.enter_context(_requested(Subscribe(), path))
@@ -206,7 +206,8 @@ class LauncherLink:
                 if state == "stays" and seen.is_started and seen is self._newest:
                     self._newest = None
         if self.is_connected:
-            tell(Report(state, self._attempt), self._path)
+            with self._reporting:  # each report has its own connection, so an older one could overtake an acknowledgement
+                tell(Report(state, self._attempt), self._path)
 
     def acknowledge(self, notice: Notice) -> None:
         """Report "stays" for a notice that `on_notice` has received. Safe in any thread."""

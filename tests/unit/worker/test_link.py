@@ -4,11 +4,14 @@ import os
 import socket
 import subprocess
 import sys
+import threading
+from unittest import mock
 
 import pytest
 
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.os import short_socket_path
+from unbroken.worker import link as link_module
 from unbroken.worker.link import Ask, Ended, LauncherLink, Notice, Opened, Report, tell
 
 LOST = Notice(attempt=1, lost=(12,), store=("a", 1))
@@ -46,11 +49,33 @@ def test_a_worker_acknowledges_only_the_notice_that_it_has_seen(links, path):
     assert reported("stays") == Report("stays", 1) and link.notice is None
 
 
+def test_a_slow_report_does_not_overwrite_a_later_acknowledgement(links, path, monkeypatch):
+    link = LauncherLink(path)
+    listener = threading.Thread(target=link.acknowledge, args=(LOST,))
+
+    def tell_slowly(report, path):
+        if report.state == "stalled":
+            listener.start()
+            listener.join(0.1)
+        tell(report, path)
+
+    monkeypatch.setattr(link_module, "tell", tell_slowly)
+    link.report("stalled")
+    listener.join(60)
+    assert links.reports[os.getpid()] == Report("stays", 1)
+
+
 def test_a_worker_is_not_connected_unless_survivors_stay(links, path):
     links.launch.keeps_survivors = False
     for link in (LauncherLink(path), LauncherLink(""), LauncherLink(path + "-gone")):
         link.report("stays")
         assert not link.is_connected and not links.reports
+
+
+def test_the_launcher_answers_while_it_can_start_no_thread(links, path):
+    with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread")):
+        assert tell(Ask(), path) is not None
+    assert tell(Ask(), path) is not None
 
 
 def test_messages_may_be_larger_than_a_packet(links, path):

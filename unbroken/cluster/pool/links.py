@@ -105,7 +105,11 @@ class WorkerLinks:
         with self._listener:
             while not self._is_closed:
                 with contextlib.suppress(OSError):
-                    threading.Thread(target=self._answer, args=(self._listener.accept()[0],), daemon=True).start()
+                    connection = self._listener.accept()[0]
+                    try:
+                        threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+                    except RuntimeError:  # the workers have used up the job's limit on processes
+                        self._answer(connection)
 
     def _answer(self, connection: socket.socket) -> None:
         """Serve one request. Each has its own thread, because its sender may be frozen."""
