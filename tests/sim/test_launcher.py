@@ -32,6 +32,17 @@ def until_signalled(worker):
         yield
 
 
+def test_uneven_nodes_count_their_ranks_within_each_role(tmp_path):
+    with simulated(tmp_path, lambda worker: ticks(4), "--nnodes 3 --nproc-per-node 2", "a") as job:
+        job.launchers["a"].set(role="trainer")
+        for name, role, workers in (("b", "reader", 1), ("c", "trainer", 3)):
+            job.add(name)
+            job.launchers[name].set(role=role, workers=workers)
+        assert job.finish().exit_code == 0
+    names = ("ROLE_RANK", "ROLE_WORLD_SIZE", "LOCAL_WORLD_SIZE", "WORLD_SIZE")
+    assert ["".join(one.env[name] for name in names) for one in job.started(0)] == ["0526", "1526", "0116", "2536", "3536", "4536"]
+
+
 @both_sizes
 def test_a_death_restarts_all_workers_on_a_new_store(tmp_path, flags, names):
     def script(worker):

@@ -140,6 +140,7 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     code, reason = _exit_status(command, job, launcher.end_signal)
     end_signal = launcher.end_signal.name if launcher.end_signal is not None else None
     has_failed = job is not None and job.exit_code != 0 and bool(launcher.history)
+    pool.record_end(code, reason)
     around.launches.ended(code, end_signal, gave_up)
     return Outcome(
         exit_code=code,
@@ -197,6 +198,7 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     os.environ[NODE_TIMEOUT_VARIABLE] = str(command.endpoint.rules.timeouts.node_s)
     os.environ[NODE_NAME_VARIABLE] = command.node_name
     os.environ["UNBROKEN_GRACE_S"] = str(command.grace_s)
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = command.end_signals
     _set_environment(links, end_signals)
     os.environ.update(command.policy.environment())
     if command.attachment is not None:

@@ -13,10 +13,10 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from tests.rigs.launched import launched
+from tests.rigs.launched import COLD, MARK, launched
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
-from tests.rigs.warm import run_python
+from tests.rigs.warm import run_python, search_path
 from unbroken.cli.app import app
 from unbroken.core.os import is_alive
 
@@ -264,6 +264,45 @@ def test_torchruns_flags_for_output_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("failures", [1, 2], ids=["finishes", "gives up"])
+def test_events_variables_and_arguments_are_those_of_torchrun(tmp_path: Path, failures: int) -> None:
+    script = f"""
+if RANK == 1:
+    mark("given", argv=sys.argv[1:], env=dict(os.environ))
+if ATTEMPT < {failures}:
+    wait_for(lambda: len(marks("start")) == 2 * (ATTEMPT + 1))
+    sys.exit(7) if RANK == 1 else time.sleep(600)
+"""
+    flags = ("--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--role", "toy", "--event-log-handler", "console")
+    toy = tmp_path / "toy.py"
+    toy.write_text(MARK + script)
+    seen = []
+    for launcher in (("torch.distributed.run", "--local-addr", "127.0.0.1"), ("unbroken", "run", *COLD)):
+        (tmp_path / "marks.jsonl").write_text("")
+        command = [sys.executable, "-m", *launcher, *flags, str(toy), "$local_rank", "$$"]
+        env = os.environ | {"PYTHONPATH": search_path(), "TMPDIR": str(tmp_path)}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120, check=False)
+        events = [json.loads(line) for line in done.stderr.splitlines() if line.startswith('{"name": "torchelastic')]
+        given = [mark for mark in map(json.loads, (tmp_path / "marks.jsonl").read_text().splitlines()) if mark["name"] == "given"][-1]
+        own = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE")
+        variables = {name: name in own or value for name, value in given["env"].items() if not name.startswith("UNBROKEN_")}
+        seen.append(([_comparable(event) for event in events], given["argv"], variables))
+    assert len(seen[0][0]) == 11
+    for theirs, ours in zip(*seen, strict=True):
+        assert ours == theirs
+
+
+def _comparable(event: dict) -> tuple:
+    """Leave out times and ids, and the node's index, which torchrun does not know yet at its first events."""
+    fields, details = event["metadata"], json.loads(event["metadata"]["metadata"])
+    same = [fields[name] for name in ("state", "global_rank", "role", "hostname", "rdzv_backend", "agent_restarts")]
+    same += [details.get(name) for name in ("entry_point", "local_rank", "role_rank", "role_world_size")]
+    if fields["global_rank"] == 1:  # torchrun reports the worker that it has killed as failed too
+        return event["name"], event["source"], same, sorted(fields), sorted(details), details["exit_code"], fields["raw_error"]
+    return event["source"], same[1:], sorted(fields), sorted(details)
+
+
+@pytest.mark.long
 def test_a_program_that_is_not_python(tmp_path: Path) -> None:
     done = _run(tmp_path, "--no-python", "--nproc-per-node", "2", "sh", "-c", "echo rank $RANK of $WORLD_SIZE")
     assert (done.returncode, sorted(done.stdout.split("\n"))) == (0, ["", "rank 0 of 2", "rank 1 of 2"]), done.stderr
@@ -294,7 +333,7 @@ def test_two_nodes_meet_again_after_a_death(tmp_path: Path, store: str) -> None:
     script = """
 store = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
 import socket; socket.create_connection(store, timeout=10)
-mark("met", world=os.environ["WORLD_SIZE"], store=store)
+mark("met", world=os.environ["WORLD_SIZE"], store=store, role=[os.environ["ROLE_RANK"], os.environ["ROLE_WORLD_SIZE"]])
 wait_for(lambda: len([m for m in marks("met") if m["world"] == "4" and m["store"] == list(store)]) == 4)
 if len({tuple(m["store"]) for m in marks("met")}) == 1:
     if RANK == 3:
@@ -318,7 +357,7 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
         f"127.0.0.1:{port}" if store == "tcp" else str(tmp_path / "rendezvous"),
     )
     with launched(tmp_path, script, *flags, "--local-addr", "127.0.0.1") as a:
-        toy = [sys.executable, "-m", "unbroken", "run", *flags, "--local-addr", "127.0.0.1", str(a.script)]
+        toy = [sys.executable, "-m", "unbroken", "run", *flags, "--role", "other", "--local-addr", "127.0.0.1", str(a.script)]
         b = subprocess.Popen(toy, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
         try:
             assert a.wait(120) == 0, a.stderr
@@ -327,6 +366,7 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
         finally:
             b.kill()
         assert len({tuple(mark["store"]) for mark in a.marks("met")}) == 2
+        assert sorted(mark["role"] for mark in a.marks("met")[-4:]) == [["0", "2"], ["0", "2"], ["1", "2"], ["1", "2"]]
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from typing import NoReturn
 
 import torch
 from msgspec import Struct, structs
+from torch.distributed.elastic.events.handlers import get_logging_handler
 from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
@@ -150,6 +151,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         _fill_rendezvous(args)
         options = _restart_options(args, settings)
         named(args.signals_to_handle)
+        _require_event_handler(args.event_log_handler)
         config, _, _ = config_from_args(args)
         name = settings["health_node"].value
         endpoint = endpoint_of(
@@ -223,6 +225,13 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
 
 def _has_hot_standbys(settings: Mapping[str, Found]) -> bool:
     return settings["standby"].value not in ("plain", "context", 0)
+
+
+def _require_event_handler(name: str) -> None:
+    try:
+        get_logging_handler(name)
+    except KeyError:
+        raise ValueError(f"--event-log-handler: no handler is called {name!r}. Give console or null") from None
 
 
 def _fill_rendezvous(args: Namespace) -> None:

@@ -273,6 +273,8 @@ class Launcher:
             num_nodes=len(job.members),
             ranks=job.ranks_of(index),
             world_size=job.world_size,
+            role_rank=job.members[index].role_rank,
+            role_size=job.members[index].role_size,
             round=job.round,
             store=job.store,
             env=env,

@@ -38,7 +38,10 @@ class Spare:
             server.warm_up()
         standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
         if job.run and not node.drain and standbys.is_short():  # a script that opens no run would train instead of waiting
-            likely = Assignment(index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=job.world_size)
+            size = job.world_size
+            likely = Assignment(
+                index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=size, role_rank=0, role_size=size
+            )
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
         return is_asked and standbys.is_ready()
 

@@ -100,9 +100,7 @@ def endpoint_of(
         same |= {f"script argument {number}": text_digest(ascii(word))[:8] for number, word in enumerate(program[1:], 1)}
     join_s = conf.get_as_int("join_timeout") or (conf.get_as_int("timeout") if is_static else None) or JOIN_TIMEOUT_S
     last_call_s = min(conf.get_as_int("last_call_timeout", LAST_CALL_S) or 0, join_s / 2)
-    node = NodeState(
-        id=SystemNonces().nonce(), host="", address=config.local_addr or "", workers=config.nproc_per_node, index=index, config=same
-    )
+    node = structs.replace(_node(config), address=config.local_addr or "", index=index, config=same)
     endpoint = Endpoint(
         host=host,
         port=port,
@@ -122,9 +120,13 @@ def endpoint_of(
 def own_endpoint(config: LaunchConfig, timeouts: Timeouts, name: str | None) -> Endpoint:
     """Return the endpoint of a launcher that is its own leader. The workers of a single node meet on loopback."""
     host = "127.0.0.1" if config.max_nodes == 1 else config.local_addr or hostname()
-    node = NodeState(id=SystemNonces().nonce(), host=node_name(name, host, 0, 1), address=host, workers=config.nproc_per_node)
+    node = structs.replace(_node(config), host=node_name(name, host, 0, 1), address=host)
     rules = Rules(min_nodes=1, max_nodes=1, timeouts=timeouts)
     return Endpoint(host=host, port=0, rules=rules, is_host=True, connect_timeout_s=0, node=node, given_name=name)
+
+
+def _node(config: LaunchConfig) -> NodeState:
+    return NodeState(id=SystemNonces().nonce(), host="", workers=config.nproc_per_node, role=config.role)
 
 
 def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import Literal
 
@@ -30,6 +32,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
 
     Attributes:
         host: The node's name.
+        role: Its `--role`.
         min_workers, devices: The fewest workers that it may have, and how many devices it has left.
         evicted: The device that it has given up last.
         index: The node index that it has or asks for; None accepts any.
@@ -56,6 +59,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     id: str
     host: str
     workers: int
+    role: str = ""
     min_workers: int = 1
     devices: int = 0
     evicted: str = ""
@@ -84,11 +88,23 @@ class NodeState(Struct, frozen=True, kw_only=True):
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """A node that has ranks."""
+    """A node that has ranks. `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its role."""
 
     id: str
     host: str
     workers: int
+    role_rank: int = 0
+    role_size: int = 0
+
+
+def members_of(states: Sequence[NodeState]) -> tuple[Member, ...]:
+    """Return the members of a round of these nodes, in this order."""
+    sizes: Counter[str] = Counter()
+    firsts = []
+    for state in states:
+        firsts.append(sizes[state.role])
+        sizes[state.role] += state.workers
+    return tuple(Member(state.id, state.host, state.workers, first, sizes[state.role]) for state, first in zip(states, firsts, strict=True))
 
 
 class JobState(Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """The keys in the leader's store, through which the launchers' states and the job's state travel.
 
 A follower writes its state when that changes, and otherwise only a short heartbeat. It polls the version of the job's state. In a large
-job it does not get the list of members, which would cost n² bytes per round, but only its own index and the sizes of the nodes. A few
+job it does not get the list of members, which would cost n² bytes per round, but only its own entry and the sizes of the nodes. A few
 *deputies* do get the list, and only they can succeed the leader.
 """
 
@@ -51,7 +51,9 @@ def _seating(job: JobState) -> dict[str, bytes]:
     name = _round_of(job)
     runs = [(workers, len(list(alike))) for workers, alike in groupby(member.workers for member in job.members)]
     values = {_SIZES: b"%s %s" % (name, msgspec.json.encode(runs)), _MEMBERS: msgspec.json.encode(job.members)}
-    return values | {f"{_SEATS}/{member.id}": b"%s %d" % (name, index) for index, member in enumerate(job.members)}
+    for index, member in enumerate(job.members):
+        values[f"{_SEATS}/{member.id}"] = b"%s %s" % (name, msgspec.json.encode((index, member)))
+    return values
 
 
 class LeaderMailbox:
@@ -61,13 +63,13 @@ class LeaderMailbox:
         self._store = store
         self._ids = b""
         self._beats: dict[str, bytes | None] = {}
-        self._states: dict[str, tuple[bytes, NodeState]] = {}  # each with the digest that its heartbeat gave
+        self._states: dict[str, tuple[bytes, NodeState]] = {}  # each with its digest
 
     def changed_states(self) -> list[NodeState]:
         """Return the states that have changed since the last call, if only in their `beat`."""
         self._discover()
         states: list[NodeState] = []
-        outdated: dict[str, bytes] = {}
+        outdated: list[str] = []
         for name, raw in zip(self._beats, self._get(_BEATS, list(self._beats)), strict=True):
             if raw == self._beats[name]:
                 continue
@@ -77,11 +79,11 @@ class LeaderMailbox:
             if known is not None and known[0] == version and beat.isdigit() and len(beat) < 20:
                 states.append(replace(known[1], beat=int(beat)))
             else:
-                outdated[name] = version
-        for (name, version), raw in zip(outdated.items(), self._get(IDS, list(outdated)), strict=True):
+                outdated.append(name)
+        for name, raw in zip(outdated, self._get(IDS, outdated), strict=True):
             with contextlib.suppress(*ERRORS):
                 states.append(state := _decode_state(raw))
-                self._states[name] = version, state
+                self._states[name] = _digest(raw), state  # the state may be newer than the heartbeat
         return states
 
     def _discover(self) -> None:
@@ -110,7 +112,7 @@ class FollowerMailbox:
         self._version = b""
         self._job: JobState | None = None
         self._members: tuple[bytes, tuple[Member, ...]] = b"", ()  # with their round
-        self._digest = ""
+        self._digest = b""
         self.sent: NodeState | None = None
         for key in (self._seat, _SIZES):
             store.append(key, "")
@@ -129,8 +131,8 @@ class FollowerMailbox:
         values = {}
         if self.sent is None or replace(self.sent, beat=state.beat) != state:
             values[f"{IDS}/{self._id}"] = raw = msgspec.json.encode(state)
-            self._digest = digest(raw)[:16]
-        values[f"{_BEATS}/{self._id}"] = f"{state.beat} {self._digest}".encode()
+            self._digest = _digest(raw)
+        values[f"{_BEATS}/{self._id}"] = b"%d %s" % (state.beat, self._digest)
         self._store.multi_set(list(values), list(values.values()))
         if self.sent is None:
             self._store.append(IDS, f" {self._id} ")
@@ -147,22 +149,27 @@ class FollowerMailbox:
         if as_deputy:
             self._members = _round_of(job), msgspec.json.decode(listed[0], type=tuple[Member, ...])
         elif self._members[0] != _round_of(job):
-            of_round, _, number = seat.partition(b" ")
-            index = int(number) if of_round == _round_of(job) else None
-            runs = msgspec.json.decode(sizes, type=list[tuple[int, int]])
-            if index is not None and index % math.ceil(sum(count for _, count in runs) / NUM_DEPUTIES) == 1:
-                return self._read(as_deputy=True)
-            self._members = _round_of(job), self._abridged(runs, index)
+            members = _nameless(sizes)
+            of_round, _, seat = seat.partition(b" ")
+            if of_round == _round_of(job):
+                index, own = msgspec.json.decode(seat, type=tuple[int, Member])
+                if index % math.ceil(len(members) / NUM_DEPUTIES) == 1:
+                    return self._read(as_deputy=True)
+                members[index] = own
+            self._members = _round_of(job), tuple(members)
         return replace(job, members=self._members[1])
 
-    def _abridged(self, runs: list[tuple[int, int]], index: int | None) -> tuple[Member, ...]:
-        """Return members without names, except for this launcher. `runs` has pairs of a size and a number of nodes."""
-        members: list[Member] = []
-        for workers, count in runs:
-            members += [Member("", "", workers)] * count
-        if index is not None:
-            members[index] = replace(members[index], id=self._id)
-        return tuple(members)
+
+def _nameless(sizes: bytes) -> list[Member]:
+    """Return members without names, from pairs of a size and a number of nodes."""
+    members: list[Member] = []
+    for workers, count in msgspec.json.decode(sizes, type=list[tuple[int, int]]):
+        members += [Member("", "", workers)] * count
+    return members
+
+
+def _digest(state: bytes) -> bytes:
+    return digest(state)[:16].encode()
 
 
 def _round_of(job: JobState) -> bytes:

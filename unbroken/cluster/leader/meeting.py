@@ -18,7 +18,7 @@ from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.leader.endpoint import Endpoint
-from unbroken.cluster.leader.job_state import JobState, Member
+from unbroken.cluster.leader.job_state import JobState, Member, NodeState, members_of
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import serve
 from unbroken.core.hosts import gloo_interface
@@ -154,9 +154,9 @@ class ElasticRendezvous(JobOfOne):
             self._say(f"waiting for other nodes, at most {self._max_nodes} in all")
             found: Any = self._handler.next_rendezvous()
             self._store = store = found.store
-            store.set(f"{_MEMBERS}/{found.rank}", msgspec.json.encode(job.members[0]).decode())
+            store.set(f"{_MEMBERS}/{found.rank}", msgspec.json.encode(self.node).decode())
             if found.rank == 0:
-                listed = [msgspec.Raw(store.get(f"{_MEMBERS}/{index}")) for index in range(found.world_size)]
-                store.set(_MEMBERS, msgspec.json.encode((listed, job.store[1])).decode())
+                states = [msgspec.json.decode(store.get(f"{_MEMBERS}/{index}"), type=NodeState) for index in range(found.world_size)]
+                store.set(_MEMBERS, msgspec.json.encode((members_of(states), job.store[1])).decode())
             members, port = msgspec.json.decode(store.get(_MEMBERS), type=tuple[tuple[Member, ...], int])
         return replace(job, members=members, store=(found.bootstrap_store_info.master_addr, port))

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from unbroken.cluster.leader.job_state import JobState, Member, NodeState
+from unbroken.cluster.leader.job_state import JobState, NodeState, members_of
 from unbroken.core.errors import GaveUp, Refused
 from unbroken.core.hosts import Timeouts
 from unbroken.core.os import HANG_EXIT_CODE
@@ -383,7 +383,7 @@ class Membership:
             self.job,
             phase="running",
             round=1 + max(self.job.round, *(state.round for state in states)),
-            members=tuple(Member(state.id, state.host, state.workers) for state in states),
+            members=members_of(states),
             store=(states[0].address, states[0].store_port),
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),

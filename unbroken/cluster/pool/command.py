@@ -109,6 +109,10 @@ class CommandPool(WorkerPool):
         if self._known and not self._has_delegated:
             super().prepare_restart()
 
+    def _argv(self, local: int) -> tuple[str, ...]:
+        """Substitute nothing: `$$` and `${local_rank}` belong to a shell or a launcher inside the command."""
+        return self.setup.argv
+
     def _variables(self, assignment: Assignment, local: int) -> dict[str, str]:
         """Leave out the rank and the addresses. Trainers would take them for a distributed job, and start no ranks of their own."""
         return self._exported | {ATTEMPT_VARIABLE: str(assignment.round)}

@@ -11,7 +11,7 @@ import msgspec
 
 from unbroken.cluster.pool.forked import END_TIMEOUT_S, ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.cluster.pool.torchrun import Assignment
+from unbroken.cluster.pool.torchrun import Assignment, arguments
 from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.os import descendants, kill_group
 from unbroken.core.restart_policy import describe
@@ -33,7 +33,7 @@ class _Standby(NamedTuple):
     process: ForkedProcess
     orders: Connection
     slot: int
-    env: Mapping[str, str]
+    order: Order
 
 
 class Team(NamedTuple):
@@ -100,21 +100,22 @@ class HotStandbys:
         """Start the missing standbys, best effort. They take the environments of the local ranks from the last to the first."""
         count = self.count if self.team is None else len(environments)
         for slot in sorted(set(range(count)) - {one.slot for one in self._waiting}):
-            likely = environments[-1 - slot % len(environments)]
-            env = {name: value for name, value in likely.items() if name not in unknown and name != "TORCHELASTIC_ERROR_FILE"}
+            local = (-1 - slot) % len(environments)
+            env = {name: value for name, value in environments[local].items() if name not in unknown and name != "TORCHELASTIC_ERROR_FILE"}
             is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
-            order = Order(argv=self._command, env=env, import_log=self._server.import_log if is_first else "")
+            order = Order(argv=arguments(self._command, local), env=env, import_log=self._server.import_log if is_first else "")
             request = Park(order=order, unknown=tuple(unknown), log=f"{self._log}-{slot}")
             try:
                 pid, orders = self._server.park(request)
             except ServerLost:  # the next start of a worker reports it
                 self._num_exits = MAX_EXITS
                 return
-            self._waiting.append(_Standby(ForkedProcess(pid), orders, slot, env))
+            self._waiting.append(_Standby(ForkedProcess(pid), orders, slot, order))
 
     def promote(self, order: Order) -> int | None:
         """Return the pid of a standby that has taken the order, or None."""
-        for one in sorted(self._waiting, key=lambda one: one.env.get("LOCAL_RANK") != order.env.get("LOCAL_RANK")):
+        fitting = [one for one in self._waiting if one.order.argv == order.argv]  # the arguments may contain the local rank
+        for one in sorted(fitting, key=lambda one: one.order.env.get("LOCAL_RANK") != order.env.get("LOCAL_RANK")):
             with contextlib.suppress(OSError, EOFError):
                 one.orders.send_bytes(msgspec.json.encode(order))
                 if one.orders.poll(ANSWER_TIMEOUT_S):

@@ -1,4 +1,4 @@
-"""What torchrun gives its workers: their variables, log files, timers and events."""
+"""What torchrun gives its workers: their variables, arguments, log files and timers."""
 
 from __future__ import annotations
 
@@ -7,18 +7,16 @@ import os
 import sys
 import tempfile
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from string import Template
 from typing import TextIO
 
 from msgspec import Struct
-from torch.distributed.elastic.events import record
-from torch.distributed.elastic.events.api import Event, EventMetadataValue, EventSource
 from torch.distributed.elastic.multiprocessing.tail_log import TailLog
-from torch.distributed.elastic.timer import FileTimerServer  # type: ignore[attr-defined]
+from torch.distributed.elastic.timer.file_based_local_timer import FileTimerServer
+from torch.distributed.elastic.utils.api import macros
 from torch.distributed.launcher.api import LaunchConfig
 
-from unbroken.core.os import hostname
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
@@ -28,6 +26,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
     Attributes:
         ranks: The global ranks of its workers.
+        role_rank, role_size: The first of those ranks and the number of all, counting only the nodes with its `--role`.
         store: The host and port at which all workers meet.
         env: Further variables for its workers.
     """
@@ -36,6 +35,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     num_nodes: int
     ranks: range
     world_size: int
+    role_rank: int
+    role_size: int
     round: int = 0
     store: tuple[str, int] = ("", 0)
     env: dict[str, str] = {}
@@ -47,17 +48,16 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
 def variables(config: LaunchConfig, assignment: Assignment, local: int, inherited: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that a worker gets besides the `inherited` ones."""
-    rank = assignment.ranks[local]
     values = {
-        "RANK": rank,
+        "RANK": assignment.ranks[local],
         "LOCAL_RANK": local,
         "GROUP_RANK": assignment.index,
-        "ROLE_RANK": rank,
+        "ROLE_RANK": assignment.role_rank + local,
         "ROLE_NAME": config.role,
         "WORLD_SIZE": assignment.world_size,
         "LOCAL_WORLD_SIZE": len(assignment.ranks),
         "GROUP_WORLD_SIZE": assignment.num_nodes,
-        "ROLE_WORLD_SIZE": assignment.world_size,
+        "ROLE_WORLD_SIZE": assignment.role_size,
         "TORCHELASTIC_MAX_RESTARTS": config.max_restarts,
         "TORCHELASTIC_RUN_ID": config.run_id,
         "TORCHELASTIC_USE_AGENT_STORE": True,
@@ -67,6 +67,11 @@ def variables(config: LaunchConfig, assignment: Assignment, local: int, inherite
     if config.virtual_local_rank:
         values |= {"LOCAL_RANK": 0, "CUDA_VISIBLE_DEVICES": _own_device(local, inherited.get("CUDA_VISIBLE_DEVICES"))}
     return {name: str(value) for name, value in values.items()} | assignment.round_variables()
+
+
+def arguments(argv: Sequence[str], local: int) -> tuple[str, ...]:
+    """Return a worker's arguments, with its local rank in place of `${local_rank}` or `$local_rank`."""
+    return tuple(macros.substitute(list(argv), str(local)))
 
 
 def _own_device(local: int, visible: str | None) -> str:
@@ -81,14 +86,14 @@ def _own_device(local: int, visible: str | None) -> str:
 class Logs(contextlib.ExitStack):
     """The log folder of one start of the workers, and the threads that serve them until `close`. Adds their variables to `envs`."""
 
-    def __init__(self, config: LaunchConfig, ranks: range, envs: dict[int, dict[str, str]]) -> None:
+    def __init__(self, config: LaunchConfig, ranks: range, envs: dict[int, dict[str, str]], on_timer: Callable[..., None]) -> None:
         super().__init__()
         assert config.logs_specs is not None, "torchrun's config always has them"
         self._config, self._ranks = config, ranks
         self.files = config.logs_specs.reify(envs)
         if environment("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
             path = environment("TORCHELASTIC_TIMER_FILE") or os.path.join(tempfile.gettempdir(), f"watchdog_timer_{uuid.uuid4()}")
-            timers = FileTimerServer(path, config.run_id, max_interval=0.1)
+            timers = FileTimerServer(path, config.run_id, max_interval=0.1, log_event=on_timer)
             timers.start()
             self.callback(timers.stop)
             for env in envs.values():
@@ -104,14 +109,6 @@ class Logs(contextlib.ExitStack):
             self._copy(sources, console, [""])
             if words:
                 self._copy(sources, self.enter_context(open(filtered, "w", errors="replace", buffering=1)), words)  # noqa: SIM115
-
-    def record(self, local: int, pid: int, state: str) -> None:
-        """Pass a worker's new state to the handler of `--event-log-handler`."""
-        config = self._config
-        facts: dict[str, EventMetadataValue] = {"run_id": config.run_id, "role": config.role, "hostname": hostname()}
-        facts |= {"global_rank": self._ranks[local], "worker_id": str(pid), "state": state}
-        event = Event(f"torchelastic.worker.status.{state}", EventSource.WORKER, metadata=facts)
-        record(event, config.event_log_handler)
 
     def _copy(self, sources: dict[int, str], target: TextIO, words: list[str]) -> None:
         role, prefixes = self._config.role, {}

@@ -14,17 +14,17 @@ from msgspec import structs
 from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 from torch.distributed.launcher.api import LaunchConfig
 
+from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys, Team
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
-from unbroken.cluster.pool.torchrun import Assignment, Logs, variables
-from unbroken.core.attachment import LOCAL_RANK
+from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
 from unbroken.core.devices import Devices
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock, whole_environment
 from unbroken.worker.forkserver.server import THREADS_VARIABLE, Order
-from unbroken.worker.link import LAUNCH_FILE
+from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 REAP_TIMEOUT_S = 30
 """A killed worker that survives this long is blocked in the kernel by a dead disk or device, and is abandoned with a message."""
@@ -98,6 +98,7 @@ class WorkerPool:
         self.vacant: set[int] = set()
         self.is_started = self.is_forked = False
         self._clock, self._say = clock, say
+        self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
         self._envs: dict[int, dict[str, str]] = {}
         self._team: Team | None = None  # keeps its store open
@@ -127,7 +128,8 @@ class WorkerPool:
         """Start all workers, from the fork server if possible."""
         self.assignment, self.processes, self.codes, self.vacant = assignment, {}, {}, set()
         self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
-        self.logs = Logs(self.setup.config, assignment.ranks, self._envs)
+        self._events.assigned(assignment)
+        self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
         self.is_started, self.is_forked = True, self.can_fork
         self._team = self._promote_team()
         try:
@@ -138,6 +140,8 @@ class WorkerPool:
             self.processes, self.is_forked = {}, False
             self._start_all()
         self.logs.follow()
+        for local, process in self.processes.items():
+            self._events.worker("START", local, process.pid)
 
     def replace(self, local: int, env: dict[str, str]) -> None:
         """Start a dead worker again with these further variables. Raises ServerLost if it cannot be forked."""
@@ -150,6 +154,8 @@ class WorkerPool:
         dead.reap()
         del self.codes[local]
         self.vacant.discard(local)
+        self._events.restarts = int(env[ATTEMPT_VARIABLE])
+        self._events.worker("START", local, self.processes[local].pid)
 
     def poll(self) -> None:
         """Record the exit codes of workers that have exited."""
@@ -187,9 +193,21 @@ class WorkerPool:
         self.is_started = False
         self._reap_all()
         self.logs.close()
+        self._events.stopped()
+
+    def record_end(self, exit_code: int, reason: str) -> None:
+        """Record the last events of the launch. As under torchrun, a worker's failure is an event only if no restart follows."""
         for local, process in self.processes.items():
-            state = {None: "TERMINATED", 0: "SUCCEEDED"}.get(self.codes.get(local), "FAILED")
-            self.logs.record(local, process.pid, state)
+            if not exit_code:
+                self._events.worker("SUCCEEDED", local, process.pid)
+            elif code := self.codes.get(local):
+                self._events.worker("FAILED", local, process.pid, code, self.logs.files.error_files[local])
+            else:
+                self._events.worker("TERMINATED", local, process.pid)
+        if exit_code:
+            self._events.launcher("FAILED", raw_error=reason)
+        else:
+            self._events.launcher("SUCCEEDED")
 
     def end_strays(self) -> None:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the next workers."""
@@ -228,7 +246,7 @@ class WorkerPool:
         return self._exported | variables(self.setup.config, assignment, local, self._inherited())
 
     def _argv(self, local: int) -> tuple[str, ...]:
-        return tuple(word.replace(LOCAL_RANK, str(local)) for word in self.setup.argv)
+        return arguments(self.setup.argv, local)
 
     def _promote_team(self) -> Team | None:
         """Make workers of all standbys that were started as this round, or of none."""
@@ -262,7 +280,6 @@ class WorkerPool:
         for local, env in self._envs.items():
             if local not in self.processes:
                 self.processes[local] = self._create(local, env)
-            self.logs.record(local, self.processes[local].pid, "START")
 
     def _create(self, local: int, env: dict[str, str], *, appends: bool = False) -> Process:
         setup, stdout, stderr = self.setup, self.logs.files.stdouts[local], self.logs.files.stderrs[local]

@@ -20,7 +20,7 @@ from unbroken.core.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.memory import MemoryTier
 
-MEMBERS = tuple(Member(f"n{index}", f"host{index}", 8 if index < 300 else 4) for index in range(320))
+MEMBERS = tuple(Member(f"n{index}", f"host{index}", 8 if index < 300 else 4, index, 9) for index in range(320))
 
 
 @pytest.fixture
@@ -37,6 +37,7 @@ def test_most_launchers_of_a_large_job_learn_only_their_own_ranks(store):
     assert [index for index, one in enumerate(seen) if not one.is_abridged] == list(range(1, 320, 10)) and seen[1] == job
     for index, one in enumerate(seen[::7]):
         assert (one.index_of(f"n{7 * index}"), one.ranks_of(7 * index), one.world_size) == (7 * index, job.ranks_of(7 * index), 2480)
+        assert one.members[7 * index] == MEMBERS[7 * index]
 
 
 def test_a_launcher_follows_its_seat_through_rounds_and_into_a_small_job(store):
@@ -72,6 +73,24 @@ def test_a_heartbeat_does_not_carry_the_state(store):
         follower.send(state := replace(state, **change))
         assert leader.changed_states() == [state] and leader.changed_states() == []
     assert msgspec.json.decode(store.get(f"{mailbox.IDS}/a"))["beat"] == 3
+
+
+def test_a_state_that_changes_back_while_the_leader_reads_it_is_read_again(store):
+    follower, state = FollowerMailbox(store, "a"), NodeState(id="a", host="a", workers=8)
+    follower.send(state)
+
+    def get_too_late(keys):
+        if keys != [f"{mailbox.IDS}/a"] or follower.sent.beat:
+            return store.multi_get(keys)
+        follower.send(replace(state, stays=True))
+        values = store.multi_get(keys)
+        follower.send(state)
+        return values
+
+    leader = LeaderMailbox(SimpleNamespace(get=store.get, check=store.check, multi_get=get_too_late))
+    assert leader.changed_states()[0].stays
+    follower.send(replace(state, beat=1))
+    assert not leader.changed_states()[0].stays
 
 
 def test_a_launcher_without_heartbeats_is_read_and_garbage_is_not(store):

@@ -1,15 +1,24 @@
 """How workers are started. Whole launchers are in tests/sim/test_launcher.py and tests/e2e/launcher."""
 
+import json
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from torch.distributed.elastic.agent.server import local_elastic_agent
 from torch.distributed.elastic.agent.server.api import Worker, WorkerGroup, WorkerSpec
+from torch.distributed.elastic.timer import FileTimerRequest
 from torch.distributed.launcher.api import LaunchConfig
 
+from unbroken.cluster.flags.command import UsageError, parse
+from unbroken.cluster.pool import events, torchrun
+from unbroken.cluster.pool.command import CommandPool
+from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.torchrun import Assignment, variables
-from unbroken.cluster.pool.workers import Setup
+from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.core.ports import SystemClock
+from unbroken.worker.forkserver.server import Order
 
 THREADS = {"OMP_NUM_THREADS": "1"}
 
@@ -41,11 +50,42 @@ def test_workers_get_the_variables_of_torchruns_own_agent(tmp_path, monkeypatch,
     handler = SimpleNamespace(get_run_id=lambda: "job", use_agent_store=True)
     spec = WorkerSpec("trainer", 2, handler, entrypoint="python", max_restarts=9, virtual_local_rank=is_virtual)
     group = WorkerGroup(spec)
-    group.workers = [Worker(local, 2 + local, 2 + local, 6, 6) for local in range(2)]
+    group.workers = [Worker(local, 2 + local, local, 6, 4) for local in range(2)]
     group.store, group.group_rank, group.group_world_size, group.master_addr, group.master_port = object(), 1, 3, "head", 1234
     local_elastic_agent.LocalElasticAgent(spec, logs_specs=object())._start_workers(group)
 
     logs = SimpleNamespace(root_log_dir=str(tmp_path))
     config = LaunchConfig(3, 3, 2, logs, run_id="job", role="trainer", max_restarts=9, virtual_local_rank=is_virtual)
-    assignment = Assignment(index=1, num_nodes=3, ranks=range(2, 4), world_size=6, store=("head", 1234))
+    assignment = Assignment(index=1, num_nodes=3, ranks=range(2, 4), world_size=6, role_rank=0, role_size=4, store=("head", 1234))
     assert {local: variables(config, assignment, local, inherited) for local in range(2)} == theirs
+
+
+def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_command(tmp_path):
+    argv = ("train.py", "--a=${local_rank}", "--b=$local_rank", "$$5", "${other}")
+    setup = Setup(config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=None)
+    assert WorkerPool(setup, SystemClock(), print)._argv(3) == ("train.py", "--a=3", "--b=3", "$5", "${other}")
+    assert CommandPool(setup, SystemClock(), print)._argv(0) == argv
+
+
+def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
+    parked, accepting = [], SimpleNamespace(send_bytes=len, poll=bool, recv_bytes=lambda: b"accepted", close=bool)
+    server = SimpleNamespace(has_forked=True, park=lambda request: parked.append(request.order.argv) or (123, accepting))
+    standbys = HotStandbys(server, 1, ("train.py", "${local_rank}"), SimpleNamespace(path="launch"), print)
+    standbys.fill([{"LOCAL_RANK": "0"}, {"LOCAL_RANK": "1"}])
+    assert parked == [("train.py", "1")]
+    assert [standbys.promote(Order(argv=("train.py", rank), env={"LOCAL_RANK": rank})) for rank in "01"] == [None, 123]
+
+
+def test_an_expired_file_timer_is_an_event(tmp_path, monkeypatch):
+    recorded, config = [], parse(["--event-log-handler", "console", "-m", "train"], str(tmp_path)).config
+    monkeypatch.setattr(events, "record", lambda event, handler: recorded.append(event))
+    monkeypatch.setenv("TORCHELASTIC_ENABLE_FILE_TIMER", "1")
+    with mock.patch.object(torchrun, "FileTimerServer") as server:
+        torchrun.Logs(config, range(1), {0: {}}, events.Events(config, "python", SystemClock()).timer).close()
+    server.call_args.kwargs["log_event"]("kill worker process", FileTimerRequest(12, "step", 3.0, 9))
+    assert [(one.name, json.loads(one.metadata["metadata"])["worker_pid"]) for one in recorded] == [("kill worker process", "12")]
+
+
+def test_an_unknown_event_handler_is_a_usage_error(tmp_path):
+    with pytest.raises(UsageError, match="no handler is called 'scuba'"):
+        parse(["--event-log-handler", "scuba", "-m", "train"], str(tmp_path))
