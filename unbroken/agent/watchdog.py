@@ -186,8 +186,9 @@ class Watchdog:
         if not frozen and any(one.page.read().marks != marks[rank] for rank, one in ranks.items()):
             return
         own = {rank: one.page.stacks() for rank, one in ranks.items()}
-        stacks = {f"rank {rank} (process {ranks[rank].pid})": text or _silent(ranks[rank].pid) for rank, text in sorted(own.items())}
         diagnosis = alarm.diagnosis
+        named_first = sorted(own, key=lambda rank: (rank not in diagnosis.ranks, rank))
+        stacks = {f"rank {rank} (process {ranks[rank].pid})": own[rank] or _silent(ranks[rank].pid) for rank in named_first}
         first = diagnosis.ranks[0] if diagnosis.ranks else min(ranks)
         if first not in ranks:
             yield END_WAIT_S  # another node reports it, and needs its workers until then

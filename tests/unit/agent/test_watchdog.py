@@ -132,6 +132,7 @@ def test_B37_e_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Be
     assert bench.dog.facts["generation"] == 3
     (file,) = (bench.folder / "hangs").iterdir()
     assert str(file) in bench.dog.facts["text"]
+    assert file.read_text().index("== rank 1 ") < file.read_text().index("== rank 0 ")
     assert Path(f"{bench.folder}.err1").read_text().startswith("unbroken: hang: Rank 1 is stuck at <string>:")
     assert Path(f"{bench.folder}.err0").read_text() == "", "a launcher says it once"
 
