@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
+from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.diagnosis.causes import GAVE_UP, Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
@@ -200,7 +201,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         ranks=last.generation.world_size,
         nodes=int(last.number("start", "nodes") or 1),
         snapshots=sum(len(attempt.stalls_s) for attempt in attempts),
-        notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_steering_notes(attempts)],
+        notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_skip_notes(attempts, surviving), *_steering_notes(attempts)],
         corruptions=corruptions,
         gave_up=gave_up,
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
@@ -385,6 +386,11 @@ def _final_incident(attempt: Attempt, cause: Cause, now_s: float, start_s: float
 def _node_of(attempt: Attempt) -> str:
     recovery = attempt.events.get("recovery")
     return str(recovery.facts.get("node", "")) if recovery else ""
+
+
+def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[str]:
+    steps = {step for attempt, last in zip(attempts, surviving, strict=True) for step in attempt.skipped if step <= last}
+    return [f"Skipped steps: {name_ranks(steps)}. `unbroken certify` gives the reasons."] if steps else []
 
 
 def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:

@@ -42,6 +42,7 @@ class Attempt:
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
         rescue_events: Those of the rescue after its failure.
+        skipped: The steps that were left out because of an error or an anomaly.
     """
 
     generation: Generation
@@ -55,6 +56,7 @@ class Attempt:
     regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
     corruption_events: list[EventRecord] = field(default_factory=list)
     rescue_events: list[EventRecord] = field(default_factory=list)
+    skipped: list[int] = field(default_factory=list)
 
     @property
     def last_step(self) -> int:
@@ -66,6 +68,8 @@ class Attempt:
         if isinstance(record, StepRecord):
             self.steps.append(record.step)
             self.ends_s.append(record.time_s)
+            if record.reason:
+                self.skipped.append(record.step)
         elif isinstance(record, BeginRecord):
             self.begin_s = record.time_s
         elif isinstance(record, EventRecord):
@@ -247,6 +251,7 @@ def _extend(attempt: Attempt, continuation: Attempt) -> None:
     """Join a generation that began because the agent or a rank was replaced. Training did not stop, and its journal repeats some steps."""
     first = bisect.bisect_right(continuation.steps, attempt.last_step)
     attempt.steps += continuation.steps[first:]
+    attempt.skipped += continuation.skipped
     attempt.ends_s.extend(end_s + continuation.offset_s - attempt.offset_s for end_s in continuation.ends_s[first:])
     attempt.regroups |= continuation.regroups
     attempt.stalls_s |= continuation.stalls_s
@@ -255,3 +260,4 @@ def _extend(attempt: Attempt, continuation: Attempt) -> None:
     for name, event in continuation.events.items():
         attempt.events[name] = structs.replace(event, at={key: at_s + shift_s for key, at_s in event.at.items()})
     attempt.corruption_events += continuation.corruption_events
+    attempt.rescue_events += continuation.rescue_events

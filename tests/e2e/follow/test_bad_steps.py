@@ -10,6 +10,9 @@ from tests.rigs import bad_data
 from tests.rigs.attached import Job
 from tests.rigs.bad_data import FAULTS, Samples
 from tests.rigs.plain_loops import bits
+from unbroken.planner.ledger import read_ledger
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 long = pytest.mark.long
 FAILURES = (OSError, RuntimeError, unbroken.StepLost)
@@ -62,6 +65,7 @@ def test_the_batch_is_kept_and_the_decision_outlives_the_option(directory):
     with pytest.raises(bad_data.torch.OutOfMemoryError):
         bad_data.followed(Samples({2: "corrupt", 3: "memory"}, steps=3), directory, skip_bad_steps=1)
     assert bits(bad_data.followed(data, directory)) == bits(bad_data.followed(Samples({2: "corrupt"}, clean=True, steps=3)))
+    assert read_ledger(Repository.open(DiskTier(str(directory)))).notes == ["Skipped steps: 2. `unbroken certify` gives the reasons."]
     (kept,) = directory.glob("runs/main/skipped/*.npz")
     with np.load(kept) as arrays:
         assert arrays["[1]['indices']"].tolist() == [6, 7] and arrays["[0]['x']"].shape == (2, 4)
