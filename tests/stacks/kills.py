@@ -72,6 +72,15 @@ def test_torchtitans_own_entry_point(tmp_path, inputs):
     assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == ["step-12", "step-4", "step-8"]
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_torchtitan_leaves_out_a_step_that_always_fails(tmp_path, inputs):
+    recipe = recipes.torchtitan(inputs)
+    plain = recipe.start(tmp_path / "plain", env={"SABOTAGE_OMITTED_STEP": "3"}).finish()
+    job = recipe.start(tmp_path / "attached", attach=[], env={"SABOTAGE_BAD_STEP": "3", "UNBROKEN_SKIP_BAD_STEPS": "1"}).finish()
+    assert recipe.final_weights(job) == recipe.final_weights(plain)
+    assert_certified(job)
+
+
 def test_llamafactory_on_two_nodes_with_a_spare(tmp_path, inputs):
     recipe = recipes.llamafactory(inputs)
     plain = recipe.start(tmp_path / "plain").finish()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from unbroken.state.stages import undo_shape_inference, unpack_stages
@@ -102,13 +102,19 @@ class TitanLoop:
         assert self._loop is not None
         self._loop.begin()
         try:
-            result = self._theirs["train_step"](*args, **kwargs)
+            result = (self._skip_step if self._loop.skips_step else self._theirs["train_step"])(*args, **kwargs)
         except Exception as error:
             if type(error).__name__ == "DataloaderExhaustedError":  # torchtitan ends the training without an error
                 self._loop.abandon()
             raise
         self._loop.step()
         return result
+
+    def _skip_step(self, data_iterator: Iterator[Any]) -> None:
+        """Use up the batches of one step."""
+        assert self._loop is not None
+        count = self._trainer.gradient_accumulation_steps * getattr(self._trainer, "num_pipeline_parallel_microbatches", 1)
+        self._loop.drop([next(data_iterator) for _ in range(count)])
 
     def _forward_backward(self, *, input_dict: Any, labels: Any, **kwargs: Any) -> Any:
         assert self._loop is not None

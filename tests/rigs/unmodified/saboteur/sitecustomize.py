@@ -106,6 +106,14 @@ def in_lightning_save(module):
 
 def in_torchtitan(module):
     before(module.Trainer, "train_step", "step", lambda trainer, *_: trainer.step)
+    train_step = module.Trainer.train_step
+
+    def with_bad_step(trainer, batches):
+        if str(trainer.step) == os.environ.get("SABOTAGE_BAD_STEP"):
+            raise RuntimeError("this step always fails")
+        return next(batches) if str(trainer.step) == os.environ.get("SABOTAGE_OMITTED_STEP") else train_step(trainer, batches)
+
+    module.Trainer.train_step = with_bad_step
 
 
 def in_torchtitan_save(module):
