@@ -52,6 +52,7 @@ class ClusterTable(SlotTable):
         self._copied: SnapshotId | None = None
         self.inventories = Inventories()
         self._choices: dict[SnapshotId, _Choice] = {}
+        self._given_up: set[SnapshotId] = set()  # followers keep these until the next generation opens
         self._clocks: dict[bool, list[ClockEntry]] = {}
         self._clocks_of: object = None
         self.to_hold: frozenset[SnapshotId] = frozenset()
@@ -75,8 +76,10 @@ class ClusterTable(SlotTable):
         found = [cut for cut in partial if self.parts(cut)]
 
         # In a rescue, other nodes may have stood in for all ranks of this one.
+        self._given_up &= self.inventories.snapshots.keys()
         for snapshot, choice in self._choices.items():
-            if snapshot not in own and choice.parts and not choice.has_copy:
+            is_remote = snapshot not in own and snapshot not in self._given_up
+            if is_remote and choice.parts and not choice.has_copy:
                 found.append(MemoryCut(**snapshot._asdict(), slots=()))
         return sorted(found, key=SnapshotId.of, reverse=True)
 
@@ -125,6 +128,14 @@ class ClusterTable(SlotTable):
             return False
         self._requested.add(cut)
         return not self._remote(SnapshotId.of(cut)).num_unheld
+
+    def drop(self, cut: MemoryCut) -> None:
+        super().drop(cut)
+        self._given_up.add(SnapshotId.of(cut))
+
+    def discard_after(self, step: int) -> None:
+        super().discard_after(step)
+        self._given_up.update(snapshot for snapshot in self.inventories.snapshots if snapshot.step > step)
 
     def sweep(self, needed: Collection[MemoryCut], world_size: int) -> None:
         """Also withdraw the holds that were not requested again since the last call."""

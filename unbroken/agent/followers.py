@@ -37,6 +37,7 @@ class Followers:
         self._inventories = registry.table.inventories
         self._socket: CoordinatorSocket | None = None
         self._unreachable: set[str] = set()
+        self._connections: dict[str, bytes] = {}
         self._routes: Callable[[], Routes] = Routes
         self._nodes: list[Inventory] = []
         self._nodes_version = -1
@@ -102,10 +103,8 @@ class Followers:
         self._clock.sleep(GATHER_S * len(known))
         for agent, message in self._socket.receive():
             if isinstance(message, Inventory):
-                if agent not in known:
-                    self._newcomers.add(agent)
+                self._greet(agent, self._socket.connection_of(agent), message)
                 self._inventories.put(agent, message)
-                self._unreachable.discard(agent)
             elif isinstance(message, Done):
                 self._registry.receipts.put(agent, message)
             elif agent not in known:
@@ -152,6 +151,15 @@ class Followers:
             self._socket.close()
             self._socket = None
 
+    def _greet(self, agent: str, connection: bytes, inventory: Inventory) -> None:
+        """Make up for the messages that a follower may have missed. It can connect again before a send has failed."""
+        previous = self._connections.get(agent)
+        self._connections[agent] = connection
+        if previous != connection or agent in self._unreachable:
+            self._newcomers.add(agent)
+            self._registry.receipts.fail(agent, f"the connection to the agent on {inventory.name or inventory.host} was interrupted")
+        self._unreachable.discard(agent)
+
     def _direct(self, judge: HangJudge) -> None:
         registry, known, now_s = self._registry, self._inventories.by_agent, self._clock.monotonic()
         hold, phase = registry.table.to_hold, registry.phase
@@ -171,5 +179,6 @@ class Followers:
     def _forget(self, agent: str) -> Inventory:
         inventory = self._inventories.pop(agent) or Inventory(host="another node")
         self._newcomers.discard(agent)
+        self._connections.pop(agent, None)
         self._registry.receipts.fail(agent, f"the agent on {inventory.name or inventory.host} was lost")
         return inventory

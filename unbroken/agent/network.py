@@ -127,11 +127,21 @@ class CoordinatorSocket(_Endpoint):
             del self._sent[route]
         return is_sent
 
+    def connection_of(self, agent_id: str) -> bytes:
+        """Return the name of a follower's newest connection. Messages may have been lost if it changes."""
+        return self._routes[agent_id]
+
     def receive(self) -> Iterator[tuple[str, ToCoordinator]]:
         """Yield the messages that have arrived, each with its sender's id."""
         for route, message in self._receive(_TO_COORDINATOR):
             agent_id = route.partition(b"/")[0].decode(errors="replace")
-            self._routes[agent_id] = max(route, self._routes.get(agent_id, b""))  # its newest connection
+            newest = self._routes.setdefault(agent_id, route)
+            if route < newest:  # an outdated inventory must not replace that of the new connection
+                continue
+            if route > newest:
+                self._routes[agent_id] = route
+                self._sent.pop(newest, None)
+                self._received.pop(newest, None)
             yield agent_id, self._received[route].complete(message)
 
     def close(self) -> None:

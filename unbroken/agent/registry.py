@@ -211,6 +211,10 @@ class SnapshotRegistry:
             self._has_lost_rank = True
             self._tell_gone(gone)
         cuts = self.cuts()
+        for stamp in map(_stamp, cuts):
+            # A rescue or a peer's copy has made up for the rank that left. The job may not restart, so commit it now.
+            if self._fates.get(stamp) == "abandoned":
+                del self._fates[stamp]
         self._hold(cuts)
         self._tell_overtaken()
         waiting = self._next()
@@ -363,7 +367,7 @@ class SnapshotRegistry:
             rank = next((rank for rank in gone if rank in missing), None)
             if rank is None:
                 continue
-            self._set_fate(stamp, "failed")
+            self._set_fate(stamp, "abandoned")
             self._announced.discard(stamp)
             text = f"rank {rank} disconnected before its snapshot was complete" + (f": {gone[rank]}" if gone[rank] else "")
             self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text, abandoned=True))
