@@ -11,6 +11,8 @@ from unbroken.agent import network
 LOST = b""
 """In place of a message: this follower's connection has closed."""
 
+_MORE = int(zmq.SNDMORE)
+
 
 def unlimited_socket(context: Any, kind: int, new_socket: Any = network.new_socket) -> Any:
     """Return an agent's socket whose queues have room for the messages of all nodes."""
@@ -23,19 +25,25 @@ class _Router:
     def __init__(self, socket: Any) -> None:
         self._socket, self._connection = socket, b""
         self._lost: set[bytes] = set()
+        self._frames: list[Any] = []
         self.poll, self.fileno, self.close = socket.poll, socket.fileno, socket.close
 
-    def send_multipart(self, frames: list[bytes], flags: int) -> None:
-        if frames[0] in self._lost:
-            raise zmq.ZMQError(zmq.EHOSTUNREACH)
-        self._socket.send_multipart([self._connection, *frames], flags)
+    def send(self, frame: bytes, flags: int) -> None:
+        if flags & _MORE:  # the route
+            if frame in self._lost:
+                raise zmq.ZMQError(zmq.EHOSTUNREACH)
+            self._socket.send(self._connection, flags)
+        self._socket.send(frame, flags)
 
-    def recv_multipart(self, flags: int) -> list[bytes]:
-        while True:
-            self._connection, route, raw = self._socket.recv_multipart(flags)
-            if raw != LOST:
-                return [route, raw]
-            self._lost.add(route)
+    def recv(self, flags: int, copy: bool) -> Any:
+        while not self._frames:
+            self._connection = self._socket.recv(flags)
+            route, body = self._socket.recv(flags, copy=copy), self._socket.recv(flags, copy=copy)
+            if len(body) == len(LOST):
+                self._lost.add(route.bytes)
+            else:
+                self._frames = [body, route]
+        return self._frames.pop()
 
 
 class _Socket(network.CoordinatorSocket):

@@ -30,6 +30,10 @@ from unbroken.core.ports import Clock
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""
 
+# Frames are sent and received one by one, with plain integers as flags. pyzmq's multipart calls take three times as long.
+_NOW = int(zmq.NOBLOCK)
+_NOW_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+
 _connections = itertools.count()
 _TO_COORDINATOR: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(ToCoordinator)
 _TO_FOLLOWER: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(ToFollower)
@@ -84,23 +88,30 @@ class _Endpoint:
         self._socket.close()
 
     def _send(self, message: Any, *route: bytes) -> bool:
+        raw = msgspec.msgpack.encode(message)
         try:
-            self._socket.send_multipart([*route, msgspec.msgpack.encode(message)], zmq.NOBLOCK)
+            for frame in route:
+                self._socket.send(frame, _NOW_AND_MORE)
+            self._socket.send(raw, _NOW)
         except zmq.ZMQError:
             return False
         return True
 
     def _receive(self, decoder: msgspec.msgpack.Decoder[Any]) -> Iterator[tuple[bytes, Any]]:
+        """Yield each message with its route, which is empty on a follower."""
         while True:
             try:
-                frames = self._socket.recv_multipart(zmq.NOBLOCK)
+                frame = self._socket.recv(_NOW, copy=False)
             except zmq.Again:
                 return
+            route = frame.bytes if frame.more else b""
+            while frame.more:
+                frame = self._socket.recv(_NOW, copy=False)
             try:
-                message = decoder.decode(frames[-1])
+                message = decoder.decode(frame.buffer)
             except (msgspec.MsgspecError, ValueError, RecursionError):
                 continue
-            yield frames[0], message
+            yield route, message
 
 
 class CoordinatorSocket(_Endpoint):

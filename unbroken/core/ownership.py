@@ -324,7 +324,9 @@ def leaf_digests(blocks: Iterable[memoryview]) -> Iterator[bytes]:
 def tensor_digest(spans: Iterable[tuple[int, bytes]]) -> str:
     """Return a tensor's digest from the position and the leaf digests of each of its spans."""
     leaves = b"".join(digests for _, digests in sorted(spans))
-    return join_leaves([leaves[at : at + DIGEST_BYTES] for at in range(0, len(leaves), DIGEST_BYTES)])
+    if len(leaves) == DIGEST_BYTES:
+        return join_leaves([leaves])
+    return join_leaves([leaves[:DIGEST_BYTES], leaves[DIGEST_BYTES:]])  # they are concatenated anyway
 
 
 def _hash_batch(batch: Sequence[tuple[str, Tiling, range]], read: ReadRegions) -> Iterator[tuple[str, int, bytes]]:

@@ -98,3 +98,11 @@ def test_the_servers_of_a_job_raise_a_low_limit_on_open_files(tmp_path, server):
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (min(hard, 262_144), hard)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def test_a_late_message_of_a_replaced_connection_is_dropped(tmp_path, coordinator):
+    with follow(tmp_path, coordinator) as old, follow(tmp_path, coordinator) as new:
+        new.send(Inventory(host="new"))
+        assert received(coordinator) == [("follower", Inventory(host="new"))]
+        old.send(Inventory(host="old"))
+        assert received(coordinator) == []

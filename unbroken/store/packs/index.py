@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -100,7 +101,13 @@ def check_against(index: CheckpointIndex, manifests: Sequence[Manifest], name: s
 def _layout_fault(layout: Layout, shape: tuple[int, ...], last_node: int) -> str:
     if any(not 0 <= shard.node <= last_node for shard in layout):
         return "a shard is on a node that does not exist"
-    boxes = [Box(shard.offsets, shard.shape) for shard in layout]
+    return _tiling_fault(tuple((shard.offsets, shard.shape) for shard in layout), shape)
+
+
+@lru_cache(256)
+def _tiling_fault(places: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...], shape: tuple[int, ...]) -> str:
+    """The layouts of replicas differ only in their nodes, and a large job has thousands of them."""
+    boxes = [Box(*place) for place in places]
     if boxes == [whole(shape)]:
         return ""
     return misfit(whole(shape), boxes) if all(box.volume for box in boxes) else "a shard is empty"

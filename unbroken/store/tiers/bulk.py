@@ -17,6 +17,9 @@ BULK_OBJECTS = 1000
 THREADS = 16
 """Without bulk requests. Up to this many objects are deleted one after another."""
 
+BATCHES_PER_JOB = 64
+"""Handing a job to a thread costs more CPU time than deleting a file."""
+
 
 def delete_all(tier: Tier, paths: Sequence[str], is_cancelled: Callable[[], bool] = lambda: False) -> Iterator[str]:
     """Delete objects in any order, and yield those that are known to be gone. A failure is not raised: the caller tries again later."""
@@ -34,6 +37,11 @@ def delete_all(tier: Tier, paths: Sequence[str], is_cancelled: Callable[[], bool
             return batch
         return ()
 
+    def delete_each(job: Sequence[Sequence[str]]) -> list[str]:
+        return [path for batch in job for path in delete(batch)]
+
     batches = [paths[at : at + size] for at in range(0, len(paths), size)]
-    for gone in side_by_side(batches, delete, THREADS if len(batches) > THREADS else 1):
+    per_job = min(BATCHES_PER_JOB, 1 + len(batches) // (4 * THREADS))
+    jobs = (batches[at : at + per_job] for at in range(0, len(batches), per_job))
+    for gone in side_by_side(jobs, delete_each, THREADS if len(batches) > THREADS else 1):
         yield from gone

@@ -189,7 +189,12 @@ class DiskTier:
         """Absolute path of an object; a name that leaves the root, by its text or through a symbolic link, is refused."""
         if not is_inside(path) or _TEMPORARY.fullmatch(path.rsplit("/", 1)[-1]):
             raise Permanent(f"{path[:200]!r}: not a path inside the store")
-        absolute = os.path.join(self.root, *path.split("/"))
+        absolute, has_link = self.root, False
+        for name in path.split("/"):
+            absolute = os.path.join(absolute, name)
+            has_link = has_link or os.path.islink(absolute)
+        if not has_link:  # resolving would look at each of the root's parents too, twice
+            return absolute
         root = os.path.realpath(self.root)
         if not os.path.realpath(absolute).startswith(root.rstrip(os.sep) + os.sep):
             raise Permanent(f"{path!r}: a symbolic link leads outside {self.root}")
