@@ -20,6 +20,7 @@ class Enlist(Struct, frozen=True, kw_only=True, tag="enlist"):
         address: In the echo: where the agent takes the step records of another node, if the job has several.
     """
 
+    run_id: str
     generation: int
     rank: int
     node_ranks: tuple[int, ...]

@@ -50,7 +50,7 @@ class NodeRescue:
     ) -> None:
         self._server, self._table, self._memory = server, table, memory
         self._journal, self._clock, self._slots_changed = journal, clock, slots_changed
-        self._generation = -1
+        self._run_id, self._generation = "", -1
         self._ranks: tuple[int, ...] = ()
         self._files: dict[int, RecordFile] = {}
         self._rescuers: dict[int, Client] = {}
@@ -223,10 +223,10 @@ class NodeRescue:
     # Answers
 
     def _enlist(self, client: Client, message: Enlist) -> None:
-        if message.generation != self._generation:
+        if (message.run_id, message.generation) != (self._run_id, self._generation):  # the folder may have been replaced
             self.close()
             self._table.end_loans()
-            self._generation, self._ranks = message.generation, message.node_ranks
+            self._run_id, self._generation, self._ranks = message.run_id, message.generation, message.node_ranks
         if self._guardian is None and (access := self._memory.peer_access) is not None:
             from unbroken.agent.rescue.guardian import Guardian
 

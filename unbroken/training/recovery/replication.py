@@ -12,7 +12,7 @@ from unbroken.core.messages import Status, StatusReply
 from unbroken.core.ports import Clock
 
 _LOOK_S = 0.1
-_REMOVAL_LOOK_S = 0.01
+_REMOVAL_LOOK_S = 0.05
 _QUIET_S = 2.0
 
 

@@ -22,7 +22,7 @@ from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import CATCH_UP_S, RESCUE_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Hello
+from unbroken.core.messages import Hello, Plan
 from unbroken.core.ports import failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.snapshot.capture.device_copy import enter_side_thread
@@ -47,15 +47,15 @@ class Rescuer:
         self._gate = threading.Condition()
         self._duty: _Duty | None = None
 
-    def enlist(self, generation: int) -> None:
-        """Serve the rescues of this generation. Call on all ranks."""
+    def enlist(self, plan: Plan) -> None:
+        """Serve the rescues of the planned generation. Call on all ranks."""
         context, config = self._context, self._context.config
         if context.policy.continues:  # the survivors of a failure keep their state anyway
             return
         address = None
         if config.rescue and config.replay is None and config.trial is None:
             try:
-                self._duty = _Duty(context, generation, Recorder(context, self._budget), self._gate)
+                self._duty = _Duty(context, plan, Recorder(context, self._budget), self._gate)
                 address = self._duty.address
             except (UnbrokenError, OSError) as error:
                 logger.warning(f"rank {context.exchange.rank} cannot take part in a rescue: {error}")
@@ -105,8 +105,8 @@ class Rescuer:
 class _Duty:
     """The connection, the record file and the thread of one generation."""
 
-    def __init__(self, context: RunContext, generation: int, recorder: Recorder, gate: threading.Condition) -> None:
-        self._context, self._generation, self.recorder, self._gate = context, generation, recorder, gate
+    def __init__(self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition) -> None:
+        self._context, self._generation, self.recorder, self._gate = context, plan.generation, recorder, gate
         self.pid = os.getpid()
         self.has_guardian = self.has_left = self._has_told = self._is_closed = False
         self._checkpointer: Checkpointer | None = None
@@ -114,7 +114,8 @@ class _Duty:
         self.link = _connect(context)
         try:
             enlisted, fds = self.link.ask(
-                Enlist(generation=generation, rank=context.exchange.rank, node_ranks=context.nodes.own_ranks), Enlist
+                Enlist(run_id=plan.run_id, generation=plan.generation, rank=context.exchange.rank, node_ranks=context.nodes.own_ranks),
+                Enlist,
             )
         except BaseException:
             self.link.close()

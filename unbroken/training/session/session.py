@@ -131,7 +131,7 @@ class Session:
                     plan, restorer = stages.load(plan)
                     generation = stages.verify(plan, restorer, generation)
                 stages.open(cause, generation)
-                self.rescuer.enlist(generation.plan.generation)
+                self.rescuer.enlist(generation.plan)
 
         # The live state travels after the last collective, so that its sender can compute the next step meanwhile.
         if isinstance(cause, Regroup):
