@@ -8,7 +8,6 @@ import gc
 import hashlib
 import json
 import runpy
-from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -22,12 +21,13 @@ from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_st
 from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
 
+from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import ROOT, serve
 from unbroken.core.errors import Refused
 from unbroken.integrations import deepspeed as door
 from unbroken.integrations.deepspeed import load_checkpoint, save_checkpoint
 
-deepspeed.ops.__compatible_ops__ = defaultdict(bool)  # no C++ is compiled for a test
+adapt_deepspeed()
 SCRIPT = runpy.run_path(str(ROOT / "examples" / "train_deepspeed.py"))
 SUB_GROUP_SIZE = 170  # makes other sub-groups on 2, 3 and 4 ranks
 

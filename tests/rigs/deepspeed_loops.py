@@ -8,7 +8,6 @@ from __future__ import annotations
 import gc
 import json
 import os
-from collections import defaultdict
 from pathlib import Path
 
 import deepspeed
@@ -19,11 +18,12 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import unbroken
+from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import raise_in_step, serve
 from unbroken.snapshot.capture import copying
 from unbroken.training.own_loop import content_digest
 
-deepspeed.ops.__compatible_ops__ = defaultdict(bool)  # or the shared-memory collectives would be compiled
+adapt_deepspeed()
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # torch emulates it on any CPU
 
 NUM, EPOCHS, ACCUMULATION = 42, 2, 2
