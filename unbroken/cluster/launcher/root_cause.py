@@ -76,7 +76,7 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
         return failure
     if late is None:
         return failure
-    return _as_hang(replace(failure, error=f"a collective's timeout on rank {failure.rank}: {late.text}"), late)
+    return _as_hang(replace(failure, error=f"a collective's timeout on another rank: {late.text}"), late)
 
 
 def may_be_device(failure: Failure) -> bool:
