@@ -72,8 +72,9 @@ class Names(Recorder):
         links = 2 if node.is_folder else self.drive.links(number)
         return {"st_mode": mode, "st_size": len(node.data), "st_nlink": links, "st_ino": number, "st_uid": os.geteuid()}
 
-    def readdir(self, path: str, fh: int) -> list[str]:
-        return [".", "..", *self.drive.nodes[self.at(path)].names]
+    def readdir(self, path: str, fh: int) -> list[tuple[str, dict[str, int], int]]:
+        """Give each name its inode number, because glibc leaves out entries that have none."""
+        return [(name, self.getattr("", number), 0) for name, number in self.drive.nodes[self.at(path)].names.items()]
 
     def create(self, path: str, mode: int, fi: Any = None) -> int:
         return self.make(path, False)
