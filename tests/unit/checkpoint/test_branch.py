@@ -12,7 +12,7 @@ from tests.rigs.store_run import WRITER, StillClock, load, objects_of, start, st
 from tests.rigs.synthetic_run import interrupted
 from unbroken.checkpoint.branch import Branch, list_lineages, make_branch
 from unbroken.checkpoint.certificate.certify import certify
-from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused
+from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused, Transient
 from unbroken.core.ports import SystemClock, SystemNonces, arm
 from unbroken.core.records import BranchEntry
 from unbroken.store import paths
@@ -111,6 +111,16 @@ def test_B10_I2_what_a_branch_stands_on_outlives_its_lineage_and_goes_with_the_l
     hot.save(2)
     hot.collect(1)
     main.collect(1)
+    assert_whole(tier, "main", "hot")
+
+
+def test_I2_a_file_system_that_lists_no_folders_does_not_cost_a_branch_its_base(tier, monkeypatch):
+    branch(tier, 1, "hot")
+    main = start(tier, nonces=SystemNonces())
+    main.save(4)
+    with monkeypatch.context() as patch, pytest.raises(Transient, match="nothing is deleted"):
+        patch.setattr(DiskTier, "folders", lambda tier, prefix: [])
+        main.collect(1)
     assert_whole(tier, "main", "hot")
 
 

@@ -126,7 +126,10 @@ class OtherLineages:
 
         Damaged or Transient when that cannot be known: nothing may be deleted then.
         """
-        return {path for log in self._look() for path in self._needed_by(log)}
+        names = lineage_names(self._tier)
+        if not names and not is_marked(self._tier, self._lineage):
+            raise Transient(f"the listing of {paths.RUNS} lacks even this lineage, so it may hide branches: nothing is deleted")
+        return {path for log in self._look(names) for path in self._needed_by(log)}
 
     def bases(self) -> dict[Key, str]:
         """The checkpoints of this lineage that others begin at, each with the name of one. Damaged if that cannot be known."""
@@ -153,8 +156,8 @@ class OtherLineages:
         """Return the file name prefixes that identify the generations of other lineages."""
         return {paths.origin(g.nonce) for log in self._look() for g in log.state.generations}
 
-    def _look(self) -> Iterator[Log]:
-        for name in lineage_names(self._tier):
+    def _look(self, names: list[str] | None = None) -> Iterator[Log]:
+        for name in lineage_names(self._tier) if names is None else names:
             if name == self._lineage:
                 continue
             log = self._logs.get(name)
