@@ -121,6 +121,7 @@ def test_I2_a_file_system_that_lists_no_folders_does_not_cost_a_branch_its_base(
     with monkeypatch.context() as patch, pytest.raises(Transient, match="nothing is deleted"):
         patch.setattr(DiskTier, "folders", lambda tier, prefix: [])
         main.collect(1)
+    main.collect(1)
     assert_whole(tier, "main", "hot")
 
 
