@@ -50,10 +50,10 @@ def command(
         say(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)
-    if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
-        say(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
     if outcome.gave_up is not None and outcome.gave_up.cause is not None:
         say(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
+    if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
+        say(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
     if outcome.exit_code or outcome.end_signal:
         say(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
     if outcome.unprotected is not None:

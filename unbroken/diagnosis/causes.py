@@ -82,7 +82,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             words.append(f"in step {self.step:,}")
         if self.batch:
             words.append(f"({self.batch})")
-        return f"{' '.join(words)}: {self.error.rstrip('.')}."
+        return f"{' '.join(words)}: {self.error.rstrip('.:')}."
 
     @property
     def remedy(self) -> str:

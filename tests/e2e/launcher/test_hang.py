@@ -69,9 +69,9 @@ def test_B37_e_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Pat
     assert str(file) in failure["error"]
     assert f"unbroken: rank {rank} ended with {failure['error']}" in err, "the launcher's line says it all"
     parts = file.read_text().split("\n== ")
-    assert [part.split(" (process")[0] for part in parts[1:]] == ["rank 0", "rank 1", "rank 2"]
-    assert frame in parts[1 + rank]
-    assert all("in _wait" in part for number, part in enumerate(parts[1:]) if number != rank), "the others wait in the collective"
+    assert [part.split(" (process")[0] for part in parts[1:]] == [f"rank {one}" for one in (rank, *sorted({0, 1, 2} - {rank}))]
+    assert frame in parts[1]
+    assert all("in _wait" in part for part in parts[2:]), "the others wait in the collective"
     (event,) = [r for r in journal(directory) if r.get("name") == "hang"]
     assert (event["step"], event["facts"]["rank"]) == (4, rank)
     assert unbroken.open(str(directory)).certify().certified
