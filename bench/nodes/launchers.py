@@ -16,7 +16,7 @@ from torch.distributed import TCPStore
 
 from bench.nodes.meter import NODES_PER_RACK, RANKS_PER_NODE, TIMEOUT_S, Meter
 from unbroken.cluster.leader.endpoint import Endpoint
-from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
+from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState, action_for
 from unbroken.cluster.leader.mailbox import VERSION, FollowerMailbox
 from unbroken.cluster.leader.membership import Membership, Rules
 from unbroken.cluster.leader.roles import LeaderRole, poll_interval_s, serve
@@ -107,10 +107,9 @@ class CountingStore:
         self._meter, self.append = meter, self._store.append
         self._store.wait([VERSION])
 
-    def get(self, key: str) -> bytes:
-        value = self._store.get(key)
-        self._meter.count(len(value), is_sent=True)
-        return value
+    def add(self, key: str, amount: int) -> int:
+        self._meter.count(8, is_sent=True)
+        return self._store.add(key, amount)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         values = self._store.multi_get(keys)
@@ -127,8 +126,8 @@ class Mailbox(FollowerMailbox):
 
     index: int | None = None
 
-    def _abridged(self, runs: list[tuple[int, int]], index: int | None) -> tuple[()]:
-        self.index = index
+    def _abridged(self, runs: list[tuple[int, int]], own: tuple[int, Member] | None) -> tuple[()]:
+        self.index = None if own is None else own[0]
         return ()
 
     def seat(self, job: JobState) -> int | None:

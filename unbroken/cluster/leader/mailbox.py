@@ -24,6 +24,9 @@ MAX_LISTED_NODES = 256
 NUM_DEPUTIES = 32
 """They are spread evenly over the indexes, and so over the racks."""
 
+KEYS_PER_REQUEST = 256
+"""The store's CPU time grows faster than the length of a request."""
+
 ERRORS = (OSError, RuntimeError, ValueError, msgspec.MsgspecError)
 
 IDS, VERSION = "unbroken/nodes", "unbroken/version"
@@ -43,8 +46,13 @@ def announce(store: Any, job: JobState, previous: JobState | None = None) -> Non
         if previous is None or previous.round != job.round:
             values = _seating(job)
         values[_JOB] = msgspec.json.encode(replace(job, members=()))
-    store.multi_set(list(values), list(values.values()))
+    for keys in _batches(list(values)):
+        store.multi_set(keys, [values[key] for key in keys])
     store.add(VERSION, 1)
+
+
+def _batches(keys: list[str]) -> list[list[str]]:
+    return [keys[start : start + KEYS_PER_REQUEST] for start in range(0, len(keys), KEYS_PER_REQUEST)]
 
 
 def _seating(job: JobState) -> dict[str, bytes]:
@@ -93,14 +101,14 @@ class LeaderMailbox:
             return
         self._ids = ids
         names = [name for name in dict.fromkeys(ids.decode(errors="replace").split()) if name not in self._beats]
-        if names and not self._store.check([f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]):
+        if not all(map(self._store.check, _batches([f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]))):
             names = [name for name in names if self._store.check([f"{IDS}/{name}"])]
             for name in names:  # an older version writes no heartbeats, and must still be told that it does not fit
                 self._store.append(f"{_BEATS}/{name}", "")
         self._beats |= dict.fromkeys(names)
 
     def _get(self, folder: str, names: list[str]) -> list[bytes]:
-        return self._store.multi_get([f"{folder}/{name}" for name in names]) if names else []
+        return [value for keys in _batches([f"{folder}/{name}" for name in names]) for value in self._store.multi_get(keys)]
 
 
 class FollowerMailbox:
@@ -109,7 +117,7 @@ class FollowerMailbox:
     def __init__(self, store: Any, launcher: str) -> None:
         self._store, self._id = store, launcher
         self._seat = f"{_SEATS}/{launcher}"
-        self._version = b""
+        self._version = 0
         self._job: JobState | None = None
         self._members: tuple[bytes, tuple[Member, ...]] = b"", ()  # with their round
         self._digest = b""
@@ -119,7 +127,7 @@ class FollowerMailbox:
 
     def job(self) -> JobState | None:
         """Return the job's state. While a new one is being written, that is the previous one, or None."""
-        version = self._store.get(VERSION)
+        version = self._store.add(VERSION, 0)  # `get` would take two round trips
         if version != self._version and (job := self._read()) is not None:
             self._job, self._version = job, version
         return self._job
@@ -149,23 +157,22 @@ class FollowerMailbox:
         if as_deputy:
             self._members = _round_of(job), msgspec.json.decode(listed[0], type=tuple[Member, ...])
         elif self._members[0] != _round_of(job):
-            members = _nameless(sizes)
+            runs = msgspec.json.decode(sizes, type=list[tuple[int, int]])
             of_round, _, seat = seat.partition(b" ")
-            if of_round == _round_of(job):
-                index, own = msgspec.json.decode(seat, type=tuple[int, Member])
-                if index % math.ceil(len(members) / NUM_DEPUTIES) == 1:
-                    return self._read(as_deputy=True)
-                members[index] = own
-            self._members = _round_of(job), tuple(members)
+            own = msgspec.json.decode(seat, type=tuple[int, Member]) if of_round == _round_of(job) else None
+            if own is not None and own[0] % math.ceil(sum(count for _, count in runs) / NUM_DEPUTIES) == 1:
+                return self._read(as_deputy=True)
+            self._members = _round_of(job), self._abridged(runs, own)
         return replace(job, members=self._members[1])
 
-
-def _nameless(sizes: bytes) -> list[Member]:
-    """Return members without names, from pairs of a size and a number of nodes."""
-    members: list[Member] = []
-    for workers, count in msgspec.json.decode(sizes, type=list[tuple[int, int]]):
-        members += [Member("", "", workers)] * count
-    return members
+    def _abridged(self, runs: list[tuple[int, int]], own: tuple[int, Member] | None) -> tuple[Member, ...]:
+        """Return members without names, except for this launcher's. `runs` has pairs of a size and a number of nodes."""
+        members: list[Member] = []
+        for workers, count in runs:
+            members += [Member("", "", workers)] * count
+        if own is not None:
+            members[own[0]] = own[1]
+        return tuple(members)
 
 
 def _digest(state: bytes) -> bytes:
