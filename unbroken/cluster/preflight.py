@@ -15,6 +15,7 @@ from torch.distributed.rendezvous import rendezvous
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.errors import describe
 from unbroken.core.hosts import node_name
+from unbroken.core.many_keys import get_many
 from unbroken.core.ports import environment
 from unbroken.core.settings import find_file, gather, read_file
 from unbroken.health.files import write_json
@@ -63,7 +64,7 @@ def _check_product(device: torch.device, size: int) -> float:
 
 
 def _gather(store: Any, name: str, count: int, kind: type[T]) -> list[T]:
-    return [msgspec.json.decode(raw, type=kind) for raw in store.multi_get([f"{name}/{index}" for index in range(count)])]
+    return [msgspec.json.decode(raw, type=kind) for raw in get_many(store, [f"{name}/{index}" for index in range(count)])]
 
 
 def _check_links(store: Any, report: NodeReport, num_nodes: int) -> list[NodeReport]:

@@ -17,15 +17,13 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, Member, NodeState
 from unbroken.core.codec.digest import digest
+from unbroken.core.many_keys import get_many, has_all, set_many
 
 MAX_LISTED_NODES = 256
 """Up to this size, every launcher gets the list of members."""
 
 NUM_DEPUTIES = 32
 """They are spread evenly over the indexes, and so over the racks."""
-
-KEYS_PER_REQUEST = 256
-"""The store's CPU time grows faster than the length of a request."""
 
 ERRORS = (OSError, RuntimeError, ValueError, msgspec.MsgspecError)
 
@@ -46,13 +44,8 @@ def announce(store: Any, job: JobState, previous: JobState | None = None) -> Non
         if previous is None or previous.round != job.round:
             values = _seating(job)
         values[_JOB] = msgspec.json.encode(replace(job, members=()))
-    for keys in _batches(list(values)):
-        store.multi_set(keys, [values[key] for key in keys])
+    set_many(store, values)
     store.add(VERSION, 1)
-
-
-def _batches(keys: list[str]) -> list[list[str]]:
-    return [keys[start : start + KEYS_PER_REQUEST] for start in range(0, len(keys), KEYS_PER_REQUEST)]
 
 
 def _seating(job: JobState) -> dict[str, bytes]:
@@ -101,14 +94,14 @@ class LeaderMailbox:
             return
         self._ids = ids
         names = [name for name in dict.fromkeys(ids.decode(errors="replace").split()) if name not in self._beats]
-        if not all(map(self._store.check, _batches([f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]))):
+        if not has_all(self._store, [f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]):
             names = [name for name in names if self._store.check([f"{IDS}/{name}"])]
             for name in names:  # an older version writes no heartbeats, and must still be told that it does not fit
                 self._store.append(f"{_BEATS}/{name}", "")
         self._beats |= dict.fromkeys(names)
 
     def _get(self, folder: str, names: list[str]) -> list[bytes]:
-        return [value for keys in _batches([f"{folder}/{name}" for name in names]) for value in self._store.multi_get(keys)]
+        return get_many(self._store, [f"{folder}/{name}" for name in names])
 
 
 class FollowerMailbox:

@@ -11,6 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
+from unbroken.core.many_keys import get_many, set_many
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 
 FIRST_POLL_S, POLL_S = 0.001, 0.02
@@ -32,8 +33,8 @@ def agree(store: Any, rank: int, world_size: int) -> str:
     nonce, clock = SystemNonces().nonce(), SystemClock()
     if rank == 0:
         store.set(_CURRENT, nonce)
-        nonces = store.multi_get([f"{_CURRENT}/{nonce}/{other}" for other in range(1, world_size)])
-        store.multi_set([f"{_CURRENT}/{other.decode()}" for other in nonces], [nonce] * len(nonces))
+        nonces = get_many(store, [f"{_CURRENT}/{nonce}/{other}" for other in range(1, world_size)])
+        set_many(store, {f"{_CURRENT}/{other.decode()}": nonce for other in nonces})
         return nonce
     answered, pause_s, deadline_s = "", FIRST_POLL_S, clock.monotonic() + COLLECTIVE_TIMEOUT_S
     while clock.monotonic() < deadline_s:
