@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -13,7 +13,7 @@ from unbroken.core.errors import CheckFailed, Damaged
 from unbroken.core.ownership import Layout, ShardMap, shard_piece
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.snapshot.memory_source import Key, MemorySource, Source
+from unbroken.snapshot.memory_source import Entry, Key, MemorySource, Source
 from unbroken.store.packs.stored_state import StoredState
 
 T = TypeVar("T")
@@ -68,14 +68,10 @@ class SnapshotReader:
     def read(self, boxes: Mapping[str, Box | None]) -> Iterator[tuple[Piece, Buffer]]:
         """Yield these logical pieces in any order: as a shard where a box is given, else whole."""
         left = dict(boxes)
-        for pointer, box in boxes.items():
-            piece, data = self.pieces[pointer], None
-            if pointer in self._shards.tilings and self._shards.piece(pointer) == piece:
-                with self._or_storage():
-                    data = self._from_memory(pointer, box)
-            if data is not None:
-                del left[pointer]
-                yield piece if box is None else shard_piece(piece, box), data
+        held = {pointer: box for pointer, box in boxes.items() if self._is_in_memory(pointer)}
+        for pointer, data in self._from_memory(held):
+            piece, box = self.pieces[pointer], left.pop(pointer)
+            yield piece if box is None else shard_piece(piece, box), data
         if self._stored is not None:
             shards = {pointer: box for pointer, box in left.items() if box is not None}
             for found, data in self._stored.read([pointer for pointer in left if pointer not in shards]):
@@ -87,14 +83,46 @@ class SnapshotReader:
         """Return pieces that belong to one of the saving ranks alone."""
 
         def read(source: Source) -> list[tuple[Piece, Buffer]]:
-            return [(entry.piece, self._read(source, entry.key)) for entry in source.entries(rank) if wanted(entry.piece)]
+            return list(self._read_all(source, [entry for entry in source.entries(rank) if wanted(entry.piece)]))
 
         with self._or_storage():
             return _first(read, (source for source in self._sources if rank in source.ranks))
         assert self._stored is not None
         return [(found.piece, self._counted("storage", data)) for found, data in self._stored.read_rank(rank, wanted)]
 
-    def _from_memory(self, pointer: str, box: Box | None) -> Buffer:
+    def _is_in_memory(self, pointer: str) -> bool:
+        return pointer in self._shards.tilings and self._shards.piece(pointer) == self.pieces[pointer]
+
+    def _from_memory(self, boxes: Mapping[str, Box | None]) -> Iterator[tuple[str, Buffer]]:
+        """Yield the boxes that verify. Those that a peer holds whole come in batches, because there are thousands of small ones."""
+        left = dict(boxes)
+        for source, keys in self._held_by_peers(boxes).items():
+            with contextlib.suppress(Damaged):  # the rest is read below, from any holder
+                entries = [entry for entry in source.entries() if entry.key in keys]
+                # A batch is one buffer. Frozen weights must not share theirs, because the caller may drop them as they arrive.
+                entries.sort(key=lambda entry: (entry.piece.kind, entry.size_bytes))
+                for piece, data in self._read_all(source, entries):
+                    del left[piece.pointer]
+                    yield piece.pointer, data
+        for pointer, box in left.items():
+            with self._or_storage():
+                yield pointer, self._from_any_holder(pointer, box)
+
+    def _held_by_peers(self, boxes: Mapping[str, Box | None]) -> dict[Source, set[Key]]:
+        """Return the boxes whose nearest holder is another node, by that node."""
+        found = defaultdict(set)
+        for pointer, box in boxes.items():
+            tiling = self._shards.tilings[pointer]
+            want = box or tiling.whole
+            if want in tiling.holders and not isinstance(nearest := self._sources[tiling.holders[want][0]], MemorySource):
+                found[nearest].add(Key(pointer, want))
+        return found
+
+    def _read_all(self, source: Source, entries: Sequence[Entry]) -> Iterator[tuple[Piece, Buffer]]:
+        for entry, data in zip(entries, source.read_all(entries), strict=True):
+            yield entry.piece, self._counted(_origin(source), data)
+
+    def _from_any_holder(self, pointer: str, box: Box | None) -> Buffer:
         tiling = self._shards.tilings[pointer]
 
         def read(shard: Box, *span: int) -> Buffer:
@@ -105,7 +133,7 @@ class SnapshotReader:
         return read(want) if want in tiling.holders else tiling.assemble([want], read)
 
     def _read(self, source: Source, key: Key, *span: int) -> Buffer:
-        return self._counted("memory" if isinstance(source, MemorySource) else "peer", source.read(key, *span))
+        return self._counted(_origin(source), source.read(key, *span))
 
     def _counted(self, origin: str, data: Buffer) -> Buffer:
         self.bytes_from[origin] += memoryview(data).nbytes
@@ -114,6 +142,10 @@ class SnapshotReader:
     def _or_storage(self) -> contextlib.suppress:
         """Suppress a fault of the memory sources if the checkpoint can be read instead."""
         return contextlib.suppress(*() if self._stored is None else (Damaged, ValueError))
+
+
+def _origin(source: Source) -> str:
+    return "memory" if isinstance(source, MemorySource) else "peer"
 
 
 def _first(read: Callable[[Source], T], sources: Iterable[Source]) -> T:

@@ -14,7 +14,6 @@ import ssl
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import msgspec
@@ -28,6 +27,7 @@ from unbroken.core.ports import Buffer, SystemClock
 from unbroken.snapshot.memory_source import Entry, Key, MemorySource, name_of
 from unbroken.snapshot.signed_http import HttpClient, HttpServer, RemoteError, tls_context
 from unbroken.snapshot.slot_table import SnapshotId
+from unbroken.store.pipeline import side_by_side
 
 MAX_READ_BYTES = 72 << 20
 """The limit for a request with several boxes, which the server may have to assemble in its memory."""
@@ -139,9 +139,8 @@ class PeerSource:
         with contextlib.ExitStack() as stack:
             for _ in range(NUM_STREAMS):
                 idle.put(stack.enter_context(contextlib.closing(self._another())))
-            pool = ThreadPoolExecutor(NUM_STREAMS, "peer-read")
-            stack.callback(pool.shutdown, cancel_futures=True)  # after an error, and before the connections close
-            for views in pool.map(read, _batches(entries)):
+            # After an error, the threads must end before their connections close.
+            for views in stack.enter_context(contextlib.closing(side_by_side(_batches(entries), read, NUM_STREAMS))):
                 yield from views
 
     def close(self) -> None:

@@ -209,6 +209,23 @@ def test_pieces_travel_in_batches_on_several_connections(monkeypatch):
             list(peer.read_all(source.entries()))
 
 
+def test_a_restore_reads_a_peers_pieces_in_one_request_and_a_damaged_one_from_the_next_holder():
+    pointers, requests = [f"/{number}" for number in range(50)], []
+    near, far = source_of(1, *pointers), source_of(2, *pointers)
+
+    def restore():
+        with peer_of(server) as peer:
+            reader = SnapshotReader([peer, far], None)
+            requests.clear()
+            assert {piece.pointer: bytes(data) for piece, data in reader.read(dict.fromkeys(pointers))} == dict.fromkeys(pointers, DATA)
+        return reader.bytes_from
+
+    with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: requests.append(rank) or near)) as server:
+        assert (restore(), len(requests)) == ({"peer": 50 * len(DATA)}, 2), "the list, and one batch"
+        near.staged[KEY._replace(pointer="/7")].data[0] ^= 1
+        assert restore() == {"peer": 49 * len(DATA), "memory": len(DATA)}
+
+
 def test_a_restore_asks_for_each_layout_once(remote):
     asked = []
     with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: asked.append(rank) or remote)) as server:
