@@ -6,10 +6,12 @@ import os
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
+
+from unbroken.core.ports import environment
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -20,10 +22,19 @@ ONE_S = 3600.0
 MAX_CPU_THREADS = 8
 """Several ranks share a host, and eight threads hash faster than its disks read."""
 
+_WORTH_A_THREAD_BYTES = 1 << 20
+
 
 def cpu_threads() -> int:
     """Return the number of threads to use for hashing and encoding."""
     return min(MAX_CPU_THREADS, len(os.sched_getaffinity(0)))
+
+
+def rank_threads() -> int:
+    """Return the number of threads for work that all ranks of a node do at once. Training on accelerators leaves most cores idle."""
+    num_ranks = environment("LOCAL_WORLD_SIZE")
+    cores = len(os.sched_getaffinity(0)) // (int(num_ranks) if num_ranks.isdecimal() and int(num_ranks) else 1)
+    return max(1, min(MAX_CPU_THREADS, cores))
 
 
 class Workers:
@@ -84,6 +95,20 @@ def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Generat
         finally:
             for future in waiting:
                 future.cancel()
+
+
+def on_own_cores(items: Iterable[A], act: Callable[[A], T], size_bytes: Callable[[A], int]) -> list[T]:
+    """Return `act(item)` for all items, in any order. The large ones go to `rank_threads` threads, and only the caller iterates."""
+    small: list[T] = []
+
+    def large() -> Iterator[A]:
+        for item in items:
+            if size_bytes(item) >= _WORTH_A_THREAD_BYTES:
+                yield item
+            else:
+                small.append(act(item))
+
+    return list(side_by_side(large(), act, rank_threads())) + small
 
 
 def _run(job: Callable[[], T], future: Future[T]) -> None:

@@ -21,6 +21,7 @@ from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
 from unbroken.snapshot.slots import Hashes, Slot, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.store.packs.shards import box_of
+from unbroken.store.pipeline import on_own_cores
 from unbroken.training.recovery.sources import Loaded, Shares, is_loaders
 
 COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
@@ -67,13 +68,13 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
     for one in staged:
         pointer = one.piece.pointer
         is_large = one.piece.kind in COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES
+        loaded.pieces[pointer] = one.piece, one.data
         if is_large and (root or (trusts_replicas and one.rank != rank)):
-            loaded.pieces[pointer], loaded.unverified[pointer] = (one.piece, one.data), one
-        else:
-            loaded.pieces[pointer] = _verified(one)
+            loaded.unverified[pointer] = one
         if one.piece.role == "restored":
             loaded.hashes[pointer] = Hashes(one.checksum, one.fingerprint)
         loaded.bytes_from["memory"] += len(one.data)
+    on_own_cores((one for one in staged if one.piece.pointer not in loaded.unverified), Staged.verify, lambda one: len(one.data))
     return loaded
 
 
@@ -116,9 +117,11 @@ def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:
 
 def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
     """Raise Damaged if an uncommitted snapshot has NaN or infinity. The agent has already scanned a committed one."""
-    for pointer, (piece, data) in () if plan.state_root else loaded.pieces.items():
-        if pointer not in loaded.unverified and (found := poison(piece, data)):  # a replica scans the others
-            raise Damaged(f"memory slot of rank {rank}", f"the state of step {plan.step} in it is poisoned: {found}")
+    if plan.state_root:
+        return
+    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in loaded.unverified)  # a replica scans the others
+    if found := list(filter(None, on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1])))):
+        raise Damaged(f"memory slot of rank {rank}", f"the state of step {plan.step} in it is poisoned: {found[0]}")
 
 
 def _verified(staged: Staged) -> tuple[Piece, Buffer]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -31,12 +31,27 @@ from unbroken.core.ownership import (
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state.tensors import Placed, host_bytes
+from unbroken.store.pipeline import on_own_cores
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.routing import route
 
 Data = torch.Tensor | Buffer
 _Span = tuple[str, range, dict[Box, range]]
 """A byte range of a tensor, and the ranges of other ranks' shards in it."""
+
+
+class _Range(NamedTuple):
+    """Whole leaves of a piece."""
+
+    pointer: str
+    start: int
+    blocks: list[memoryview]
+
+    def size_bytes(self) -> int:
+        return sum(map(len, self.blocks))
+
+    def hashed(self) -> tuple[str, int, bytes]:
+        return self.pointer, self.start, b"".join(leaf_digests(self.blocks))
 
 
 def global_root(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> str:
@@ -60,7 +75,8 @@ def whole_digests(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -
     _compare_replicas(exchange, shards, digests)
     joiner = {pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)}
     outgoing: defaultdict[int, list[tuple[str, int, bytes]]] = defaultdict(list)
-    for pointer, start, found in _owned_leaves(exchange, shards, {key: data for key, (_, data, _) in own.items()}):
+    ranges = _owned_ranges(exchange, shards, {key: data for key, (_, data, _) in own.items()})
+    for pointer, start, found in on_own_cores(ranges, _Range.hashed, _Range.size_bytes):
         outgoing[joiner[pointer]].append((pointer, start, found))
     leaves: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
     for pointer, start, found in chain(*route(exchange, outgoing, list[tuple[str, int, bytes]]).values()):
@@ -88,11 +104,11 @@ def _compare_replicas(exchange: Exchange, shards: ShardMap, digests: Mapping[Sha
         raise CheckFailed(f"{len(wrong)} pieces differ, first {wrong[:3]} (ranks {other} and {rank})")
 
 
-def _owned_leaves(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[tuple[str, int, bytes]]:
-    """Yield the pointer, start and leaf digests of each of this rank's byte ranges."""
+def _owned_ranges(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[_Range]:
+    """Yield this rank's byte ranges, in host memory. Uses collectives."""
     for pointer, tiling, span in shards.share(exchange.rank):
         if not tiling.is_sharded:
-            yield pointer, span.start, b"".join(leaf_digests([_slice(own[pointer, tiling.whole], span.start, span.stop or None)]))
+            yield _Range(pointer, span.start, [_slice(own[pointer, tiling.whole], span.start, span.stop or None)])
     rounds = _rounds(shards, exchange.rank)
     rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
     for spans in rounds:
@@ -111,7 +127,8 @@ def _owned_leaves(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, D
                 data, base = parts.get(box) or (own[pointer, box], 0)
                 return _slice(data, start - base, end - base)
 
-            yield pointer, span.start, shards.tilings[pointer].hash_leaves(span, read)
+            tiling = shards.tilings[pointer]
+            yield _Range(pointer, span.start, [tiling.assemble([box], read) for box in tiling.boxes(span)])
 
 
 def _rounds(shards: ShardMap, rank: int) -> list[list[_Span]]:
