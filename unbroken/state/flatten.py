@@ -41,7 +41,7 @@ class Item:
     @property
     def nbytes(self) -> int:
         """Logical size in bytes."""
-        return len(self.data) if isinstance(self.data, bytes) else self.data.numel() * self.data.itemsize
+        return len(self.data) if isinstance(self.data, bytes) else self.data.nbytes
 
 
 def write_item(item: Item, view: memoryview) -> None:

@@ -28,7 +28,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.state import local_shards, names, pointers, settings, sharded, structured, unportable
+from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
 from unbroken.state.deepspeed.engine import Engine
@@ -36,6 +36,7 @@ from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState, flat_s
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
 from unbroken.state.model_state import ModelState, Option, folded
+from unbroken.state.optimizer_pieces import optimizer_items
 from unbroken.state.optimizer_state import OptimizerState, members
 from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for
@@ -445,17 +446,6 @@ class TrainingState:
 def group_items(groups: dict[str, list[dict[str, Any]]]) -> list[Item]:
     """Return the pieces of each optimizer's parameter groups."""
     return flatten(folded(groups), "/optimizer/groups", kind="optimizer_option")
-
-
-def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:
-    """Return the pieces of the optimizers' state. For `extended`, see `ModelState`."""
-    items = flatten(folded({k: o.state() for k, o in optimizers.items()}), "/optimizer/state", kind="optimizer_state", shards=True)
-    if other := {k: found for k, o in optimizers.items() if (found := o.other(extended=extended))}:
-        by_name = not any("own" in found or "shared" in found for found in other.values())  # only such state can be resharded
-        items += flatten(other, "/optimizer/other", kind="optimizer_state", shards=by_name)
-    if own := {key: found for key, optimizer in optimizers.items() if (found := optimizer.rank_state())}:
-        items += flatten(own, unportable.POINTER, kind="optimizer_state", scope="rank")
-    return items
 
 
 def _vacant(pieces: Pieces, entries: dict[Any, Any], top: str) -> dict[str, tuple[dict[Any, Any], Any]]:

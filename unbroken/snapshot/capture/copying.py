@@ -150,13 +150,19 @@ class Capture:
         self._checksums: dict[Piece, bytes] = {}
         in_blocks = []
         for item in items:
-            piece, size_bytes = item.piece, item.nbytes
+            piece = item.piece
+            if isinstance(item.data, bytes):  # most pieces
+                if piece in targets:
+                    targets[piece][:] = item.data
+                self._checksums[piece] = xxh3_128_digest(item.data)
+                continue
+            size_bytes = item.data.nbytes
             is_large = size_bytes >= LARGE_BYTES
-            if isinstance(item.data, bytes) or item.data.is_cpu or not size_bytes or not (is_large or piece in targets):
+            if item.data.is_cpu or not size_bytes or not (is_large or piece in targets):
                 if size_bytes > _BLOCK_BYTES:
                     in_blocks.append(item)
                 else:
-                    self._checksums[piece] = _copy_small(item, targets.get(piece))
+                    self._checksums[piece] = _copy_small(item.data, targets.get(piece))
                 continue
             if item.data.device not in self._devices:
                 self._devices[item.data.device] = DeviceCopy(item.data.device)
@@ -209,8 +215,8 @@ def write_slot(
     return hashes
 
 
-def _copy_small(item: Item, target: memoryview | None) -> bytes:
-    source = item.data if isinstance(item.data, bytes) else borrowed_bytes(item.data)
+def _copy_small(tensor: torch.Tensor, target: memoryview | None) -> bytes:
+    source = borrowed_bytes(tensor)
     if target is not None:
         target[:] = source
     return xxh3_128_digest(source)

@@ -33,6 +33,9 @@ from unbroken.training.step.exchange import Exchange
 _MAX_NAMED = 3
 _LEVELS: tuple[Distrust, ...] = ("", "optimizer", "all")
 
+_Summand = tuple[Piece, str, bytes, int, bool]
+"""A piece, its group, the text of its form, its factor, and whether it is trusted."""
+
 
 class Differences:
     """The groups of state that this rank saves for itself. Until `begin` is called, there are none and nothing is compared.
@@ -50,6 +53,7 @@ class Differences:
         self._rank = 0
         self._ranks: Sequence[int] = ()
         self._has_told = False
+        self._summed: tuple[object, list[_Summand]] = None, []
 
     @property
     def is_active(self) -> bool:
@@ -95,12 +99,13 @@ class Differences:
         """Return what `as_stored_by` needs to know about the models, as they are now."""
         return classifier_of(self._stack, self._reduced, len(self._ranks)) if self.is_active else lambda items: {}
 
-    def as_stored(self, items: list[Item], *, cautious: bool = False) -> list[Item]:
+    def as_stored(self, items: list[Item], *, cautious: bool = False, members: dict[str, Member] | None = None) -> list[Item]:
         """Return the items as a snapshot holds them. Uses no collective.
 
         With `cautious`, small pieces that scripts change are also saved per rank. That is for a snapshot which could not be repeated.
+        `members` is what a `classifier` returns for the items, if the caller has that.
         """
-        self.watch(items)
+        self._members = self.classifier()(items) if members is None else members
         return self._stored(items, cautious=cautious)
 
     def as_stored_by(self, rank: int, items: list[Item], classify: Classifier) -> list[Item]:
@@ -164,16 +169,26 @@ class Differences:
     def _terms(self, found: Mapping[Piece, bytes]) -> dict[str, int]:
         """Return a term for each group. The first copy of a piece counts against all others, so equal copies cancel."""
         terms: dict[str, int] = defaultdict(int)
-        for piece, fingerprint in found.items():
+        for piece, group, form, factor, is_trusted in self._summands(list(found)):
+            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
+            terms[group] += factor * xxh3_64_intdigest(form if is_trusted else form + found[piece])
+        return {group: term % MODULUS for group, term in terms.items()}
+
+    def _summands(self, pieces: list[Piece]) -> list[_Summand]:
+        """Return the pieces that enter `_terms`. The result is reused, because it rarely changes between snapshots."""
+        inputs = pieces, self._members, set(self.separate), self._distrust, self._rank, self._ranks
+        if inputs == self._summed[0]:
+            return self._summed[1]
+        summands = []
+        for piece in pieces:
             member = self._members.get(piece.pointer)
             if member is None or member.group in self.separate or (member.content == "weights" and self._is_trusted(member)):
                 continue
-            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
-            value = b"" if self._is_trusted(member) else fingerprint
-            digest = xxh3_64_intdigest(f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode() + value)
+            form = f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode()
             copies = len(self._ranks) // max(len(member.mesh), 1)
-            terms[member.group] += digest * (1 - copies if self._is_in_first_copy(member) else 1)
-        return {group: term % MODULUS for group, term in terms.items()}
+            summands.append((piece, member.group, form, 1 - copies if self._is_in_first_copy(member) else 1, self._is_trusted(member)))
+        self._summed = inputs, summands
+        return summands
 
     def _is_in_first_copy(self, member: Member) -> bool:
         return self._ranks[0] in (member.mesh or [self._rank])

@@ -212,7 +212,9 @@ class IntegrityMonitor:
 
     def _term(self) -> int:
         found = self._snapshot[1]
-        replicated = self._replicas.term(_only(found, self._differences.is_replicated)) if self._is_comparing else 0
+        is_replicated = self._differences.is_replicated
+        compared = {piece: found[piece] for piece in filter(is_compared, found) if is_replicated(piece)}
+        replicated = self._replicas.term(compared) if self._is_comparing else 0
         return (replicated + self._differences.term(found)) % MODULUS
 
     def _explain(self, step: int, found: Mapping[Piece, bytes]) -> bool:

@@ -81,7 +81,7 @@ class Snapshots:
         self._pages: dict[Slot, SlotPages] = {}
         self._device: torch.device | None = None
         self._frozen = FrozenSlot(rank, self._request_frozen)
-        self._layout: SlotLayout | None = None
+        self._layouts: dict[bool, SlotLayout] = {}  # by `memory_only`, because the two kinds list their pieces in different orders
         self._background: BackgroundCopy | None = None
         self._may_overlap = True
         self._newest: Ready | None = None
@@ -161,11 +161,12 @@ class Snapshots:
         try:
             if self._newest is not None and self._newest.memory_only and self._newest.step == step and not milestone:
                 return self._persist_newest(self._newest)
-            if self._layout is None or not self._layout.fits(items, self.replicas):
-                self._layout = SlotLayout(items, self._rank, self._world_size, self.replicas)
-            frozen = [items[number] for number in self._layout.frozen]
+            layout = self._layouts.get(memory_only)
+            if layout is None or not layout.fits(items, self.replicas):
+                layout = self._layouts[memory_only] = SlotLayout(items, self._rank, self._world_size, self.replicas)
+            frozen = [items[number] for number in layout.frozen]
             staged = self._frozen.stage(frozen) if frozen or self._frozen.id else {}
-            index, size = self._layout.place(items, staged.keys())
+            index, size = layout.place(items, staged.keys())
             index = structs.replace(index, generation=self._generation, step=step, milestone=milestone)
             planned = self._clock.monotonic()
             self.reserve(size, shrink=step > 0)

@@ -25,7 +25,7 @@ from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
 from unbroken.training.context import Counters
-from unbroken.training.rescue.outline import VERSION, Outline, Values
+from unbroken.training.outline import VERSION, Outline, Values
 
 NUM_SAMPLES = 32
 """Elements of each tensor."""

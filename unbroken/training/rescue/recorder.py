@@ -10,8 +10,8 @@ from unbroken.snapshot.slots import Hashes
 from unbroken.state import walks
 from unbroken.state.flatten import Item
 from unbroken.training.context import Counters, RunContext
+from unbroken.training.outline import Outline
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
-from unbroken.training.rescue.outline import Outline
 
 RECORD_SHARE = 0.007
 AUDIT_SHARE = 0.0005

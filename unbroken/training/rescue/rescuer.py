@@ -134,7 +134,8 @@ class _Duty:
         milestone = self._context.config.is_milestone(counters.step) or (wanted is not None and wanted.milestone)
         try:
             if is_resumable:
-                record = self.recorder.mark(counters).record(self._generation, milestone=milestone)
+                boundary = self.recorder.mark(counters)
+                checkpointer.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
                 checkpointer.journal_metrics()  # the step will not be repeated
                 self._file.write(record)
             else:

@@ -29,6 +29,7 @@ from unbroken.store.tiers.choose import absolute, local_folder, tier_at
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
+from unbroken.training.outline import Outline
 from unbroken.training.protection import NO_MEMORY, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.collective import as_step_lost, together
@@ -61,6 +62,9 @@ class Checkpointer:
 
     `flags` and `stepped` cost about 50 us of host time per step. `boundary` polls the socket, and on snapshot steps traverses and copies
     the state once. `reattach` opens a generation with another agent, and keeps the live state.
+
+    Attributes:
+        outline: That of the newest step record. While it is current, memory snapshots need no traversal.
     """
 
     def __init__(self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]) -> None:
@@ -94,6 +98,7 @@ class Checkpointer:
         self._timer = EvaluationTimer(context.watchdog.heartbeat, clock.monotonic())
         self._tuner = IntervalTuner(context, plan, counters, self._schedule, lambda event: self._journal.write(event))  # noqa: PLW0108
         self._grace = GraceCheck()
+        self.outline: Outline | None = None
         self._replay = (
             None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step, generation.differences)
         )
@@ -509,7 +514,7 @@ class Checkpointer:
             return
         self.reporter.send(self._journal, step, wait=True)
         try:
-            pieces = self._pieces()
+            pieces = self._outlined_pieces() or self._pieces()
         except TypeError:  # the next checkpoint reports what cannot be stored
             self.memory_schedule.failed()
             return
@@ -587,7 +592,15 @@ class Checkpointer:
             return
         self._journal = self._journal.continued(self._context.link, self._plan)
         self._snapshots.move(self._context.link, self._plan.generation)
-        position[1] = self._plan.generation
+        position[1], self.outline = self._plan.generation, None
+
+    def _outlined_pieces(self) -> list[Item]:
+        """Return the pieces without a traversal, or none if there is no current outline."""
+        outline = self.outline
+        if outline is None or not outline.is_current(outline.optimizer_values()):
+            self.outline = None
+            return []
+        return outline.snapshot(self._counters)
 
     @unchanging()
     def _pieces(self, *, cautious: bool = False) -> list[Item]:

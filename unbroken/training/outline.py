@@ -1,6 +1,7 @@
 """The part of a rank's state that stays the same from boundary to boundary.
 
-Walking a large model takes far more than a step record may cost. The walk is therefore repeated only when a cheap marker has changed.
+Walking a large model takes far more than a step record may cost, and on an accelerator more than the rest of a memory snapshot's stall.
+The walk is therefore repeated only when a cheap marker has changed. Checkpoints always make their own.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ from typing import Any, NamedTuple
 import torch
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.records import Piece
 from unbroken.state import environment, sharded, tensors, wrappers
 from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.flatten import Item
+from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS
-from unbroken.state.training_state import group_items, optimizer_items
+from unbroken.state.training_state import group_items
 from unbroken.training.context import Counters, RunContext
+from unbroken.training.differences.groups import Member
 
 VERSION = attrgetter("_version")
 """Code that runs for each tensor at each step uses `map`, which takes a third of the time of a comprehension."""
@@ -50,6 +54,7 @@ class Outline:
     def __init__(self, context: RunContext) -> None:
         self._context, stack = context, context.stack
         self._optimizers = stack.optimizer_views()
+        self._optimizer_pieces = OptimizerPieces(self._optimizers, extended=stack.models.extended)
         self._arrange = stack.arrangement(self._optimizers)
         model = self._arrange(stack.models.items())
         self.model_tensors = [item for item in model if not isinstance(item.data, bytes)]
@@ -57,13 +62,16 @@ class Outline:
         pieces = (item.piece for item in (*self.model_tensors, *self.optimizer_state()))
         self.layout = text_digest(*(f"{piece.pointer}{piece.dtype}{piece.shape}{piece.offsets}" for piece in pieces))
         self.classify = context.differences.classifier()
+        self._classified: list[Piece] = []
+        self._members: dict[str, Member] = {}
 
         # No marker shows what get_extra_state() or a custom state_dict() would return.
         self._has_module_code = any(item.piece.kind in _READ_FROM_MODULES for item in model)
         self._modules = [module for one in stack.parts.models.values() for module in one.modules()]
         self._registries = [registry for one in self._modules for registry in (one._parameters, one._buffers, one._modules)]
-        self._members = self._registered()  # kept alive, so that no other object gets one of their ids
-        self._tensors = [member for member in self._members if isinstance(member, torch.Tensor)]
+        self._entries = self._registered()  # kept alive, so that no other object gets one of their ids
+        self._tensors = [entry for entry in self._entries if isinstance(entry, torch.Tensor)]
+        self._tied = [item.tied for item in model if item.tied]
         self._indirect = [tensor for tensor in self._tensors if not tensors.is_plain(tensor) or zero3.is_partitioned(tensor)]
         self._distributed = [tensor for tensor in self._indirect if sharded.is_distributed(tensor)]
         self._marker = self._read_marker(self.optimizer_values())
@@ -72,6 +80,13 @@ class Outline:
         """Return True if another walk would give the same lists."""
         return not self._has_module_code and self._read_marker(values) == self._marker
 
+    def snapshot(self, counters: Counters) -> list[Item]:
+        """Return all pieces as a snapshot holds them, in another order than a walk's. The outline must be current."""
+        lasting, moving = [*self.model_tensors, *self.optimizer_state(), *self.fixed], self.moving(counters)
+        if (pieces := [item.piece for item in lasting]) != self._classified:
+            self._classified, self._members = pieces, self.classify(lasting)
+        return self._context.differences.as_stored([*lasting, *moving], members=self._members | self.classify(moving))
+
     def moving(self, counters: Counters) -> list[Item]:
         """Return the pieces that must be read at each boundary: random state, data position, options, schedulers and extras."""
         options = [item for item in self._options() if not item.piece.pointer.endswith(_ENDS_OF_NAME_LISTS)]
@@ -79,7 +94,7 @@ class Outline:
 
     def optimizer_state(self) -> list[Item]:
         """Return the optimizers' state. This reads no module, so it is safe while another thread is inside a forward pass."""
-        return self._arrange(optimizer_items(self._optimizers, extended=self._context.stack.models.extended))
+        return self._arrange(self._optimizer_pieces.items())
 
     def optimizer_values(self) -> Values:
         """Return what the optimizers hold. It is much cheaper than `optimizer_state`."""
@@ -118,6 +133,9 @@ class Outline:
             [module.training for module in self._modules],
             list(map(_FORM, self._tensors)),
             [id(leaf) for one in self._indirect for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()],
+            [one.data_ptr() == other.data_ptr() for one, other in self._tied],
+            len(stack.models.first_ranks_buffers),
+            len(stack.models.summed),
             [list(map(id, group["params"])) for group in groups],
             len(values.tensors),
             _strides(values.tensors),
