@@ -60,7 +60,7 @@ def test_what_the_doors_for_trainers_offer_is_exactly_this(name: str) -> None:
 def test_what_the_door_for_accelerate_offers_is_exactly_this() -> None:
     loops = importlib.import_module("unbroken.integrations.accelerate")
     assert set(loops.__all__) == {"AcceleratedRun", "follow"}
-    names = {"batches", "close", "completed", "epochs", "eval", "log", "loss", "once", "save", "step"}
+    names = {"batch_index", "batches", "close", "completed", "epoch", "epochs", "eval", "log", "loss", "once", "save", "step"}
     assert {name for name in dir(loops.AcceleratedRun) if not name.startswith("_")} == names
 
 

@@ -50,8 +50,8 @@ def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) ->
     Args:
         directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
         accelerator: The `Accelerator`.
-        **given: The prepared `model`, `optimizer` and `loader`. Optionally `scheduler`, `extras`, and the options of `unbroken.Run` except
-            `total_steps`, `units` and `reduce`. See `AcceleratedRun`.
+        **given: The prepared `model`, `optimizer` and `loader`. Optionally `scheduler`, `extras`, `rank_extras`, and the options of
+            `unbroken.Run` except `total_steps`, `units` and `reduce`. See `AcceleratedRun`.
 
     Returns:
         The run, whose `epochs` and `batches` replace the loop's iterators.
@@ -88,6 +88,7 @@ class AcceleratedRun(Controls):
         scheduler: The prepared scheduler, or a list or dict.
         loader: The prepared training loader.
         extras: Other state by name.
+        rank_extras: Like `extras`, for state that differs between ranks.
         **options: As for `unbroken.Run`, including `lose_at_most` and `resume`, but not `total_steps`, `units` or `reduce`.
     """
 
@@ -101,6 +102,7 @@ class AcceleratedRun(Controls):
         loader: Any,
         scheduler: Any = None,
         extras: dict[str, Any] | None = None,
+        rank_extras: dict[str, Any] | None = None,
         **options: Unpack[Options],
     ) -> None:
         if (kind := accelerator.distributed_type.value) in _UNSUPPORTED:
@@ -117,6 +119,7 @@ class AcceleratedRun(Controls):
             schedulers=keyed_parts(scheduler, "scheduler"),
             scaler=accelerator.scaler,
             extras={"accelerate": self._progress} | ({} if extras is None else {"own": extras}),
+            rank_extras={} if rank_extras is None else rank_extras,
         )
         accumulation = accelerator.gradient_accumulation_steps
         data = OwnLoopData(
@@ -149,6 +152,17 @@ class AcceleratedRun(Controls):
         self._epoch = self._progress.epoch
         self._digest: str | PendingDigest = ""
         self._samples = self._seen = 0
+        self._batch_index = -1
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch, from 0."""
+        return self._epoch
+
+    @property
+    def batch_index(self) -> int:
+        """The index of the current batch in its epoch. Use it instead of `enumerate`, which starts at 0 again after a restart."""
+        return self._batch_index
 
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run.
@@ -190,7 +204,7 @@ class AcceleratedRun(Controls):
         while True:
             if not self._is_at_end:
                 self._next_step()
-            batch = next(iterator, _END)
+            batch = self._fetch(iterator)
             self._placed.put_back()
             if is_mid:
                 self._placed.catch_up(self._loop.streams, self._streams_then, saved)
@@ -201,6 +215,7 @@ class AcceleratedRun(Controls):
                 self._skip_step(batch, iterator)
                 continue
             self._digest, self._samples = digest_later(loaded(batch)), num_samples(batch)
+            self._batch_index = self._seen
             self._loop.computing()
             try:
                 yield batch
@@ -239,6 +254,13 @@ class AcceleratedRun(Controls):
             self._progress.epoch, self._progress.batches = self._epoch + 1, 0
         self._loop.boundary(last=True)
         self._loop.close()
+
+    def _fetch(self, batches: Iterator[Any]) -> Any:
+        try:
+            return next(batches, _END)
+        except Exception:
+            self._loop.rescue()
+            raise
 
     def _left(self, frame: FrameType | None) -> None:
         if not is_break(frame):

@@ -7,11 +7,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from accelerate import DistributedType
+import torch
+from accelerate import Accelerator, DistributedType
 
 import unbroken
 from tests.e2e.follow.test_own_loop import units_of
-from tests.rigs.accelerate_run import EPOCHS, NUM, train
+from tests.rigs.accelerate_run import EPOCHS, NUM, Noisy, train
 from tests.rigs.rescues import restarts
 from tests.rigs.struck import kills, launch, with_a_rescue
 from unbroken.integrations.accelerate import follow
@@ -76,6 +77,33 @@ def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monke
     with pytest.warns(unbroken.EnvironmentChanged, match="accumulation 2 -> 1"):
         _, rest = train(tmp_path / "run", epochs=1)
     assert [sample for _, sample in rest] == [sample for step, sample in expected if step >= rest[0][0]]
+
+
+@pytest.mark.long
+@pytest.mark.defaults
+@pytest.mark.filterwarnings("ignore:step . was left half-way")
+def test_an_error_of_the_loader_is_rescued_before_the_scripts_handler_runs(tmp_path, monkeypatch):
+    def one_pass(seen):
+        accelerator, model, own = Accelerator(cpu=True), torch.nn.Linear(4, 1), {"sum": 0}
+        model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(Noisy()))
+        run = follow(tmp_path, accelerator, model=model, optimizer=optimizer, loader=loader, rank_extras=own, snapshot_every="off")
+        try:
+            for x, _, number in run.batches():
+                accelerator.backward(loss := model(x).sum())
+                optimizer.step()
+                run.step(loss)
+                own["sum"] += int(number)
+                seen.append((run.epoch, run.batch_index, own["sum"]))
+        except IndexError:
+            torch.nn.init.zeros_(model.weight)
+        run.close()
+
+    seen, read = [], Noisy.__getitem__
+    with monkeypatch.context() as patch:
+        patch.setattr(Noisy, "__getitem__", lambda self, index: read(self, range(5)[index]))
+        one_pass(seen)
+    one_pass(seen)
+    assert seen == [(0, index, sum(range(index + 1))) for index in range(NUM)]
 
 
 def test_megatron_is_refused_by_name(tmp_path: Path) -> None:
