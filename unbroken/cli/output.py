@@ -83,6 +83,14 @@ def say(line: str) -> None:
     print(f"unbroken: {terminal_safe(line)}", file=sys.stderr, flush=True)
 
 
+def say_on_own_line(line: str) -> None:
+    """Like `say`, on a terminal where a worker may have left a progress bar."""
+    with suppress(OSError, ValueError):  # no terminal
+        # A row of spaces wraps only if the cursor was not at the start of its line.
+        print(" " * os.get_terminal_size(sys.stderr.fileno()).columns, end="\r", file=sys.stderr)
+    say(line)
+
+
 def print_json(value: Any) -> None:
     """Print one line of JSON. Records become objects."""
     try:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import errors_as_exit_codes, print_json, say
+from unbroken.cli.output import errors_as_exit_codes, print_json, say_on_own_line
 from unbroken.cli.planning import opened
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import UnbrokenError
@@ -42,22 +42,22 @@ def command(
         from unbroken.training.config import told_strange_variables
 
         if strange := told_strange_variables():
-            say(strange)
-        outcome, wants_json = start(args or [], say)
+            say_on_own_line(strange)
+        outcome, wants_json = start(args or [], say_on_own_line)
     if outcome.restarts:
-        say(_summary(outcome))
+        say_on_own_line(_summary(outcome))
     if attachment_in_force() and outcome.directory is None and not (outcome.exit_code or outcome.end_signal):
-        say(NOTHING_ATTACHED)
+        say_on_own_line(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)
     if outcome.gave_up is not None and outcome.gave_up.cause is not None:
-        say(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
+        say_on_own_line(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
     if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
-        say(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
+        say_on_own_line(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
     if outcome.exit_code or outcome.end_signal:
-        say(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
+        say_on_own_line(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
     if outcome.unprotected is not None:
-        say(f"WARNING: {outcome.unprotected}")
+        say_on_own_line(f"WARNING: {outcome.unprotected}")
     gc.freeze()  # nothing here waits for a destructor, and to take torch apart object by object costs a second of the grace
     raise typer.Exit(outcome.exit_code)
 

@@ -129,7 +129,8 @@ def decide(now_s: float, history: Sequence[Failure], options: Options) -> tuple[
         return "evict", f"{what}; {followed} while others did not, and is left out"
     used, since_s = _spent(history)
     if used > options.max_restarts:
-        return "stop", f"{options.max_restarts} restarts in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
+        restarts = "1 restart" if options.max_restarts == 1 else f"{options.max_restarts} restarts"
+        return "stop", f"{restarts} in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
     hint = f"; {followed} while others did not, and nothing can take its place" if followed else ""
     return "restart", f"{what}; restart {used} of at most {options.max_restarts} without a new checkpoint{hint}"
 

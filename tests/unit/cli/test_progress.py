@@ -3,6 +3,7 @@
 import collections
 import os
 import sys
+import termios
 import threading
 
 import pytest
@@ -13,7 +14,7 @@ from typer.testing import CliRunner
 import unbroken
 from unbroken.cli import progress as display
 from unbroken.cli.app import app
-from unbroken.cli.output import seconds
+from unbroken.cli.output import say_on_own_line, seconds
 from unbroken.core import progress
 
 
@@ -98,3 +99,14 @@ def test_a_time_is_a_duration_or_seconds():
     for text in ("0", "-1", "nan", "soon", "2h"):
         with pytest.raises(ValueError, match=r"--wait .* at most 1h"):
             seconds("--wait", text, at_most_h=1)
+
+
+def test_the_launchers_line_wraps_past_a_dead_workers_progress_bar_only_on_a_terminal(monkeypatch, capsys):
+    say_on_own_line("piped")
+    assert capsys.readouterr().err == "unbroken: piped\n"
+    reading, writing = os.openpty()
+    termios.tcsetwinsize(writing, (24, 10))
+    with open(reading, "rb", 0) as screen, open(writing, "w") as terminal:
+        monkeypatch.setattr("sys.stderr", terminal)
+        say_on_own_line("shown")
+        assert screen.readline() == b" " * 10 + b"\runbroken: shown\r\n"
