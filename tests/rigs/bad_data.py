@@ -153,15 +153,16 @@ def with_lightning(data, directory=None, **options):
     return module.model
 
 
-def with_trainer(data, output):
+def with_trainer(data, output, callbacks=None, logging_steps=1):
     from transformers import Trainer, TrainingArguments
 
     sizes = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATION, "num_train_epochs": 1}
-    schedule = {"learning_rate": 0.01, "lr_scheduler_type": "constant_with_warmup", "warmup_steps": 20}
-    rest = {"train_sampling_strategy": "sequential", "use_cpu": True, "report_to": "none", "disable_tqdm": True, "logging_steps": 1}
-    trainer = Trainer(Model(), TrainingArguments(output, **sizes, **schedule, **rest), train_dataset=data)
+    schedule = {"learning_rate": 0.01, "lr_scheduler_type": "constant_with_warmup", "warmup_steps": 20, "logging_steps": logging_steps}
+    rest = {"train_sampling_strategy": "sequential", "use_cpu": True, "report_to": "none", "disable_tqdm": True}
+    trainer = Trainer(Model(), TrainingArguments(output, **sizes, **schedule, **rest), train_dataset=data, callbacks=callbacks)
     trainer.train()
     trainer.save_model(output)
+    return [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
 
 
 if __name__ == "__main__":

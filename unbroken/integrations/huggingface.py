@@ -388,7 +388,8 @@ class TrainerLoop:
         trainer, zero = self._trainer, torch.zeros((), device=self._trainer.args.device)
         if batches:
             self.own_loop.drop(batches)
-            self._skipping.enter_context(replaced(trainer, training_step=lambda *_, **__: zero, _track_num_input_tokens=do_nothing))
+            loss = zero + _recent_loss(trainer) / len(batches)
+            self._skipping.enter_context(replaced(trainer, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
             self._skipping.enter_context(replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
             self._skipping.enter_context(replaced(trainer.optimizer, step=do_nothing))
             self._skipping.enter_context(replaced(trainer.lr_scheduler, step=do_nothing))
@@ -416,6 +417,13 @@ class TrainerLoop:
         for name, kept in getattr(self._trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
             self._evaluation.track(f"eval {name}", kept)
         return loader
+
+
+def _recent_loss(trainer: Any) -> float:
+    """Return the mean loss of the steps since the last log, or else the last logged one. The Trainer counts it for a skipped step."""
+    if steps := trainer.state.global_step - trainer._globalstep_last_logged:
+        return float(trainer._tr_loss) / steps
+    return next((float(entry["loss"]) for entry in reversed(trainer.state.log_history) if "loss" in entry), 0.0)
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

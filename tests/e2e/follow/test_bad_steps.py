@@ -99,6 +99,20 @@ def test_the_rule_for_spikes_holds_in_own_loops(directory, loop, action, omitted
 
 
 @long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("logging_steps", [1, 3])
+def test_a_skipped_step_leaves_no_dip_in_the_trainers_logged_loss(directory, tmp_path, logging_steps):
+    from unbroken.integrations.huggingface import UnbrokenCallback
+
+    def train(data, directory, **options):
+        return bad_data.with_trainer(data, str(tmp_path / "out"), [UnbrokenCallback(directory, **options)], logging_steps)
+
+    first, second = bad_data.with_trainer(Samples({}, steps=2), str(tmp_path / "plain"))
+    logged = restarted(train, Samples({3: "memory"}, steps=3), directory, skip_bad_steps=1)
+    assert logged == pytest.approx([first, second, second] if logging_steps == 1 else [(first + second) / 2])
+
+
+@long
 @pytest.mark.defaults
 @pytest.mark.timeout(900)
 def test_an_unchanged_trainer_job_on_three_ranks_finishes_by_itself(tmp_path):
