@@ -1,7 +1,7 @@
 """The part of a rank's state that stays the same from boundary to boundary.
 
-Walking a large model takes far more than a step record may cost, and on an accelerator more than the rest of a memory snapshot's stall.
-The walk is therefore repeated only when a cheap marker has changed. Checkpoints always make their own.
+Walking a large model takes far more than a step record may cost, and is a large part of a memory snapshot's stall. The walk is therefore
+repeated only when a cheap marker has changed. A checkpoint makes its own, unless it promotes a memory snapshot or a rescue.
 """
 
 from __future__ import annotations

@@ -211,10 +211,10 @@ class IntegrityMonitor:
         self._differences.compare_live(items)
 
     def _term(self) -> int:
-        found = self._snapshot[1]
-        is_replicated = self._differences.is_replicated
-        compared = {piece: found[piece] for piece in filter(is_compared, found) if is_replicated(piece)}
-        replicated = self._replicas.term(compared) if self._is_comparing else 0
+        found, replicated = self._snapshot[1], 0
+        if self._is_comparing:
+            is_replicated = self._differences.is_replicated
+            replicated = self._replicas.term({piece: found[piece] for piece in filter(is_compared, found) if is_replicated(piece)})
         return (replicated + self._differences.term(found)) % MODULUS
 
     def _explain(self, step: int, found: Mapping[Piece, bytes]) -> bool:
