@@ -53,7 +53,7 @@ def skewed(folder, days, monotonic_s):
     folder.mkdir()
     now = f"lambda zone: datetime.now(zone) + timedelta({days})"
     imports = "from datetime import datetime, timedelta\nfrom unbroken.core import ports"
-    (folder / "sitecustomize.py").write_text(f"{imports}\nports.datetime = type('Skewed', (), {{'now': {now}}})\n")
+    (folder / "sitecustomize.py").write_text(f"{imports}\nports.datetime = type('Skewed', (datetime,), {{'now': {now}}})\n")
     return ["unshare", "--fork", "--time", f"--monotonic={monotonic_s}", "env", f"PYTHONPATH={folder}:{search_path()}"]
 
 
