@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from unbroken.cli.app import main
+from unbroken.cli import app
+from unbroken.worker.restarting import exit_process
+
+
+def main() -> None:
+    """Run the command, and end the process."""
+    try:
+        app.main()
+    except SystemExit as end:
+        exit_process(end.code)
+
 
 if __name__ == "__main__":
     main()

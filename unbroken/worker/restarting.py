@@ -1,4 +1,4 @@
-"""A planned restart, as for a drain: the workers commit and exit, and the whole job waits until they are gone."""
+"""End a process without the interpreter's teardown: when the job waits for it to be gone, and when the teardown could abort."""
 
 from __future__ import annotations
 
@@ -11,11 +11,29 @@ import os
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 
 class Restarting(SystemExit):
     """Ends a worker with code 0 at a planned restart."""
+
+
+class StoreThread(threading.Thread):
+    """A daemon thread that calls torch's stores or collectives. It cannot be joined, because a dead peer may block it.
+
+    If such a call returns during the interpreter's teardown, the process ends with SIGABRT. See `exit_process`.
+    """
+
+    def __init__(self, target: Callable[..., object], *args: Any, name: str) -> None:
+        super().__init__(target=target, args=args, name=name, daemon=True)
+
+
+def exit_process(code: str | int | None) -> NoReturn:
+    """Do as `sys.exit`, but skip the teardown while a `StoreThread` runs. Only a process's entry point may call this."""
+    if isinstance(code, int | None) and any(isinstance(thread, StoreThread) for thread in threading.enumerate()):
+        exit_without_teardown(code or 0)
+    sys.exit(code)
 
 
 def exit_without_teardown(code: int = 0) -> NoReturn:

@@ -24,7 +24,7 @@ from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker.last_words import has_own_hook, is_first_report, keep_stacks
-from unbroken.worker.restarting import Restarting, exit_without_teardown
+from unbroken.worker.restarting import Restarting, exit_process, exit_without_teardown
 from unbroken.worker.spawned import support_spawned_ranks
 
 USAGE = "usage: python -m unbroken.worker [-m | --exec] program [args]"
@@ -57,11 +57,11 @@ def main(argv: list[str]) -> NoReturn:
     except Restarting:
         exit_without_teardown()
     except SystemExit as end:
-        sys.exit(_hidden_code(end))
+        exit_process(_hidden_code(end))
     except BaseException as error:  # noqa: BLE001  (reported exactly as the interpreter would, then the process ends)
         _report(error)
         exit_without_teardown(_exit_code(error))  # the other ranks wait for the restart meanwhile
-    sys.exit(0)
+    exit_process(0)
 
 
 def install_hooks() -> None:

@@ -33,6 +33,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.core.restart_policy import Failure, Options
+from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.25
 _TOGETHER, _APART = "together", "apart"
@@ -56,7 +57,7 @@ class TaskVote:
         self._launch, self._wanted = links.launch, links.wanted
         self._opened_s: float | None = None
         self._has_ended, self._has_failed, self._is_decided = threading.Event(), threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="task-vote", daemon=True)
+        self._thread = StoreThread(self._run, name="task-vote")
 
     def start(self) -> None:
         """Make workers wait when they open a run."""

@@ -21,6 +21,7 @@ from unbroken.core.log import logger
 from unbroken.core.os import hostname
 from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import Options
+from unbroken.worker.restarting import StoreThread
 
 
 class Rendezvous(Meeting):
@@ -40,7 +41,7 @@ class Rendezvous(Meeting):
         self._has_warned = False
         self._store: Any = None
         self._news = threading.Event()
-        self._elector = threading.Thread(target=self._keep_electing, name="election", daemon=True)
+        self._elector = StoreThread(self._keep_electing, name="election")
 
     @property
     def error(self) -> str:

@@ -27,6 +27,7 @@ from unbroken.cluster.leader.membership import BEAT_S, Membership, Rules
 from unbroken.core.hosts import Timeouts, is_loopback, listen
 from unbroken.core.os import raise_open_files_limit
 from unbroken.core.ports import Clock
+from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.05
 MAX_POLLS_PER_S = 4000
@@ -65,7 +66,7 @@ class Role(ABC):
         self.began_s = self.heard_s = launcher.clock.monotonic()
         self.is_closed = False
         self.error = "no answer"
-        self.thread = threading.Thread(target=self._run, name="rendezvous", daemon=True)
+        self.thread = StoreThread(self._run, name="rendezvous")
         self.wake = threading.Event()
         self._launcher = launcher
         self._is_stopped = False
@@ -106,7 +107,7 @@ class LeaderRole(Role):
     def _run(self) -> None:
         launcher, membership = self._launcher, self._membership
         if (self.leader.host, self.leader.port) != (launcher.endpoint.host, launcher.endpoint.port):
-            threading.Thread(target=self._claim_endpoint, name="rendezvous", daemon=True).start()
+            StoreThread(self._claim_endpoint, name="rendezvous").start()
         try:
             with contextlib.closing(_ExitWatch()) as exits:
                 while self._is_needed() and not self._is_superseded():

@@ -7,7 +7,6 @@ read in place, by a background thread. The transfer has a Gloo group of its own,
 from __future__ import annotations
 
 import contextlib
-import threading
 from typing import Any
 
 import numpy as np
@@ -26,6 +25,7 @@ from unbroken.training.context import Counters, RunContext
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.session.generation import Handover
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.worker.restarting import StoreThread
 
 _UNCHANGED_IN_A_STEP = ("parameter", "frozen", "optimizer_state", "extra")
 
@@ -55,7 +55,7 @@ def send_state(context: RunContext, counters: Counters, handover: Handover, stor
             pair.share([checksum(header).hex(), *checksums], list[str])
 
     for receiver in receivers:  # a wait on a store blocks its other users
-        threading.Thread(target=send, args=(receiver, store.clone()), name="unbroken-heal", daemon=True).start()
+        StoreThread(send, receiver, store.clone(), name="unbroken-heal").start()
 
 
 def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:

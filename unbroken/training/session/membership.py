@@ -27,6 +27,7 @@ from unbroken.training.recovery.attempts import attempt
 from unbroken.training.session.generation import Owed
 from unbroken.training.step.exchange import Exchange, ExchangeFailed, renew_world
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
+from unbroken.worker.restarting import StoreThread
 
 T = TypeVar("T")
 Address = tuple[str, int]
@@ -217,7 +218,7 @@ class Membership:
             with self._changed:
                 self._changed.notify_all()
 
-        threading.Thread(target=run, name="unbroken-regroup", daemon=True).start()
+        StoreThread(run, name="unbroken-regroup").start()
         return future
 
     def _result(self, future: Future[T]) -> T:

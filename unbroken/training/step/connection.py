@@ -26,6 +26,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.limits import VERDICT_TIMEOUT_S
 from unbroken.core.ports import temporary_environment
+from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.05
 STORE_POLLS_PER_S = 1000
@@ -125,7 +126,7 @@ class MonitoredConnection(Connection):
             with suppress(RuntimeError):  # the store's host is gone, or the abort timed out
                 work()
 
-        self._threads.append(thread := threading.Thread(target=run, name="unbroken-abort-monitor", daemon=True))
+        self._threads.append(thread := StoreThread(run, name="unbroken-abort-monitor"))
         thread.start()
 
     def _watch_groups(self) -> None:
