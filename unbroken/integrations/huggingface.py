@@ -422,7 +422,7 @@ class TrainerLoop:
 def _recent_loss(trainer: Any) -> float:
     """Return the mean loss of the steps since the last log, or else the last logged one. The Trainer counts it for a skipped step."""
     if steps := trainer.state.global_step - trainer._globalstep_last_logged:
-        return float(trainer._tr_loss) / steps
+        return float(trainer._tr_loss / steps)
     return next((float(entry["loss"]) for entry in reversed(trainer.state.log_history) if "loss" in entry), 0.0)
 
 
