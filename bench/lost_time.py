@@ -5,6 +5,7 @@
 Each layer adds 12.6 MB of state. Both launchers run the same loop on 2 ranks, one after the other. Rank 1 fails `--seconds` after a save,
 which by default is the middle of a 60 s interval. It fails between forward and backward, except in "ddp_update", where no rescue is
 possible. The time lost runs from the start of the interrupted step to its end, minus the duration of a usual step.
+If unbroken's usual step is slower than torchrun's, the summary subtracts torchrun's.
 """
 
 from __future__ import annotations
@@ -84,6 +85,11 @@ def read_steps(folder: Path) -> list[tuple[int, float]]:
     return [(int(step), float(at_s)) for step, at_s in map(str.split, lines)]
 
 
+def lost_s(one: dict[str, Any], arm: str) -> float:
+    """Return the time lost. Steps that unbroken has slowed down, as by a checkpoint in the background, must not shorten it."""
+    return round(one[arm]["lost_s"] + max(0.0, one[arm]["step_s"] - one["torchrun"]["step_s"]), 2)
+
+
 def summary(trials: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the median time lost by case, size and launcher, their ratio, and the most steps that unbroken repeated."""
     groups: dict[str, list[dict[str, Any]]] = {}
@@ -91,7 +97,7 @@ def summary(trials: list[dict[str, Any]]) -> dict[str, Any]:
         groups.setdefault(f"{one['case']}, {one['state_bytes'] / 1e6:.0f} MB", []).append(one)
     found = {}
     for name, group in groups.items():
-        lost = {arm: statistics.median(one[arm]["lost_s"] for one in group) for arm in ("torchrun", "unbroken")}
+        lost = {arm: statistics.median(lost_s(one, arm) for one in group) for arm in ("torchrun", "unbroken")}
         repeated = max(one["unbroken"]["steps_repeated"] for one in group)
         found[name] = lost | {"ratio": round(lost["torchrun"] / lost["unbroken"], 1), "steps_repeated": repeated}
     return found

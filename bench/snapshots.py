@@ -7,7 +7,8 @@ Two ranks train with AdamW on CPUs. At scale 1, the state is 706 MB in 112 param
 
 The stall is all the time in `run.step` and at the boundary, on the slower rank. It alternates with a bare copy of each rank's half of the
 state. Throughput compares whole launches with torchrun's, in alternating order. A "simulated accelerator" sleeps for a second in place of
-the forward and backward passes, and then applies a real update.
+the forward and backward passes, and then applies a real update. Steps on the CPU gain from the allocator thresholds that unbroken sets,
+which hides its cost, so `--compute tuned` gives both launches those thresholds.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ from unbroken.state.sharded import local
 RANKS = 2
 WARM_UP_STEPS = 3
 TIMEOUT_S = 900
+COMPUTE = {"cpu": "CPU", "tuned": "CPU with equal allocator settings", "sleep": "simulated accelerator"}
+TUNED = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str((1 << 31) - 1)}
 
 
 def build(job: dict[str, Any]) -> tuple[nn.Module, torch.optim.Optimizer, torch.Tensor]:
@@ -93,7 +96,7 @@ def time_training(job: dict[str, Any], folder: Path) -> dict[str, float]:
     total, starts_s = WARM_UP_STEPS + job["steps"] + 1, []
     for _ in range(total) if run is None else run.steps(total):
         starts_s.append(time.perf_counter())
-        if job["sleeps"]:
+        if job["compute"] == "sleep":
             time.sleep(1)
             dist.barrier()  # stands for the reduction of the gradients
         else:
@@ -118,17 +121,18 @@ def launch(**job: Any) -> dict[str, float]:
     """Run one job. The result of a followed one also counts its snapshots."""
     launcher = ["unbroken", "run", "--max-restarts=0"] if job["followed"] else ["torch.distributed.run"]
     flags = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+    env = os.environ | {"OMP_NUM_THREADS": "1"} | (TUNED if job.get("compute") == "tuned" else {})
     with tempfile.TemporaryDirectory(prefix="snapshots-") as folder:
         command = [sys.executable, "-m", *launcher, *flags, "-m", "bench.snapshots", "work", json.dumps(job), folder]
-        subprocess.run(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)
+        subprocess.run(command, env=env, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)
         found: dict[str, float] = json.loads(Path(folder, "result.json").read_text())
         for journal in Path(folder).glob("run/runs/main/journal/*.jsonl"):
             found["snapshots"] = journal.read_text().count('"name":"captured"')
     return found
 
 
-def throughput(options: argparse.Namespace, parallel: str, *, sleeps: bool) -> dict[str, Any]:
-    job = {"tensors": "large", "parallel": parallel, "scale": options.scale, "steps": options.steps, "sleeps": sleeps}
+def throughput(options: argparse.Namespace, parallel: str, compute: str) -> dict[str, Any]:
+    job = {"tensors": "large", "parallel": parallel, "scale": options.scale, "steps": options.steps, "compute": compute}
     trials = []
     for trial in range(options.trials):
         order = (True, False) if trial % 2 else (False, True)
@@ -146,7 +150,7 @@ def main() -> None:
     parser.add_argument("what", choices=("stall", "throughput"))
     parser.add_argument("--parallel", nargs="+", choices=("ddp", "fsdp2"), default=["ddp", "fsdp2"])
     parser.add_argument("--tensors", nargs="+", choices=("large", "small"), default=["large", "small"], help="for the stall")
-    parser.add_argument("--compute", nargs="+", choices=("cpu", "sleep"), default=["cpu", "sleep"], help="for the throughput")
+    parser.add_argument("--compute", nargs="+", choices=COMPUTE, default=list(COMPUTE), help="for the throughput")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the number of layers")
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--steps", type=int, default=130, help="the default spans two checkpoints at a second per step")
@@ -161,8 +165,7 @@ def main() -> None:
                 found[f"{parallel}, {tensors} tensors"] = launch(**job, followed=True)
         else:
             for compute in options.compute:
-                name = "simulated accelerator" if compute == "sleep" else "CPU"
-                found[f"{parallel}, {name}"] = throughput(options, parallel, sleeps=compute == "sleep")
+                found[f"{parallel}, {COMPUTE[compute]}"] = throughput(options, parallel, compute)
     print(json.dumps(found, indent=1))
 
 
