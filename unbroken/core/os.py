@@ -118,6 +118,22 @@ def descendants(pid: int) -> list[int]:
     return found
 
 
+def set_oom_score(pid: int, score: int) -> int | None:
+    """Set the `oom_score_adj` of a process and its descendants, best effort. Returns its previous one, or None if that failed."""
+    previous: dict[int, int] = {}
+
+    def write(one: int) -> None:
+        with contextlib.suppress(OSError), open(f"/proc/{one}/oom_score_adj", "r+b", buffering=0) as file:
+            found = int(file.read())
+            file.write(b"%d" % score)
+            previous[one] = found
+
+    write(pid)  # first, so that a child that starts meanwhile inherits it
+    for one in descendants(pid):
+        write(one)
+    return previous.get(pid)
+
+
 def _system_call(name: str, *args: int | bytes) -> int:
     """Make a system call by number. Python builds for an old C library, such as conda's, have no wrappers for these calls."""
     number = (_COMMON_CALLS | _MACHINE_CALLS.get(os.uname().machine, {})).get(name)

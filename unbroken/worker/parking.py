@@ -19,9 +19,13 @@ from typing import Any
 from setproctitle import setproctitle
 
 from unbroken.core.devices import VARIABLES
+from unbroken.core.os import set_oom_score
 from unbroken.worker.link import LAUNCH_FILE, Parked, tell
 
 TITLE = "unbroken: hot standby"
+
+OOM_SCORE = 1000
+"""The highest `oom_score_adj`. If the node runs out of memory, the kernel would otherwise kill a worker, which is larger."""
 
 _MAPPING_MODULES = ("os", "collections.abc", "unbroken.core.ports")
 _current: Parking | None = None
@@ -44,6 +48,7 @@ class Parking:
         self._unknown, self._read = set(unknown), set(VARIABLES)
         self._lock = threading.RLock()
         self._has_reported = False
+        self._usual_oom_score: int | None = None
         self._log, self._streams = log, {number: os.dup(number) for number in (1, 2)}
         self._kind: Any = type(os.environ)
         self._getitem = self._kind.__getitem__
@@ -55,6 +60,7 @@ class Parking:
             with open(f"{self._log}.{number}", "wb") as file:
                 os.dup2(file.fileno(), number)
         setproctitle(TITLE)
+        self._usual_oom_score = set_oom_score(self._pid, OOM_SCORE)
         _current, self._kind.__getitem__ = self, lambda environ, name: self._look_up(environ, name)  # noqa: PLW0108  a method of `environ`
         threading.Thread(target=self._serve, args=(orders, decode, redirect), name="unbroken-standby", daemon=True).start()
 
@@ -103,6 +109,8 @@ class Parking:
 
     def _promote(self, order: Any, changed: set[str], redirect: Callable[[Any], None]) -> None:
         self._kind.__getitem__ = self._getitem
+        if self._usual_oom_score is not None:
+            set_oom_score(self._pid, self._usual_oom_score)
         _update(changed, self._given, order.env)
         for number, saved in self._streams.items():
             os.dup2(saved, number)
