@@ -208,7 +208,7 @@ bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent 
 	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new
 	mv bench/results/recovery.json.new bench/results/recovery.json
 
-bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 50 minutes.
+bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
 	$(BIN)/python -W ignore -m bench.lost_time > bench/results/lost_time.json.new
 	mv bench/results/lost_time.json.new bench/results/lost_time.json
 
@@ -216,7 +216,7 @@ bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and
 	$(BIN)/python -W ignore -m bench.overhead --others > bench/results/overhead.json.new
 	mv bench/results/overhead.json.new bench/results/overhead.json
 
-bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. An hour on an idle machine.
+bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
 	$(BIN)/python -W ignore -m bench.snapshots stall > bench/results/snapshot_stall.json.new
 	$(BIN)/python -W ignore -m bench.snapshots throughput > bench/results/throughput.json.new
 	for name in snapshot_stall throughput; do mv bench/results/$$name.json.new bench/results/$$name.json; done
