@@ -358,7 +358,8 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
     )
     with launched(tmp_path, script, *flags, "--local-addr", "127.0.0.1") as a:
         toy = [sys.executable, "-m", "unbroken", "run", *flags, "--role", "other", "--local-addr", "127.0.0.1", str(a.script)]
-        b = subprocess.Popen(toy, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
+        env = os.environ | {"PYTHONPATH": search_path()}  # the toy imports the rigs
+        b = subprocess.Popen(toy, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
         try:
             assert a.wait(120) == 0, a.stderr
             _, err = b.communicate(timeout=60)
