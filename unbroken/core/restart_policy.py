@@ -13,8 +13,10 @@ Decision = Literal["restart", "evict", "stop", "done"]
 
 CauseKind = Literal[
     "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device", "node", "refused", "unknown",
-    "hang", "device_hang", "mismatch", "slow_rank",
+    "hang", "device_hang", "mismatch", "slow_rank", "storage", "service",
 ]  # fmt: skip
+
+Part = Literal["", "device", "node"]
 
 FINAL_EXIT_CODES = (3, 4, 5)
 """The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
@@ -50,6 +52,7 @@ class Failure(Struct, frozen=True, kw_only=True):
         evicted: The device was excluded after this failure.
         message: The full error, if `error` is only its first line.
         node: The name of the node of `rank`, in a job with several nodes.
+        broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error does. Most errors prove nothing.
         kind, summary, line, batch: See `diagnosis.causes.Cause`, whose `error` is `summary` here.
     """
 
@@ -70,6 +73,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     summary: str = ""
     line: str = ""
     batch: str = ""
+    broken: Part = ""
 
     @property
     def what(self) -> str:

@@ -20,6 +20,8 @@ REMEDIES: dict[CauseKind, str] = {
     "host_memory": "Give the job more host memory, or use fewer DataLoader workers and less prefetching.",
     "device_memory": "Use smaller micro-batches or shorter sequences, or activation checkpointing.",
     "network": "Check the connection that the error names. `unbroken preflight` tests those between the nodes.",
+    "storage": "Check the file system or bucket that the error names: its server, its free space and your quota.",
+    "service": "Check the service that the error names, or download what the job needs from it beforehand.",
     "timeout": "A rank did not reach the collective in time. If it was only slow, raise the timeout of the process group.",
     "peer": "This error follows from another rank's. Look for the first one in the output of all nodes.",
     "device": "Check the device with `unbroken health`. If the error follows the step to other devices, suspect a kernel of the script.",

@@ -194,7 +194,7 @@ class Launcher:
         """Continue on a spare device or with fewer workers. `Run` gives the same bits either way."""
         pool, node = self._pool, self.meeting.node
         if device in pool.devices.names and node.devices > node.min_workers:  # a new launcher on the same host may differ
-            pool.evict(device)
+            pool.use(pool.devices.without(device))
             workers = min(node.workers, len(pool.devices.names))
             self.meeting.publish(workers=workers, devices=len(pool.devices.names))
             self._say(f"device {device} of {node.host} is left out, {workers} workers continue")

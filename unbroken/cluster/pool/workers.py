@@ -215,9 +215,9 @@ class WorkerPool:
         for pid in end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock):
             self._say(f"process {pid} of the attempt that failed cannot be killed: it sits in the kernel")
 
-    def evict(self, device: str) -> None:
-        """Hide a device from all later workers."""
-        self.devices = self.devices.without(device)
+    def use(self, devices: Devices) -> None:
+        """Give all later workers these devices, in this order."""
+        self.devices = devices
         self._exported |= self.devices.environment()
         self.clear_standbys()
 
