@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import median_high
 from typing import NamedTuple
 
 from unbroken.health.records import Device
 
 MIN_ROCE_RAILS = 8
 """A node without InfiniBand trains over its Ethernet ports if it has this many of one model. Smaller sets often have unused ports."""
+MIN_INFINIBAND_RAILS = 4
+"""A node with this many equal InfiniBand adapters trains over all of them."""
+MAX_PORTS_PER_ADAPTER = 4
 
 
 class Port(NamedTuple):
@@ -27,12 +31,36 @@ def classify(ports: Sequence[Port]) -> list[Device]:
     models = Counter(port.device.name for port in ports)
     functions = Counter(port.adapter for port in ports)
     has_infiniband = not all(port.is_ethernet for port in ports)
+    disabled_rails = _disabled_rails([port for port in ports if not port.is_ethernet])
     for port in ports:
         is_rail = not has_infiniband and models[port.device.name] >= MIN_ROCE_RAILS
-        port.device.put("link_required", is_rail if port.is_ethernet else not port.is_disabled)
+        is_in_use = not port.is_disabled or port.device.id in disabled_rails
+        port.device.put("link_required", is_rail if port.is_ethernet else is_in_use)
         # One chip serves compute, storage (two ports) and NVSwitch management (four ports), each at its own rate.
         port.device.peer_group = f"{port.subnet} {functions[port.adapter] if port.adapter else 1}"
     return [port.device for port in ports]
+
+
+def _disabled_rails(ports: Sequence[Port]) -> set[str]:
+    """Return the ports of the adapters that have none enabled, or fewer than most equal adapters. An unused second port is not one."""
+    functions = Counter(port.adapter for port in ports)
+    adapters: dict[str, list[Port]] = {}
+    for port in ports:
+        has_own_guid = port.adapter and functions[port.adapter] <= MAX_PORTS_PER_ADAPTER
+        adapters.setdefault(port.adapter if has_own_guid else port.device.id, []).append(port)
+    equals: dict[tuple[str | None, int], list[list[Port]]] = {}
+    for adapter in adapters.values():
+        equals.setdefault((adapter[0].device.name, len(adapter)), []).append(adapter)
+    found = set()
+    for group in equals.values():
+        if len(group) < MIN_INFINIBAND_RAILS:
+            continue
+        enabled = [sum(not port.is_disabled for port in adapter) for adapter in group]
+        expected = max(1, median_high(enabled))
+        for adapter, count in zip(group, enabled, strict=True):
+            if count < expected:
+                found |= {port.device.id for port in adapter}
+    return found
 
 
 def is_used_by_nccl(port: str, setting: str) -> bool:

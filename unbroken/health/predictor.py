@@ -70,6 +70,8 @@ LINKS = {"link_up": CABLE, "link_rate_gbps": CABLE, "nvlinks_up": DIAGNOSE}
 STORMS = {"edac": 100, "mce": 100, "pcie": 200, "amdgpu": 1000}
 """The number of corrected errors in a kernel log that is suspect, by kind of event."""
 
+NVME_TEMPERATURE = 0x02
+NVME_RELIABILITY = 0x04
 DEFAULT_TEMP_LIMIT_C = 95
 BUSY_PCT = 80
 MIN_PEERS = 4
@@ -139,18 +141,32 @@ def _limits(device: Device) -> Iterator[Finding]:
     values = dict(device.values)
     if values.get("throttle_power_brake") or values.get("throttle_hw_thermal"):
         values.pop("throttle_hw_slowdown", None)  # its cause is reported instead
+    if _is_only_worn_or_hot(values):
+        values.pop("smart_failed", None)  # smartctl derives it from the warning
+        if int(values.pop("critical_warning")) & NVME_TEMPERATURE:
+            yield Finding(device.id, "suspect", "critical_warning", "the drive's temperature is outside its limits", COOLING)
     for name, limit, severity, remedy in LIMITS:
         if values.get(name, 0) >= limit:
             value, (unit, _, description) = values.pop(name), INDICATORS[device.kind][name]
             amount = f"{value:g} {unit}" if unit in ("C", "%") else f"{value:g}"
             yield Finding(device.id, severity, name, description if unit == "flag" else f"{description}: {amount}", remedy)
     if values.get("link_required") and values.get("link_up") == 0:
-        yield Finding(device.id, "suspect", "peer:link_up", "the link is down", f"{CABLE} If the port is unused, disable it.")
+        yield Finding(
+            device.id, "suspect", "peer:link_up", "the link is down", f"{CABLE} If the port is unused, leave it out of NCCL_IB_HCA."
+        )
     if (margin := _thermal_margin(values)) is not None and margin <= 0:
         yield Finding(device.id, "suspect", "temp_c", f"the temperature has reached its limit (margin {margin:g} C)", COOLING)
     if (spare := values.get("available_spare_pct", 100)) < (minimum := values.get("spare_threshold_pct", 0)):
         reason = f"available spare capacity is {spare:g} %, below the vendor's minimum of {minimum:g} %"
         yield Finding(device.id, "failing", "available_spare_pct", reason, REPLACE_DRIVE)
+
+
+def _is_only_worn_or_hot(values: dict[str, float]) -> bool:
+    """Return True for an NVMe warning about a drive that still works. Many set the reliability bit at their rated endurance."""
+    warning = int(values.get("critical_warning", 0))
+    is_only_worn = values.get("wear_pct", 0) >= 100 and not values.get("media_errors")
+    harmless = NVME_TEMPERATURE | (NVME_RELIABILITY if is_only_worn else 0)
+    return warning > 0 and not warning & ~harmless
 
 
 def _thermal_margin(values: dict[str, float]) -> float | None:

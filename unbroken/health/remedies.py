@@ -1,5 +1,6 @@
 """The advice that several rules share."""
 
+BMC = "Read the BMC's event log (ipmitool sel elist) to find the part."
 CABLE = "Check the cable, transceiver and switch port."
 COOLING = "Check fans, airflow and coolant."
 DEBUG = "Restart the job if it stopped. Suspect the GPU only if different jobs fail on this one alone."

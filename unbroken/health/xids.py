@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
-from unbroken.health.records import Event, Verdict
-from unbroken.health.remedies import DEBUG, DIAGNOSE, RESET, RESET_LATER
+from unbroken.health.records import VERDICTS, Event, Verdict
+from unbroken.health.remedies import COOLING, DEBUG, DIAGNOSE, RESET, RESET_LATER
 
 FAILING = {
     46: "GPU timed out",
@@ -58,19 +58,33 @@ NO_REPAIR = {8, 11, 25, 32, 44, 60, 75, 76, 77, 80, 88, 89, 93, 121, 137, 139, 1
 """Further codes that the catalogue answers with a restart of the application, or with nothing."""
 NVLINK5 = range(144, 151)
 RECOVERY_ACTION = 154
+SUSPECT_SXIDS = {
+    10004: "the NVSwitch is overheating",
+    11004: "an invalid route stalls NVLink traffic",
+    12028: "an access error stalls NVLink traffic",
+    19084: "an NVLink's heartbeat timed out",
+}
+"""The driver logs these as non-fatal, but Fabric Manager's manual says that they stall or slow the fabric."""
 
 
 def xid_event(device: str, code: int, detail: str = "") -> Event:
     """Classify an Xid. `detail` is the rest of the log line, which decides the severity of some codes."""
     severity, meaning, remedy = _triage(code, detail)
+    # The line of the first Xid may be gone from the log, or may have been left out of an excerpt.
+    if earlier := re.search(r"previous Xid (\d{1,6})", detail):
+        cause = _triage(int(earlier[1]), "")
+        if VERDICTS.index(cause[0]) > VERDICTS.index(severity):
+            severity, meaning, remedy = cause[0], f"follows Xid {earlier[1]}, {cause[1]}", cause[2]
     return Event("xid", device, severity, f"Xid {code}: {meaning}", remedy, xid=code)
 
 
 def sxid_event(device: str, code: int, detail: str) -> Event:
-    """Classify an NVSwitch error by the severity that the driver logged."""
+    """Classify an NVSwitch error by the severity that the driver logged, and by its code."""
+    remedy = "Drain the node, then reset all GPUs and NVSwitches or reboot."
     if _is_fatal(detail):
-        remedy = "Drain the node, then reset all GPUs and NVSwitches or reboot."
         return Event("sxid", device, "failing", f"SXid {code}: fatal NVSwitch error", remedy, sxid=code)
+    if code in SUSPECT_SXIDS:
+        return Event("sxid", device, "suspect", f"SXid {code}: {SUSPECT_SXIDS[code]}", COOLING if code == 10004 else remedy, sxid=code)
     return Event("sxid", device, "healthy", f"SXid {code}: non-fatal NVSwitch error", DIAGNOSE, sxid=code)
 
 

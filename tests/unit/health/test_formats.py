@@ -136,7 +136,11 @@ def test_repeated_xids_are_one_event_on_their_gpu(prefix, time):
         ("Xid", "154, from 0x0 (None) to 0x1 (Reset)", "failing"),
         ("Xid", "154, from 0x1 (Reset) to 0x0 (None)", "healthy"),
         ("SXid", "20034, Fatal, Link 1", "failing"),
-        ("SXid", "12028, Non-fatal, Link 1", "healthy"),
+        *(("SXid", f"{code}, Non-fatal, Link 1", "healthy") for code in (11012, 20001, 22013)),
+        *(("SXid", f"{code}, Non-fatal, Link 1", "suspect") for code in (10004, 11004, 12028, 19084)),
+        ("Xid", "45, Ch 00000001 caused by previous Xid 31", "healthy"),
+        ("Xid", "45, Ch 00000001 caused by previous Xid 149", "suspect"),
+        ("Xid", "45, Ch 00000001 caused by previous Xid 95", "failing"),
     ],
 )
 def test_xid_triage(kind, message, severity):

@@ -43,6 +43,13 @@ FAILING = {
     "nvme nvme2: Disabling device after reset failure: -19": "nvme2",
 }
 SUSPECT = {
+    "NVRM: GPU1 _kgspIsHeartbeatTimedOut: Heartbeat timed out, diff 6000 timeout 5200": "host",
+    "NVRM: GPU1 _kgspLogRpcTimeout: ****** GSP Timeout ******": "host",
+    "NVRM: _issueRpcAndWait: rpcRecvPoll failed with status 0x00000062 for fn 10!": "host",
+    "NVRM: krcWatchdog_IMPL: RC watchdog: GPU is probably locked!  Notify Timeout Seconds: 7": "host",
+    "NVRM: nvAssertOkFailedNoLog: Assertion failed: Call timed out [NV_ERR_TIMEOUT] (0x00000065)": "host",
+    "INFO: task nvidia-smi:77 blocked for more than 120 seconds.": "host",
+    f"{AMD} Timeout waiting for VM flush ACK!": AT,
     "NVRM: knvlinkUpdatePostRxDetectLinkMask_IMPL: Failed to update Rx Detect Link mask!": "host",
     f"{AMD} GPU reset begin!": AT,
     f"{AMD} ring sdma0 timeout, signaled seq=5, emitted seq=7": AT,
@@ -81,6 +88,7 @@ LISTED = (
     "{1}[Hardware Error]:   error_type: 2, single-bit ECC",
     f"nvidia {AT}: PCIe Bus Error: severity=Correctable, type=Physical Layer, (Receiver ID)",
     "nvme nvme0: I/O 12 QID 4 timeout, completion polled",
+    "INFO: task python:77 blocked for more than 120 seconds.",
 )
 ORDINARY = (
     "NVRM: loading NVIDIA UNIX Open Kernel Module for x86_64  570.1",
@@ -134,6 +142,39 @@ def test_corrected_errors_add_up():
 def test_a_message_over_three_lines_names_its_gpu():
     lines = f"NVRM: The NVIDIA GPU {AT}", "NVRM: (PCI ID: 10de:20b2) installed in this system has", "NVRM: fallen off the bus and is"
     assert [one.device for one in report(*lines).reasons] == [AT]
+
+
+BLOCKED = "INFO: task python:77 blocked for more than 120 seconds."
+
+
+@pytest.mark.parametrize("driver", ["nvidia", "nvidia_uvm", "amdgpu", "mlx5_core", "ib_uverbs", "drv_devmng"])
+@pytest.mark.parametrize(
+    "complaint",
+    [BLOCKED, "watchdog: BUG: soft lockup - CPU#3 stuck for 26s! [python:77]", "BUG: kernel NULL pointer dereference, address: 8"],
+)
+def test_a_hang_or_crash_inside_a_driver_is_suspect(complaint, driver):
+    (finding,) = report(complaint, "Call Trace:", " schedule+0x1/0x20", f" take_lock+0x3/0x50 [{driver}]").reasons
+    assert finding.severity == "suspect"
+    assert f"{driver} driver" in finding.reason
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [BLOCKED, "Modules linked in: nvidia(POE) nfs", " nfs_wait+0x1/0x20 [nfs]", " ? os_free+0x3/0x50 [nvidia]"],
+        [BLOCKED, " nfs_wait+0x1/0x20 [nfs]", "python invoked oom-killer: order=0", " os_alloc+0x3/0x50 [nvidia]"],
+        ["WARNING: CPU: 1 PID: 7 at mm.h:1 follow_pte+0x1/0x20", " os_lock_user_pages+0x3/0x50 [nvidia]"],
+    ],
+)
+def test_other_traces_do_not_blame_the_driver(lines):
+    assert report(*lines).verdict == "healthy"
+
+
+def test_a_firmware_record_of_the_previous_boot_does_not_drain_the_node():
+    record = "BERT: Error records from previous boot:", "[Hardware Error]: event severity: fatal", "[Hardware Error]:  Error 0, type: fatal"
+    assert report(*record).verdict == "suspect"
+    assert report(*record, "{1}[Hardware Error]: event severity: fatal").verdict == "failing"
+    assert report(*record, "[Hardware Error]: Uncorrected, software containable error.").verdict == "failing"
 
 
 def test_the_application_is_not_blamed_on_a_device_with_a_fault():

@@ -47,6 +47,7 @@ def nvlinks(counts, model="NVIDIA A100-SXM4-40GB"):
 
 
 UP, DOWN = ("Active", "LinkUp", 400, "InfiniBand"), ("Down", "Polling", 10, "InfiniBand")
+OFF = ("Down", "Disabled", 10, "InfiniBand")
 ROCE_UP, ROCE_DOWN = ("Active", "LinkUp", 400, "Ethernet"), ("Down", "Disabled", 40, "Ethernet")
 AMD_TABLE = """| AMD-SMI 26.0.0      amdgpu version: 6.14 |
 | BDF          GPU-Name | Mem-Uti   Temp   UEC   Power-Usage |
@@ -178,7 +179,12 @@ def test_a_later_or_damaged_report_does_not_hide_a_fault():
     [
         ([DOWN], [0]),
         ([UP, ("Initializing", "LinkUp", 400, "InfiniBand")], [1]),
-        ([UP, ("Down", "Disabled", 10, "InfiniBand")], []),
+        ([UP, OFF], []),
+        ([OFF, *[UP] * 7], [0]),
+        ([OFF] * 4, [0, 1, 2, 3]),
+        ([(*port, f"card{card}") for card in range(8) for port in (UP, OFF)], []),
+        ([(*OFF, "card0"), (*UP, "card0"), *[(*UP, f"card{card}") for card in (1, 1, 2, 2, 3, 3)]], [0]),
+        ([*[UP] * 8, (*UP, "storage"), (*OFF, "storage")], []),
         ([UP, ("Active", "LinkUp", 200, "InfiniBand")], [1]),
         ([UP, UP, *[("Active", "LinkUp", 100, "InfiniBand", "bridge")] * 4], []),
         ([UP, ROCE_UP, *[ROCE_DOWN] * 7], []),
@@ -195,12 +201,46 @@ def test_ports(ports, suspects):
 @given(st.integers(1, 8), st.integers(0, 8), st.integers(0, 11))
 def test_more_links_down_never_give_a_better_verdict(first, more, links_left):
     def verdicts(count):
-        ports = [ibstat(*[down] * count, *[up] * (8 - count)) for up, down in ((UP, DOWN), (ROCE_UP, ROCE_DOWN))]
+        ports = [ibstat(*[down] * count, *[up] * (8 - count)) for up, down in ((UP, DOWN), (UP, OFF), (ROCE_UP, ROCE_DOWN))]
         return [VERDICTS.index(verdict(text)) for text in (*ports, nvlinks([links_left] * count + [12] * (8 - count)))]
 
-    assert verdicts(0) == [0, 0, 0]
-    assert verdicts(first) == verdicts(min(8, first + more)) == [1, 1, 1]
+    assert verdicts(0) == [0, 0, 0, 0]
+    assert verdicts(first) == verdicts(min(8, first + more)) == [1, 1, 1, 1]
 
 
 def test_cards_without_a_bridge_need_no_nvlinks():
     assert found(nvlinks([0] * 8, "NVIDIA A100 80GB PCIe")) == []
+
+
+@pytest.mark.parametrize(
+    ("warning", "wear", "media_errors", "expected"),
+    [(0x04, 103, 0, "suspect"), (0x02, 5, 0, "suspect"), (0x04, 5, 0, "failing"), (0x04, 103, 9, "failing"), (0x0C, 103, 0, "failing")],
+)
+def test_a_worn_or_hot_nvme_drive_is_only_suspect(warning, wear, media_errors, expected):
+    log = {"critical_warning": warning, "percentage_used": wear, "media_errors": media_errors}
+    assert verdict(json.dumps({"smart_status": {"passed": False}, "nvme_smart_health_information_log": log})) == expected
+
+
+@pytest.mark.parametrize(("failed", "expected"), [([202], "suspect"), ([202, 5], "failing")])
+def test_a_worn_sata_drive_is_only_suspect(failed, expected):
+    attributes = {"table": [{"id": number, "when_failed": "now"} for number in failed]}
+    assert verdict(json.dumps({"smart_status": {"passed": False}, "ata_smart_attributes": attributes})) == expected
+
+
+@pytest.mark.parametrize("before", ["", "[ 0.000000] Linux version 6.8\n", ibstat(UP)], ids=["alone", "dmesg", "ibstat"])
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (["Processor #0x71 | IERR | Asserted"], "suspect"),
+        (["Memory DIMM_A1 | Uncorrectable ECC | Asserted"], "suspect"),
+        (["Memory DIMM_A1 | Correctable ECC | Asserted", "Event Logging Disabled | Log area reset/cleared | Asserted"], "healthy"),
+        (["Power Supply PS1 | Failure detected | Asserted", "Power Supply PS1 | Failure detected | Deasserted"], "healthy"),
+    ],
+)
+def test_the_event_log_of_the_bmc(before, entries, expected):
+    assert verdict(before + "".join(f"  1a | 01/02/2025 | 03:04:05 | {entry}\n" for entry in entries)) == expected
+
+
+def test_alarming_lines_of_an_unknown_tool_are_reported_as_unread():
+    sample = parse("[ 0.000000] Linux version 6.8\nSeverity: Critical, DIMM A1\n")
+    assert "DIMM A1" in sample.unavailable["other lines"]

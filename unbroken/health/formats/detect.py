@@ -8,10 +8,10 @@ import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
-from unbroken.health.formats import amd_smi, dcgm, dcgm_diag, ibstat, kernel_log, npu_smi, nvidia_smi, nvidia_table, rocm_smi, smartctl
+from unbroken.health.formats import amd_smi, dcgm, dcgm_diag, ibstat, kernel_log, npu_smi, nvidia_smi, nvidia_table, rocm_smi, sel, smartctl
 from unbroken.health.formats.text import read_text
 from unbroken.health.predictor import Predictor
-from unbroken.health.records import MIB, Event, Sample, fold, merge
+from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample, fold, merge
 
 MAX_FILE_BYTES = 64 * MIB
 MAX_REPORTS = 256
@@ -45,6 +45,7 @@ TEXT_FORMATS = (
     Format("amd-smi monitor", amd_smi.parse_monitor, r"^ *GPU +(XCP +)?(POWER|GPU_T|SINGLE_ECC)"),
     Format("npu-smi info", npu_smi.parse, r"\| *NPU\s+Name", r"\| *npu-smi "),
     Format("ibstat", ibstat.parse, "^ *CA:? '"),
+    Format("ipmitool sel", sel.parse, sel.ROW),
     Format("nvidia-smi --format=csv", nvidia_smi.parse_csv, _cell(f"{_QUERY_FIELD}|gpu_recovery_action")),
     XID_TABLE,
 )
@@ -61,13 +62,15 @@ UNSUPPORTED = {
     "rocm-smi": (r"= ROCm System Management Interface =", "Save the output of amd-smi metric, or of rocm-smi --showallinfo --json."),
     "smartctl": (r"^=== START OF .*SECTION|^Smart Log for NVME", "Save the output of smartctl -j -a instead."),
     "dcgmi health": (r"Health Monitor Report", "Save the output of dcgmi diag -r 1 instead."),
+    "ipmitool sensor or ipmi-sel": (r"\| *degrees C +\||^ID +\| Date +\| Time", "Save the output of ipmitool sel elist instead."),
     "sacctmgr": (r"NodeName[ |]+Time ?Start", "Pass the output of sacctmgr -P show events to unbroken simulate --trace."),
 }
 """Tools whose output is not read: how to recognize it, and what to run instead."""
 
 _ANY_TEXT_FORMAT = re.compile("|".join(f"{one.start}|{one.inside}" for one in TEXT_FORMATS))
-_COMMANDS = "nvidia-smi|dmesg|journalctl|ibstat|amd-smi|rocm-smi|npu-smi|dcgmi|smartctl|curl|cat"
+_COMMANDS = "nvidia-smi|dmesg|journalctl|ibstat|amd-smi|rocm-smi|npu-smi|dcgmi|smartctl|ipmitool|curl|cat"
 _PROMPT = re.compile(rf"^(\$ |```|(\(\S+\) )?\[?[\w.-]+@[\w.-]+[^$#,]{{0,200}}[$#]( |$)|([#>+%] *)?(sudo )?({_COMMANDS})( |$))")
+_ALARMING = re.compile(r"(?i)\b(error|fail|fault|fatal|critical|uncorrect|timed? ?out)")
 
 Part = tuple[Format, list[str]]
 
@@ -174,6 +177,8 @@ def _split_text(text: str) -> tuple[list[Part], Sample]:
             current = form
         if current is not None:
             parts[-1][1].append(line)
+        elif _ALARMING.search(head):
+            log.unavailable.setdefault("other lines", f"their format is unknown; the first is {head.strip()[:MAX_MESSAGE_CHARS]!r}")
     log.events = fold(events)
     return parts, log
 

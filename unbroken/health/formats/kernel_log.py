@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 
+from unbroken.health.formats.call_traces import CallTraces
 from unbroken.health.formats.log_rules import SOURCES
 from unbroken.health.formats.text import table_rows
 from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, fold, pci_address, to_number
+from unbroken.health.remedies import BMC
 from unbroken.health.xids import sxid_event, xid_event
 
 MAX_LINE_CHARS = 2048
@@ -28,6 +30,8 @@ _KMSG = re.compile(r"\d+,\d+,(\d+),")
 _XID = re.compile(r"\b(S?Xid) \(([^)]{1,60})\): (\d{1,6})(,.*| .*|$)")
 _FABRIC_MANAGER = re.compile(r"NVSwitch ((?:non-)?fatal) error (\d{1,6})(.*)")
 _NPU = re.compile(r"\b(?:dev|device|phy)_?(?:id)?=(\d+)")
+_BOOT_RECORD = re.compile(r"(?<!\})\[Hardware Error\]: *(event severity|Error \d+, type): fatal")
+"""The kernel numbers the firmware's reports of this boot, as in "{1}[Hardware Error]", but not those of the previous one."""
 
 _HARDWARE_ERROR = re.compile(r"(?i)\b(hardware|hw) (error|failure|fault)")
 _SEVERE = re.compile(r"(?i)\b(uncorrect(able|ed)|unrecoverable|(double|multi).bit|parity error|ecc error)")
@@ -46,11 +50,15 @@ class LogParser:
 
     def __init__(self) -> None:
         self._named_gpu = "host"
+        self._has_boot_records = False
+        self._traces = CallTraces()
 
     def parse_line(self, line: str) -> Event | None:
         """Return the error that a line reports, if any."""
         line = line[:MAX_LINE_CHARS].strip()
-        event = self._classify(line) if _KEYWORDS.search(line) else None
+        event = self._traces.parse_line(line)
+        if event is None and _KEYWORDS.search(line):
+            event = self._classify(line)
         if event is None:
             return None
         event.message = line[:MAX_MESSAGE_CHARS]
@@ -69,6 +77,10 @@ class LogParser:
             return None if is_continuation else sxid_event(device, code, detail)
         if match := _FABRIC_MANAGER.search(line):
             return sxid_event(pci_address(match[3]) or "nvswitch", int(match[2]), match[1])
+        if "Error records from previous boot" in line:
+            self._has_boot_records = True
+        if self._has_boot_records and _BOOT_RECORD.search(line):
+            return Event("mce", "host", "suspect", "fatal hardware error before the last reboot", BMC)
         device = _device(line)
         # The driver spreads one message over three lines, and names the GPU in the first.
         if "NVRM: The NVIDIA GPU" in line:

@@ -9,7 +9,7 @@ import re
 from typing import NamedTuple
 
 from unbroken.health.records import Verdict
-from unbroken.health.remedies import CABLE, COOLING, DEBUG, DIAGNOSE, DIMM, FABRIC, LOST, REBOOT, REPLACE, REPLACE_DRIVE, RESEAT, RESET
+from unbroken.health.remedies import BMC, CABLE, COOLING, DEBUG, DIAGNOSE, DIMM, FABRIC, LOST, REBOOT, REPLACE, REPLACE_DRIVE, RESEAT, RESET
 
 
 class Rule(NamedTuple):
@@ -37,7 +37,6 @@ _DRIVER = "Check that the driver is installed for this kernel and matches its li
 _SMART = "Check the drive with smartctl."
 _SEAT = "Drain the node and reseat the device."
 _NPU = "Drain the node and read the error code with npu-smi info -t health."
-_BMC = "Read the BMC's event log (ipmitool sel elist) to find the part."
 
 TOOLS_LOST = _source(
     "lost",
@@ -68,13 +67,16 @@ NVIDIA = _source(
     "NVRM|nvidia-|uvm",
     Rule("failing", "a power cable is missing", "Check the GPU's power cables.", "not have the necessary power cables"),
     Rule("failing", "the driver requests a reset or reboot", RESET, "NV_ERR_RESET_REQUIRED|global fatal error|[Cc]hip reset required"),
+    Rule("suspect", "the GPU's firmware does not respond", RESET, "(?i)heartbeat timed out|GSP Timeout|Timeout waiting for RPC"),
     Rule(
-        "suspect", "the GPU's firmware does not respond", RESET, "heartbeat timed out|Timeout waiting for RPC|Error while waiting for GPU"
+        "suspect", "the GPU's firmware does not respond", RESET, "(?i)rpcRecvPoll (failed|timed)|rpcSendMessage failed|GSP.* unresponsive"
     ),
+    Rule("suspect", "the GPU does not respond", RESET, "(?i)Error while waiting for GPU|GPU is probably locked|Memory Subsystem Error"),
     Rule("suspect", "the driver wrote a crash dump", DIAGNOSE, "GPU crash dump has been created"),
     Rule("suspect", "an NVLink did not come up", FABRIC, "Failed to update Rx Detect|postRxDetLinkMask failed|[Ll]ink training failed"),
     Rule("suspect", "the GPU has no valid PCI region", "Check the BIOS settings for 64-bit BARs.", "PCI I/O region .* is invalid"),
     Rule("suspect", "the driver and its library differ in version", _DRIVER, "API mismatch"),
+    Rule("suspect", "the driver timed out waiting for the GPU", DIAGNOSE, r"(NVRM|nvidia-nv(switch|link)|nvidia-uvm).*(?i:time(d )?out\b)"),
 )
 FABRIC_MANAGER = _source(
     "fabric",
@@ -102,6 +104,7 @@ AMDGPU = _source(
     Rule("suspect", "a GPU queue hangs", DIAGNOSE, r"ring \S+ (timeout|(ib )?test failed)|IB test failed|preemption (failed|time ?out)"),
     Rule("suspect", "the GPU's firmware does not respond", DIAGNOSE, "failed to respond to msg|unrecoverable state|SMU is in hanged state"),
     Rule("suspect", "the GPU's firmware does not respond", DIAGNOSE, "SMU: (I'm not done|No response|response:0xFFFFFFFF)"),
+    Rule("suspect", "the GPU does not respond", DIAGNOSE, "(?i)timeout waiting for|wait loop timeout|TLB flush failed|failed to write reg"),
     Rule("suspect", "thermal slowdown", COOLING, "thermal throttling temperature reached"),
     Rule("suspect", "PCIe error", RESEAT, "PCI error: detected callback"),
     Rule("healthy", "corrected GPU errors", DIAGNOSE, r"\b(?P<errors>[1-9]\d*) new correctable hardware error"),
@@ -168,15 +171,15 @@ _DETAILS += "|Hardware error from APEI|It has been corrected"
 PROCESSOR = _source(
     "mce",
     "Hardware Error|[Mm]achine [Cc]heck|CMCI|NMI|SError|SEA exception",
-    Rule("failing", "machine check exception", _BMC, "Machine Check Exception|(?i:fatal (local )?machine check)|Machine check: "),
-    Rule("failing", "fatal hardware error", _BMC, "(event severity|type): fatal|System Fatal error|Fatal hardware error"),
-    Rule("failing", "uncorrected hardware error", _BMC, r"Uncorrected, software|_STATUS\[[\w-]*\|UE\||SError Interrupt|SEA exception"),
-    Rule("suspect", "uncorrected hardware error", _BMC, "(event severity|type): recoverable|Deferred error"),
-    Rule("suspect", "uncorrected hardware error", _BMC, rf"Machine Check.* Bank \d+: {_STATUS_UNCORRECTED}"),
-    Rule("suspect", "storm of corrected machine checks", _BMC, "CMCI storm detected"),
-    Rule("suspect", "the board signalled a bus error", _BMC, r"NMI: (PCI system|IOCK) error"),
+    Rule("failing", "machine check exception", BMC, "Machine Check Exception|(?i:fatal (local )?machine check)|Machine check: "),
+    Rule("failing", "fatal hardware error", BMC, "(event severity|type): fatal|System Fatal error|Fatal hardware error"),
+    Rule("failing", "uncorrected hardware error", BMC, r"Uncorrected, software|_STATUS\[[\w-]*\|UE\||SError Interrupt|SEA exception"),
+    Rule("suspect", "uncorrected hardware error", BMC, "(event severity|type): recoverable|Deferred error"),
+    Rule("suspect", "uncorrected hardware error", BMC, rf"Machine Check.* Bank \d+: {_STATUS_UNCORRECTED}"),
+    Rule("suspect", "storm of corrected machine checks", BMC, "CMCI storm detected"),
+    Rule("suspect", "the board signalled a bus error", BMC, r"NMI: (PCI system|IOCK) error"),
     Rule("healthy", "corrected hardware error", DIAGNOSE, r"(?P<errors>)(severity: corrected|Corrected error, no|Machine Check: \w+ Bank)"),
-    Rule("healthy", "the processor logged an error record", _BMC, rf"{_RECORD}(Machine check events|{_DETAILS})|\{{\d+\}}{_RECORD}"),
+    Rule("healthy", "the processor logged an error record", BMC, rf"{_RECORD}(Machine check events|{_DETAILS})|\{{\d+\}}{_RECORD}"),
 )
 _DRIVE = r"(?P<device>nvme\d+|sd[a-z]+)"
 DISKS = _source(
@@ -191,11 +194,14 @@ DISKS = _source(
     Rule("suspect", "a file system has stopped writing", _SMART, "Remounting filesystem read-only|Shutting down filesystem"),
     Rule("healthy", "a disk request timed out", _SMART, rf"{_DRIVE}: I/O .* timeout, (aborting|completion polled)"),
 )
+_GPU_TASK = r"(nvidia|nv_|nv-|UVM |dcgm|(rocm|amd|npu)-smi|irq/\d+-nvidia)"
 HOST = _source(
     "host",
-    "temperature|LOCKUP|lockup|Kernel panic",
+    "temperature|LOCKUP|lockup|Kernel panic|blocked for",
     Rule("failing", "the host overheated", COOLING, "[Cc]ritical temperature reached"),
-    Rule("suspect", "the kernel stopped", _BMC, "hard LOCKUP|Kernel panic - not syncing"),
+    Rule("suspect", "the kernel stopped", BMC, "hard LOCKUP|Kernel panic - not syncing"),
+    Rule("suspect", "a GPU tool or driver thread hangs", RESET, rf"task {_GPU_TASK}.* blocked for more|soft lockup - CPU.*\[{_GPU_TASK}"),
+    Rule("healthy", "a task was blocked in the kernel", "Check the storage and the network if it recurs.", "blocked for more than"),
     Rule("healthy", "a CPU was stuck in the kernel", DIAGNOSE, "soft lockup - CPU"),
     Rule("healthy", "a CPU was slowed by heat", COOLING, "temperature (is )?above threshold"),
 )

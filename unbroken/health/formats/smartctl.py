@@ -18,10 +18,13 @@ NVME_FIELDS = {
     "media_errors": "media_errors",
 }
 ATA_ATTRIBUTES = {5: "reallocated_sectors", 187: "media_errors", 197: "pending_sectors"}
+ATA_WEAR = {173, 177, 202, 231, 233}
+"""The attributes in which vendors count the rated endurance."""
 
 
 class _Attribute(msgspec.Struct):
     id: int
+    when_failed: str = ""
     raw: dict[str, object] = {}
 
 
@@ -50,7 +53,11 @@ def parse(text: str) -> Sample:
     device = Device(report.device.get("name", "disk"), "disk", SOURCE, report.model_name)
     device.put("temp_c", report.temperature.get("current"))
     device.put("reallocated_sectors", report.scsi_grown_defect_list)
-    if isinstance(passed := report.smart_status.get("passed"), bool):
+    failed = {attribute.id for attribute in report.ata_smart_attributes.table if attribute.when_failed == "now"}
+    if failed and failed <= ATA_WEAR:
+        device.put("wear_pct", 100)
+        device.missing["smart_failed"] = "the self-assessment fails only because the rated endurance is used up"
+    elif isinstance(passed := report.smart_status.get("passed"), bool):
         device.put("smart_failed", not passed)
     for indicator, field in NVME_FIELDS.items():
         device.put(indicator, report.nvme_smart_health_information_log.get(field))
