@@ -28,6 +28,7 @@ from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recor
 from unbroken.snapshot.capture.device_copy import enter_side_thread
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.rescue.boundary import InDoubt
+from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
 from unbroken.training.rescue.pairing import pair_nodes
 from unbroken.training.rescue.recorder import Budget, Recorder
@@ -121,7 +122,7 @@ class _Duty:
             self.link.close()
             raise
         self.address, self._file = enlisted.address, RecordFile(fds[0])
-        self._hook = register_optimizer_step_pre_hook(torch.compiler.disable(self._before_update))  # type: ignore[no-untyped-call]
+        self._hook = register_optimizer_step_pre_hook(after_gradients(self._before_update))
         threading.Thread(target=self._serve, name="unbroken-rescue", daemon=True).start()
 
     # The training thread

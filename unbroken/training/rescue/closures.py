@@ -1,0 +1,51 @@
+"""Find the moment at which an optimizer's update begins.
+
+`optimizer.step(closure)` runs the forward and backward pass itself, as under Lightning. The state is then still that of the boundary until
+the closure returns. An optimizer that writes before it calls the closure is noticed like a script that does: see `boundary`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import torch
+
+F = TypeVar("F", bound=Callable[..., Any])
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+def after_gradients(begin_update: Callable[[], None]) -> Callable[..., Arguments | None]:
+    """Return a pre-hook for `optimizer.step` that calls `begin_update` at once or, if there is a closure, whenever that returns."""
+    begin_update = _uncompiled(begin_update)
+
+    def followed(closure: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(closure)
+        def closure_then_update(*args: Any, **kwargs: Any) -> Any:
+            loss = closure(*args, **kwargs)
+            begin_update()
+            return loss
+
+        return closure_then_update
+
+    def hook(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        if callable(kwargs.get("closure")):
+            return args, kwargs | {"closure": followed(kwargs["closure"])}
+        if len(args) > 1 and callable(args[1]) and _takes_closure_first(type(optimizer).step):  # args[0] is the optimizer
+            return (args[0], followed(args[1]), *args[2:]), kwargs
+        begin_update()
+        return None
+
+    return _uncompiled(hook)
+
+
+def _uncompiled(function: F) -> F:
+    return cast(F, torch.compiler.disable(function))  # type: ignore[no-untyped-call]
+
+
+@functools.lru_cache(maxsize=64)
+def _takes_closure_first(step: Callable[..., Any]) -> bool:
+    """Some optimizers take a model or a loss function there, whose attributes they use."""
+    return list(inspect.signature(step).parameters)[1:2] == ["closure"]
