@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
 
 from unbroken.core.restart_policy import CauseKind, Failure
+from unbroken.diagnosis.error_rules import NO_SPACE, SHARED_MEMORY
 
 GAVE_UP = "gave_up"
 """The journal's event for a launcher that has stopped restarting."""
@@ -33,6 +35,15 @@ REMEDIES: dict[CauseKind, str] = {
     "refused": "Follow the advice in the error.",
     "unknown": "Read the job's output and the node's kernel log.",
 }
+
+_SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
+    ("host_memory", SHARED_MEMORY, "Enlarge /dev/shm (in Docker, with --shm-size), or use fewer DataLoader workers."),
+    ("storage", NO_SPACE, "The disk or your quota is full: free space there, or write somewhere else."),
+    ("storage", "SIGBUS", "A memory-mapped file failed. Check the data's file system, and the free space in /dev/shm."),
+    ("node", "system not yet initialized", "Check that NVIDIA's Fabric Manager runs on that node, in the driver's version."),
+    ("node", "(?i)driver|are available|capable device|no GPUs", "Check that node's driver and visible devices with `unbroken doctor`."),
+)  # fmt: skip
+"""These replace the remedy of their kind if the error contains the pattern."""
 
 SKIP = "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N)."
 _SKIPPABLE = ("script", "data", "host_memory", "device_memory")
@@ -89,6 +100,9 @@ class Cause(Struct, frozen=True, kw_only=True):
     @property
     def remedy(self) -> str:
         """What to do before the job is started again."""
+        for kind, pattern, remedy in _SPECIFIC_REMEDIES:
+            if kind == self.kind and re.search(pattern, self.error):
+                return remedy
         can_skip = self.kind in _SKIPPABLE and self.step is not None and bool(self.line)
         return f"{REMEDIES[self.kind]} {SKIP}" if can_skip else REMEDIES[self.kind]
 

@@ -1,41 +1,67 @@
-"""Tell from a worker's error what has failed, and at which line of the script."""
+"""Tell from a worker's error what has failed.
+
+An outage is waited for and a broken device is evicted, so a plain bug must never read as either. The rules in `error_rules.py` therefore
+skip what an error quotes, and the errors that a program raises about its own values.
+"""
 
 from __future__ import annotations
 
 import re
+import traceback
+from typing import NamedTuple
 
-from unbroken.core.restart_policy import CauseKind
-from unbroken.diagnosis.stacks import Frame, Stack, is_in
+from unbroken.core.restart_policy import CauseKind, Part
+from unbroken.diagnosis import error_rules as rules
+from unbroken.diagnosis.stacks import Stack, is_in
+from unbroken.diagnosis.tracebacks import Link, parse_chain, parse_traceback
 
-_FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
-_LAST_TRACEBACK = "\nTraceback (most recent call last):"
-_LOADER_TRACEBACK = "Original Traceback (most recent call last):"
+OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
+"""The kinds that may end by themselves."""
 
-_KINDS: tuple[tuple[CauseKind, str], ...] = (
-    ("host_memory", r"^(\w+\.)*_?(Array)?MemoryError|DefaultCPUAllocator|Cannot allocate memory|std::bad_alloc|of shared memory"),
-    ("device_memory", r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|RESOURCE_EXHAUSTED"),
-    ("script", r"device-side assert"),
-    ("device", r"\b(ECC|NVLink|Xid)\b|\b(CUDA|HIP|XPU|NPU) error|_STATUS_EXECUTION_FAILED|ncclUnhandledCudaError|DEVICE_LOST"),
-    ("timeout", r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in monitoredBarrier"),
-    ("peer", r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|communicator was aborted"),
-    ("peer", r"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: silent data)"),
-    ("network", r"^(\w+\.)*Dist(Network|Store|Backend)Error|gloo/transport/|connectFullMesh|ncclSystemError|ncclRemoteError"),
-)
-"""The first pattern that the message contains decides."""
+MAX_TEXT_CHARS = 8000
+"""How much of one exception the rules read. A message may contain a whole sample."""
 
-_NETWORK_ERRORS = re.compile(r"^(\w+\.)*(\w*Connection\w*Error|gaierror|URLError|\w*(Connect|Read)Timeout\w*)\b|Network is unreachable")
 _LOADER_FILES = ("/torch/utils/data/", "/unbroken/data/", "-packages/datasets/", "-packages/torchdata/")
+_SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
+_QUOTED = re.compile(r"""(?<!\w)(?<!failure )(?<!t error )(?<!r error )b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)""")
+"""A quoted value. NCCL quotes CUDA's error after "Cuda failure", and httpx the status after "Client error" or "Server error"."""
+
+_ERRNO = re.compile(r"[\w.]+: \[Errno (\d+)\] [^:\n]*(: \S)?")
+_GENERIC = re.compile(r"(RuntimeError|Exception|SystemExit)\b")
+
+
+class Reading(NamedTuple):
+    """What an error says. `line` is the line of it that tells, and `broken` the part that it proves broken."""
+
+    kind: CauseKind
+    broken: Part = ""
+    line: str = ""
+
+
+def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
+    """Classify an exception by its type and message, by where it was raised, and by the causes in its printed `trace`."""
+    chain = parse_chain(message, stack, trace)
+    causes = _causes(chain)
+    is_refused = any(rules.REFUSAL.search(_own_words(link)) for link in causes)
+    for link in causes:
+        if reading := read_text(link.text) or (None if is_refused else _read_outage(link)):
+            return reading
+    # After a fault of the device, the code that cleans up often fails too.
+    for link in chain[len(causes) :]:
+        if (reading := read_text(link.text)) and reading.kind == "device":
+            return reading
+    return Reading("data" if is_in(stack, *_LOADER_FILES) else "script")
 
 
 def kind_of(message: str, stack: Stack = ()) -> CauseKind:
     """Classify an exception by its type and message, and by where it was raised."""
-    message = original_error(message)
-    for kind, pattern in _KINDS:
-        if re.search(pattern, message):
-            return kind
-    if _NETWORK_ERRORS.search(message):
-        return "network"
-    return "data" if is_in(stack, *_LOADER_FILES) else "script"
+    return read_error(message, stack).kind
+
+
+def kind_of_exception(error: BaseException) -> CauseKind:
+    """Classify a live exception as the launcher will, with its causes."""
+    trace = "".join(traceback.format_exception(error))
+    return read_error("".join(traceback.format_exception_only(error)), parse_traceback(trace), trace).kind
 
 
 def is_consequence(error: BaseException) -> bool:
@@ -44,13 +70,59 @@ def is_consequence(error: BaseException) -> bool:
 
 
 def original_error(message: str) -> str:
-    """Return the error of a DataLoader's worker, which PyTorch wraps in another one, or else the message."""
-    _, found, trace = message.rpartition(_LOADER_TRACEBACK)
-    lines = [line for line in trace.splitlines() if line and not line.startswith(" ")]
-    return "\n".join(lines) if found and lines else message
+    """Return the error of a DataLoader's worker or a spawned rank, which PyTorch wraps in another one, or else the message."""
+    return parse_chain(message)[0].text
 
 
-def parse_traceback(text: str) -> Stack:
-    """Return the stack of the last exception in a printed traceback. That of a DataLoader's worker continues it."""
-    frames = _FRAME.findall(text.rpartition(_LAST_TRACEBACK)[2])
-    return tuple(Frame(file, int(line), function) for file, line, function in reversed(frames))
+def read_text(text: str) -> Reading | None:
+    """Apply the rules for memory, devices and collectives to one error."""
+    words = _own_words(Link(text))
+    for rule in rules.RULES:
+        if (found := re.search(rule.pattern, words, re.MULTILINE)) and re.search(rule.context, words):
+            return Reading(rule.kind, rule.broken, _line_at(found, text))
+    return None
+
+
+def _causes(chain: list[Link]) -> list[Link]:
+    """Return the error and those that have led to it. A bug in an `except` block has nothing to do with the error that it handles."""
+    causes = chain[:1]
+    for link in chain[1:]:
+        outer = causes[-1].text
+        is_wrapper = not (rules.PLAIN.match(outer) or _GENERIC.match(outer) or _ERRNO.match(outer))
+        is_repeated = (link.text.partition(": ")[2].strip() or link.text) in outer
+        if not (link.is_cause or is_wrapper or is_repeated):
+            break
+        causes.append(link)
+    return causes
+
+
+def _read_outage(link: Link) -> Reading | None:
+    words = _own_words(link)
+    # The first is the connection to a DataLoader's worker that has died. The second is FFmpeg, which reports a damaged video as EIO.
+    if is_in(link.stack[:1], "/multiprocessing/") or words.startswith("av."):
+        return None
+    if found := _ERRNO.match(words):
+        number, has_path = int(found[1]), bool(found[2])
+        if number in rules.FILE_ERRNOS:
+            return Reading("storage", line=_line_at(found, link.text))
+        if number in rules.CONNECTION_ERRNOS:
+            is_socket = is_in(link.stack[:1], *_SOCKET_FILES) or not words.startswith("TimeoutError")
+            return Reading("service" if is_socket and not has_path else "storage", line=_line_at(found, link.text))
+    if found := rules.OUTAGE.search(words):
+        return Reading("storage" if rules.BUCKET.search(words) else "service", line=_line_at(found, link.text))
+    if found := rules.FILE_FAULT.search(words):
+        return Reading("storage", line=_line_at(found, link.text))
+    if words.startswith("TimeoutError") and is_in(link.stack[:1], "/socket.py", "/ssl.py"):
+        return Reading("service", line=link.text)
+    return None
+
+
+def _own_words(link: Link) -> str:
+    """Return the text without what it quotes, line for line."""
+    if rules.PLAIN.match(link.text):
+        return ""
+    return _QUOTED.sub("''", link.text[:MAX_TEXT_CHARS])
+
+
+def _line_at(found: re.Match[str], text: str) -> str:
+    return text.split("\n")[found.string.count("\n", 0, found.start())].strip()

@@ -18,6 +18,9 @@ from unbroken.core.ports import environment
 STACK_SUFFIX = ".stack"
 """Added to the name of a worker's error file."""
 
+OUTPUT_SUFFIX = ".output"
+"""Likewise, for the last output of a worker that has failed. The launcher writes this file."""
+
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 
 _WRAPPED_HOOK = {"torch.distributed.distributed_c10d": "old_hook", "unbroken.worker.exitcode": "report"}

@@ -44,7 +44,7 @@ KeyError: 'dog'
         ("torch.AcceleratorError: CUDA error: uncorrectable ECC error encountered", "device"),
         ("torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:77, ncclSystemError: System call failed", "network"),
         ("torch.distributed.DistNetworkError: The client socket has timed out", "network"),
-        ("requests.exceptions.ConnectionError: Max retries exceeded", "network"),
+        ("requests.exceptions.ConnectionError: Max retries exceeded", "service"),
         ("torch.distributed.DistBackendError: NCCL error: remote process exited or there was a network error", "peer"),
         ("unbroken.core.errors.StepLost: step 5 was applied, but the connection between the ranks is lost", "peer"),
         (LOST_PEER, "peer"),

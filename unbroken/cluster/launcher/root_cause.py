@@ -1,4 +1,4 @@
-"""Find and explain the root cause among several worker failures, from their exit codes, error files and stacks."""
+"""Find and explain the root cause among several worker failures, from their exit codes, error files, last output and stacks."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import FINAL_EXIT_CODES, CauseKind, Failure, describe
-from unbroken.diagnosis.errors import kind_of, original_error, parse_traceback
+from unbroken.diagnosis.errors import OUTAGES, Reading, kind_of, original_error, read_error
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
+from unbroken.diagnosis.last_output import read_output
 from unbroken.diagnosis.stacks import Stack, parse_dump, script_line
-from unbroken.worker.last_words import STACK_SUFFIX
+from unbroken.diagnosis.tracebacks import parse_traceback
+from unbroken.worker.last_words import OUTPUT_SUFFIX, STACK_SUFFIX
 
 MAX_ERROR_CHARS = 300
 """Limit on the first line of an error, which messages quote. The error file keeps the full text."""
@@ -41,6 +43,12 @@ USAGE_EXIT_CODE = 2
 
 MIN_NCCL_TIMEOUT_S = 60.0
 """NCCL's watchdog aborts a rank whose collective times out. An abort after a stall of this length is taken to be that."""
+
+_OWN_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGTRAP)
+"""The signals that a process brings on itself. Its output says nothing about any other."""
+
+_HEARSAY: dict[CauseKind, int] = {"network": 1, "timeout": 1, "peer": 2}
+"""How surely an error only follows from another rank's failure. NCCL reports a dead peer as a fault of the network."""
 
 _HANG_KINDS: dict[str, CauseKind] = {"device": "device_hang", "mismatch": "mismatch", "working": "slow_rank"}
 
@@ -64,15 +72,15 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
     if not failure.codes:
         return failure
     code, path = dict(failure.codes)[failure.rank], error_files.get(failure.rank, "")
-    failure = _about_exception(failure, code, path) if code > 0 else replace(failure, line=script_line(_dumped_stack(path)))
+    failure = _about_exception(failure, code, path) if code > 0 and has_error(path) else _about_exit(failure, code, path)
     has_lost_process = code == -signal.SIGKILL or "killed by signal: Killed" in failure.error
     if was_oom_kill and has_lost_process:
         error = f"{failure.error}: the kernel's OOM killer has ended it"
-        return replace(failure, kind="host_memory", error=error, summary="")
+        return replace(failure, kind="host_memory", error=error, summary="", broken="")
     late = progress.late
     if failure.kind == "timeout":
         late = late or _late_by_stacks(error_files)
-    elif code != -signal.SIGABRT or late is None or late.seconds < MIN_NCCL_TIMEOUT_S:
+    elif code != -signal.SIGABRT or failure.kind not in ("unknown", "peer") or late is None or late.seconds < MIN_NCCL_TIMEOUT_S:
         return failure
     if late is None:
         return failure
@@ -95,15 +103,20 @@ def hear_late_ranks(error_files: Iterable[str], living_pids: Iterable[int], cloc
 def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
     """Return the rank whose failure explains the others, and a description of that failure.
 
-    `failed` maps global ranks to their exit code and error file. A signal or a silent exit explains the exceptions of ranks that lost their
-    peer. Among exceptions, the earliest that is not such a consequence wins.
+    `failed` maps global ranks to their exit code and error file. A rank's own failure explains the errors of ranks that lost their
+    connection to it. Among own failures, a signal wins, and then the earliest.
     """
     ranked = []
     for rank, (code, path) in failed.items():
         text, moment_ns = read_error_file(path) if code > 0 else ("", 0)
         line = text.strip().partition("\n")[0][:MAX_ERROR_CHARS]
-        is_consequence = bool(text) and kind_of(text) == "peer"
-        ranked.append((code > 0, is_consequence, moment_ns, rank, describe(code) + (f": {line}" if line else "")))
+        reading = _read_exception(path) if text else _read_exit(code, path)
+        hearsay = _HEARSAY.get(reading.kind, 0)
+        if not text:
+            line = reading.line[:MAX_ERROR_CHARS]
+            moment_ns = _beside(path, OUTPUT_SUFFIX)[1] if hearsay else 0
+        is_own_signal = code < 0 and not hearsay
+        ranked.append((hearsay, not is_own_signal, not reading.broken, moment_ns, rank, describe(code) + (f": {line}" if line else "")))
     *_, rank, error = min(ranked)
     return rank, error
 
@@ -121,6 +134,9 @@ def has_error(path: str) -> bool:
 
 def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
     """Return True if the failure is an error in the program or its arguments, which a restart would repeat. `path` is the error file."""
+    reading = _read_exception(path) if code > 0 and has_error(path) else _read_exit(code, path)
+    if reading.kind in (*OUTAGES, "node", "device"):
+        return False
     if code == USAGE_EXIT_CODE:
         return True
     return code > 0 and not kinds.isdisjoint(_extra(path, "kinds").split())
@@ -136,26 +152,52 @@ def read_error_file(path: str) -> tuple[str, int]:
 def _has_raised(path: str) -> bool:
     """Return True if the worker of this error file has raised an error of its own."""
     text, _ = read_error_file(path)
-    return bool(text) and kind_of(text) not in ("peer", "timeout")
+    return bool(text) and _read_exception(path).kind not in ("peer", "timeout")
 
 
 def _as_hang(failure: Failure, late: Late) -> Failure:
     kind = _HANG_KINDS.get(late.kind, "hang")
-    return replace(failure, rank=late.rank, kind=kind, summary=late.text, line=late.line, batch="", is_mistake=False)
+    return replace(failure, rank=late.rank, kind=kind, summary=late.text, line=late.line, batch="", is_mistake=False, broken="")
 
 
 def _about_exception(failure: Failure, code: int, path: str) -> Failure:
     text, _ = read_error_file(path)
-    if not text:
-        return replace(failure, kind="script") if code == USAGE_EXIT_CODE else failure
-    stack = parse_traceback(_extra(path, "py_callstack"))
+    reading = _read_exception(path)
+    summary = original_error(text).strip().partition("\n")[0][:MAX_ERROR_CHARS]
+    if not reading.line.startswith(summary):  # a later line or a cause tells more
+        summary = f"{summary} ({reading.line[:MAX_ERROR_CHARS]})" if reading.line else summary
     return replace(
         failure,
-        kind="refused" if code in FINAL_EXIT_CODES else kind_of(text, stack),
-        summary=original_error(text).strip().partition("\n")[0][:MAX_ERROR_CHARS],
-        line=script_line(stack),
+        kind="refused" if code in FINAL_EXIT_CODES else reading.kind,
+        broken=reading.broken,
+        summary=summary,
+        line=script_line(parse_traceback(_extra(path, "py_callstack"))),
         batch=_extra(path, "batch")[:MAX_ERROR_CHARS],
     )
+
+
+def _about_exit(failure: Failure, code: int, path: str) -> Failure:
+    reading = _read_exit(code, path)
+    line = script_line(_dumped_stack(path)) if code < 0 else ""
+    return replace(failure, kind=reading.kind, broken=reading.broken, line=line)
+
+
+def _read_exception(path: str) -> Reading:
+    trace = _extra(path, "py_callstack")
+    return read_error(read_error_file(path)[0], parse_traceback(trace), trace)
+
+
+def _read_exit(code: int, path: str) -> Reading:
+    """Classify the end of a worker that has left no error file. A shell reports its child's signal as 128 + n."""
+    number = code - 128 if code > 128 else -code
+    may_have_said_why = number in _OWN_SIGNALS or (0 < code <= 128 and code != HANG_EXIT_CODE) or code == 255
+    reading = read_output(_beside(path, OUTPUT_SUFFIX)[0]) if may_have_said_why else None
+    if reading is not None and reading.kind != "unknown":
+        return reading
+    line = reading.line if reading else ""
+    if number == signal.SIGBUS:  # the kernel could not provide a page of a mapped file
+        return Reading("storage", line=line)
+    return Reading("script" if code == USAGE_EXIT_CODE else "unknown", line=line)
 
 
 def _late_by_stacks(error_files: Mapping[int, str]) -> Late | None:
@@ -173,11 +215,16 @@ def _late_by_stacks(error_files: Mapping[int, str]) -> Late | None:
 
 
 def _dumped_stack(error_file: str) -> Stack:
+    return parse_dump(_beside(error_file, STACK_SUFFIX)[0])
+
+
+def _beside(error_file: str, suffix: str) -> tuple[str, int]:
+    """Return the text and modification time (ns) of a file beside the error file, or ("", 0)."""
     try:
-        with open(error_file + STACK_SUFFIX, encoding="utf-8", errors="replace") as file:
-            return parse_dump(file.read(MAX_ERROR_FILE_BYTES))
+        with open(error_file + suffix, encoding="utf-8", errors="replace") as file:
+            return file.read(MAX_ERROR_FILE_BYTES), os.fstat(file.fileno()).st_mtime_ns
     except OSError:
-        return ()
+        return "", 0
 
 
 def _extra(path: str, name: str) -> str:

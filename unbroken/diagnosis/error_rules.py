@@ -1,0 +1,134 @@
+"""The words in which drivers, collective libraries, file systems and clients report a failure. Each rule reads one exception's text."""
+
+from __future__ import annotations
+
+import errno
+import re
+from typing import NamedTuple
+
+from unbroken.core.restart_policy import CauseKind, Part
+
+
+class Rule(NamedTuple):
+    """A text that contains `pattern`, and also `context`, has this kind. `broken` is the part that it proves broken."""
+
+    kind: CauseKind
+    pattern: str
+    context: str = ""
+    broken: Part = ""
+
+
+SHARED_MEMORY = r"of shared memory|insufficient shared memory|shared memory segment|(write to|allocate).*</torch_|/dev/shm/.*(space|size)"
+SHARED_MEMORY += r"|No space left.*/dev/shm/"
+NO_SPACE = r"No space left on device|Disk quota exceeded|Not enough disk space|PytorchStreamWriter failed writing"
+
+_RUNTIME = r"(CUDA|HIP|Cuda|cuda|CUDA driver|Triton) (?:[eE]rror|failure)"
+_FABRIC = r"[NRHX]CCL|nccl[A-Z]|oneCCL|[gG]loo"
+
+_MEMORY = (
+    # Triton's limit is that of a kernel, and the loader's message is about the libraries' order.
+    Rule("script", r"out of resource: shared memory|in static TLS block"),
+    Rule("host_memory", rf"^(\w+\.)*_?(Array|Arrow)?MemoryError|DefaultCPUAllocator|std::bad_alloc|OUT_OF_HOST_MEMORY|{SHARED_MEMORY}"),
+    Rule("device_memory", r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY|hipErrorOutOfMemory|\bEL0004\b"),
+    Rule("device_memory", r"RESOURCE_EXHAUSTED", context=r"^(?!(google|grpc)\.)"),
+)
+
+_DEVICE = (
+    Rule("device", r"uncorrectable (ECC|NVLink) error|(cuda|hip)Error(ECC|Nvlink)(Unc|NotC)orrectable", broken="device"),
+    Rule("device", r"CUDA_ERROR_(ECC|NVLINK)_UNCORRECTABLE|fallen off the bus|GPU is lost|GPU_IS_LOST|GPU requires reset", broken="device"),
+    Rule("device", r"HBM MULTI BIT ECC ERROR|\bUCE ERROR|(Memory access fault by GPU|HW Exception by GPU).*\bECC\b", broken="device"),
+    Rule("node", r"Driver/library version mismatch|NVML_ERROR_LIB_RM_VERSION_MISMATCH", broken="node"),
+    # These also occur while a node boots, or on every node if the job's image or variables are wrong.
+    Rule("node", r"system not yet initialized|cudaErrorSystemNotReady|unsupported display driver / cuda driver|forward compatibility was"),
+    Rule("node", r"(?i)no (CUDA|HIP|XPU) (GPUs|devices) are available|no (CUDA|ROCm)-capable device|no GPUs found|Found no NVIDIA driver"),
+    Rule("node", r"driver version is insufficient|driver on your system is too old|CUDA driver initialization failed|CUDA unknown error"),
+    Rule("node", r"Unexpected error from (cuda|hip)GetDeviceCount|Failed to initialize the HCCP process"),
+    Rule("script", r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$", context=r"CUDA|HIP|[cC]uda|block: \["),
+    Rule("script", r"invalid (argument|configuration|device (ordinal|function)|resource handle)|no kernel image", context=_RUNTIME),
+    Rule("script", r"too many resources|not (supported|permitted)|unsupported toolchain|during capture|initialization error", _RUNTIME),
+    Rule("script", r"(BLAS|DNN|SOLVER|SPARSE)_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM|ARCH_MISMATCH)|miopenStatusBadParm"),
+    Rule("script", r"\bEZ1001\b|ERR\d\d00[1237] \w+ (invalid|feature not)|(UR|ZE)_RESULT_ERROR_(INVALID|UNSUPPORTED)"),
+)
+
+_COLLECTIVES = (
+    Rule("script", r"ncclInvalid(Usage|Argument)|Duplicate GPU detected|no socket interface found|Unable to find address for"),
+    Rule("script", r"EADDRINUSE|[aA]ddress already in use"),
+    Rule("mismatch", r"op\.preamble\.length <= op\.nbytes"),
+    Rule("timeout", r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in monitoredBarrier|\bEI0002\b"),
+    Rule("timeout", r"DistStoreError: (wait timeout|Socket Timeout)"),
+    Rule("peer", r"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: silent data)"),
+    Rule("network", r"NET/(IB|OFI|UCX)\b|ibv_\w+ failed|socket\w*Connect.*(failed|returned)|fi_cq_readerr", context=_FABRIC),
+    Rule("network", r"HCCL OP RETRY FAILED|(HCCS|UB) LINK ERROR|\bEI0006\b"),
+    Rule("peer", r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|communicator was aborted"),
+    Rule("peer", r"SUSPECT REMOTE ERROR|FORCE STOP|(Received|Observed).* dump signal", context=r"NPU|ERR\d{5}|[NH]CCL"),
+)
+
+_AMBIGUOUS = (
+    # A faulty kernel causes these as a faulty device does. That includes Level Zero's DEVICE_LOST, which any reset of the engine gives.
+    Rule("device", r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda failure|ncclUnhandledCudaError"),
+    Rule("device", r"\b(ECC|NVLink|Xid)\b|_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|CUDA_ERROR_[A-Z]|miopenStatus|DEVICE_LOST"),
+    Rule("device", r"(Memory access fault|HW Exception) by GPU|HSA_STATUS_ERROR|(UR|ZE)_RESULT_ERROR_|Segmentation fault from GPU"),
+    Rule("device", r"NPU function error|ACL stream synchronize failed|SUSPECT MEM ERROR|\bE[EZ]9999\b|process exits for this inner error"),
+    Rule("network", r"^(\w+\.)*Dist(Network|Store)Error|gloo/transport/|connectFullMesh|ncclSystemError|ncclRemoteError"),
+    Rule("unknown", r"ncclInternalError|HCCL (function )?error|oneCCL: .*EXCEPTION|watchdog got stuck"),
+    Rule("host_memory", r"Cannot allocate memory"),
+)
+
+RULES = (*_MEMORY, *_DEVICE, *_COLLECTIVES, *_AMBIGUOUS)
+"""The first that matches decides. PyTorch appends the same hints to all errors of a device, so no rule reads those."""
+
+PLAIN = re.compile(
+    r"(\w+\.)*(Key|Index|Lookup|Value|Type|Name|UnboundLocal|Attribute|Assertion|ZeroDivision|Syntax|Import|ModuleNotFound|NotImplemented"
+    r"|Unicode\w*|JSONDecode|Parser|Validation)Error\b(?!: ProcessGroupNCCL is only supported with GPUs)|(\w+\.)*ArrowInvalid\b"
+)
+"""Types whose text is about the program's own values, whatever it quotes."""
+
+FILE_ERRNOS = frozenset(
+    {errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC, errno.EROFS, errno.ESHUTDOWN, errno.EREMOTEIO, errno.ENOLCK}
+)
+"""NFS gives ESTALE, EIO and ENOLCK, Lustre ESHUTDOWN to an evicted client, and FUSE ENOTCONN after its daemon has died."""
+
+CONNECTION_ERRNOS = frozenset(
+    {errno.ETIMEDOUT, errno.ECONNABORTED, errno.ECONNREFUSED, errno.ECONNRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH}
+)
+"""These come from a mount as well as from a socket."""
+
+FILE_FAULT = re.compile(
+    r"Stale (NFS )?file handle|Input/output error|Transport endpoint is not connected|Read-only file system|Remote I/O error"
+    rf"|after transport endpoint shutdown|disk I/O error|{NO_SPACE}"
+)
+"""The same errors, as native libraries such as safetensors, Arrow, HDF5 and `torch.save` pass them on."""
+
+_STATUS = (
+    r"\b{0} (Client|Server) Error\b|(Client|Server) error '{0} |HTTP Error {0}\b|An error occurred \({0}\)|ClientResponseError: {0}\b"
+    r"|(?i:status(?: code)?|HTTP|Error code|response code)[:= ]+{0}\b|HTTP status \w+ error \({0} |too many {0} error responses"
+    r"|^google\.[\w.]+: {0} |^gcsfs\.[\w.]+: .*, {0}$|\b{0} (Forbidden:|Too Many Requests)"
+)
+
+REFUSAL = re.compile(
+    _STATUS.format(r"4(?!08|29)\d\d")
+    + r"|\b(NoSuch(Key|Bucket)|AccessDenied|ACCESS_DENIED|NO_SUCH_\w+|InvalidAccessKeyId|ExpiredToken|NoCredentialsError|BlobNotFound)\b"
+    r"|(Repository|Revision|RemoteEntry|Dataset)NotFoundError|GatedRepoError|AuthenticationError|CERTIFICATE_VERIFY_FAILED"
+    r"|OfflineModeIsEnabled|[oO]ffline mode is enabled|outgoing traffic has been disabled"
+)
+"""The request itself is wrong, so waiting does not help. Clients wrap these in the same errors as an outage."""
+
+OUTAGE = re.compile(
+    _STATUS.format(r"(408|429|5\d\d)")
+    + r"|^(\w+\.)*(\w*Connect(ion)?(Refused|Reset|Aborted|Closed)?Error|gaierror|\w*(Connect|Read|Write|Pool)Timeout\w*|MaxRetryError)\b"
+    r"|^(\w+\.)*(ClientConnector\w*Error|Server(Disconnected|Timeout)Error|ClientPayloadError|ChunkedEncodingError|IncompleteRead)\b"
+    r"|^(\w+\.)*(RemoteDisconnected|RemoteProtocolError|NameResolutionError|LocalEntryNotFoundError|Service(Request|Response)Error)\b"
+    r"|^(http(x|core)\d?\.(Read|Write)Error|urllib3\.exceptions\.ProtocolError|(\w+\.)*(FSTimeoutError|ResponseStreamingError))\b"
+    r"|^wandb\.[\w.]*(CommError|ServiceStart\w+): .*(timed out|[tT]imeout|[nN]etwork|deadline exceeded)"
+    r"|<urlopen error (timed out|\[Errno (-\d|1\d\d)\])|Max retries exceeded with url|We couldn't connect to|CAS service error"
+    r"|An error occurred \((SlowDown|InternalError|ServiceUnavailable|RequestTimeout|Throttling\w*)\)|Please reduce your request rate"
+    r"|AWS Error (SLOW_DOWN|INTERNAL_FAILURE|SERVICE_UNAVAILABLE|NETWORK_CONNECTION|REQUEST_TIMEOUT|THROTTLING)"
+    r"|ErrorCode:(ServerBusy|InternalError|OperationTimedOut)|google::cloud::Status\((UNAVAILABLE|DEADLINE_EXCEEDED)"
+    r"|Generic \w+ error: .*(error sending request|timed out|body error)"
+)
+"""A server cannot be reached, is overloaded or has failed."""
+
+BUCKET = re.compile(
+    r"^(\w*botocore|boto3|s3fs|gcsfs|adlfs|obstore|azure|google\.(api_core|cloud|resumable_media))\.|AWS Error|google::cloud::Status"
+    r"|Generic (S3|GCS|MicrosoftAzure) error|when calling the \w+ operation|Please reduce your request rate"
+)

@@ -1,0 +1,54 @@
+"""Tell from its last output why a process has ended without an error file.
+
+Native code prints its error and aborts, as NCCL's watchdog and ROCm's runtime do. Only the last report of a fatal error counts, and only
+if little follows it: the output also holds warnings, errors that were handled, and whatever the script prints.
+"""
+
+from __future__ import annotations
+
+import re
+
+from unbroken.diagnosis.errors import Reading, read_error
+from unbroken.diagnosis.tracebacks import HEADER, parse_links, parse_traceback
+
+MAX_LINES = 25
+"""A report begins within this many lines of the end, not counting stack frames and empty lines."""
+
+_PREFIX = re.compile(r"^\[rank\d+\]: ?|\x1b\[[\d;?]*[A-Za-z]")
+_FRAME = re.compile(r"frame #\d+:|\s+File \"|    |\s*$|Exception raised from |(Current t|T)hread 0x|Extension modules:")
+_WARNING = re.compile(r"\[[WI]\d* |.*(Warning: |\bWARNING\b|NCCL INFO)")
+_REPORT = re.compile(
+    rf"{re.escape(HEADER)}|terminate called |\[[EF]\d* [^\]]*\]|^[EF]\d{{4}} [^\]]*\]|(Memory access fault|HW Exception) by GPU"
+    r"|HSA_STATUS_ERROR|Segmentation fault from GPU|^(CUDA|HIP) error|^Failed: (Cuda|NCCL) error|ERROR: Unexpected bus error|\|CCL_ERROR\|"
+)
+_PREAMBLE = re.compile(r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\]]*\] )*")
+
+
+def read_output(output: str) -> Reading | None:
+    """Return what the last fatal error in the output says, or None if there is none. Its kind is "unknown" if no rule knows it."""
+    lines = [_PREFIX.sub("", line) for line in output.splitlines()]
+    lines = [line for line in lines if not _WARNING.match(line)]
+    recent = [number for number, line in enumerate(lines) if not _FRAME.match(line)][-MAX_LINES:]
+    starts = [number for number in recent if _REPORT.search(lines[number])]
+    if not starts:
+        return None
+    if lines[starts[-1]].startswith(HEADER):
+        return _read_traceback(lines, starts[-1])
+    # The watchdog logs the cause and then further lines about its own end, so an earlier report may be the one that tells.
+    readings = [_read_report(lines[start:]) for start in reversed(starts) if HEADER not in lines[start]]
+    return next((one for one in readings if one.kind != "unknown"), readings[0] if readings else None)
+
+
+def _read_traceback(lines: list[str], start: int) -> Reading:
+    trace = "\n".join(lines[start:])
+    message = parse_links(trace)[0].text
+    reading = read_error(message, parse_traceback(trace), "\n".join(lines))
+    return reading._replace(line=reading.line or message.partition("\n")[0])
+
+
+def _read_report(lines: list[str]) -> Reading:
+    lines = [_PREAMBLE.sub("", line) for line in lines if not _FRAME.match(line)]
+    if "terminate called " in lines[0] and len(lines) > 1:  # it names only the type
+        lines = lines[1:]
+    reading = read_error("\n".join(lines))
+    return reading if reading.line else Reading("unknown", line=lines[0].strip())
