@@ -96,6 +96,9 @@ def _print(certificate: Certificate) -> None:
         console().print(styled("problem", "red", f": {problem}"))
     if certificate.certified and certificate.grade == "sequence":
         console().print("The history is intact. To test for the grade exact, pass --against with an uninterrupted run.")
+    if certificate.finished is False:
+        planned = f" of {certificate.total_steps:,}" if certificate.total_steps else ""
+        console().print(styled("unfinished", "yellow", f": the certificate covers the run up to step {certificate.final_step:,}{planned}"))
     if not certificate.certified:
         console().print(styled("not certified", "red"))
     elif certificate.grade in ("inexact", "approximate"):

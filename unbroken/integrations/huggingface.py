@@ -174,6 +174,7 @@ class TrainerLoop:
         per_step = args.gradient_accumulation_steps * args.world_size
         facts = _facts(trainer, self._loader)
         data = OwnLoopData(facts, per_step, self._rank_state, self._placed.inexact, self._resplit, self._placed.mismatch)
+        data.max_steps = trainer.state.max_steps
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}

@@ -14,7 +14,7 @@ import operator
 import os
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -236,6 +236,7 @@ class FittedLoop:
         )
         per_step = trainer.accumulate_grad_batches * trainer.world_size
         data = OwnLoopData(_facts(trainer, loader), per_step, self._rank_state, self._placed.inexact, self._resplit, self._mismatch)
+        data.max_steps = _max_steps(trainer, loader)
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": os.path.basename(str(trainer.ckpt_path)), "format": "lightning", "step": trainer.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.ckpt_path else {}
@@ -487,7 +488,7 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
         kind = type(trainer.strategy).__name__
         raise Refused(f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}")
     if "_MultiProcessingLauncher" in launcher:
-        raise Refused('processes that fit() starts and ends cannot be started again: take strategy="ddp", and unbroken run or torchrun')
+        raise Refused('spawned workers cannot be restarted. Use strategy="ddp" with unbroken run or torchrun')
     launched = environment("WORLD_SIZE") or str(trainer.world_size)
     if str(trainer.world_size) != launched:
         raise Refused(
@@ -508,6 +509,19 @@ def _classes(value: Any) -> set[str]:
 def _best(trainer: Any) -> dict[str, Any]:
     monitoring = [one for one in trainer.checkpoint_callbacks if getattr(one, "monitor", None)]
     return {"keep_best": f"{monitoring[0].monitor} {monitoring[0].mode}"} if monitoring else {}
+
+
+def _max_steps(trainer: Any, loader: Any) -> int | None:
+    """Return the most updates that `fit` makes. `estimated_stepping_batches` would set up the data a second time."""
+    limits = []
+    if trainer.max_steps > 0 and trainer.lightning_module.automatic_optimization:  # otherwise it counts the calls of each optimizer
+        limits.append(trainer.max_steps)
+    if (trainer.max_epochs or 0) > 0 and not trainer.reload_dataloaders_every_n_epochs:
+        with suppress(TypeError, NotImplementedError):  # a stream has no length
+            limit = trainer.limit_train_batches
+            batches = min(len(loader), limit) if isinstance(limit, int) else int(len(loader) * limit)
+            limits.append(math.ceil(batches / trainer.accumulate_grad_batches) * trainer.max_epochs)
+    return min(limits, default=None)
 
 
 def _facts(trainer: Any, loader: Any) -> dict[str, Any]:

@@ -68,6 +68,7 @@ class TitanLoop:
         )
         facts = _facts(trainer)
         data = OwnLoopData(facts, facts["accumulation"] * facts["world_size"], self._rank_state)
+        data.max_steps = trainer.config.training.steps
         loop = self._loop = OwnLoop(self._directory, parts=parts, data=data, seed=trainer.config.debug.seed or 0)
         is_loaded = loop.is_resumed or bool(self._theirs["load"](step=step))
         if loop.is_resumed:

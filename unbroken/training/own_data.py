@@ -65,6 +65,8 @@ class OwnLoopData:
     """All DDP wrappers of the loop."""
     origin: dict[str, Any] = dataclasses.field(default_factory=dict)
     """The source of the initial state, if the loop has loaded one itself."""
+    max_steps: int | None = None
+    """The step at which the loop ends at the latest, as it counts them. It is only reported."""
 
     @property
     def grade(self) -> Grade:

@@ -7,12 +7,15 @@ import os
 import statistics
 import sys
 from collections import deque
+from typing import Any
 
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment
+from unbroken.core.scheduler_job import job_facts
 from unbroken.planner.tuning import Observed
 from unbroken.training.context import RunContext
+from unbroken.training.own_data import OwnLoopData
 from unbroken.training.recovery.attempts import attempt
 
 MIN_PAUSE_S = 0.05
@@ -20,10 +23,19 @@ _MIN_STALLS = 3
 _starts = itertools.count()
 
 
-def start_facts(context: RunContext) -> dict[str, float | None]:
-    """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status` need."""
+def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status` need.
+
+    Args:
+        origin: The checkpoint that the run was created from, if any.
+    """
     ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
-    facts: dict[str, float | None] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None)}
+    facts = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None), **job_facts()}
+    # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
+    is_imported = bool(origin and origin["root"])
+    if isinstance(context.source, OwnLoopData) and context.source.max_steps and not is_imported:
+        first = (origin or {}).get("step") or 0
+        facts |= {"total_steps": context.source.max_steps - first, "may_end_early": True}
     if next(_starts) == 0 and not hasattr(sys, "ps1"):  # otherwise the process was not started for this run
         launcher = environment("UNBROKEN_LAUNCHER_PID")
         facts["launched_s"] = context.clock.monotonic() - process_age_s(int(launcher) if launcher.isdecimal() else os.getpid())

@@ -30,6 +30,7 @@ from unbroken.core.ports import Tier
 from unbroken.core.records import BranchEntry, Change, CommitEntry, CondemnEntry, LogState, Loss
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.store.commits.quantise import in_words
+from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
@@ -121,6 +122,8 @@ class Certificate(Struct, frozen=True, kw_only=True):
         corruptions: The silent data corruptions that were detected and rolled back.
         approximations: The steps that lack the gradients of some samples. `samples_exactly_once` is then False.
         rescues: For each failure, whether the last finished step was saved from the surviving processes, or why not.
+        finished: The script has reached its end. None if the folder does not record that, as with `Store`.
+        total_steps: The planned length of the run, if it is recorded.
     """
 
     certified: bool
@@ -150,6 +153,8 @@ class Certificate(Struct, frozen=True, kw_only=True):
     corruptions: list[Corruption] = []
     approximations: list[Approximation] = []
     rescues: list[RescueOutcome] = []
+    finished: bool | None = None
+    total_steps: int | None = None
 
 
 def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main") -> Certificate:
@@ -187,6 +192,8 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         grade = "approximate"
     if grade == "sequence" and any("inexact resume" in text for text in differences):
         grade = "inexact"
+    events = last_events(tier, lineage, repository.log.state.generations)
+    records_end = "start" in events and "attempt" in events["start"].facts
     return Certificate(
         certified=certified,
         grade=grade,
@@ -215,6 +222,8 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         corruptions=[corruption for one in history.chain() for corruption in one.corruptions],
         approximations=approximations,
         rescues=_rescues(history),
+        finished=is_finished(events) if records_end else None,
+        total_steps=planned_steps(events),
     )
 
 

@@ -26,6 +26,7 @@ from unbroken.core.log import logger
 from unbroken.core.once import OnceKeys
 from unbroken.core.ports import SystemClock, Tier
 from unbroken.core.records import CommitEntry, EventRecord, StepRecord
+from unbroken.core.scheduler_job import job_facts
 from unbroken.core.unprotected import Unprotected
 from unbroken.integrations.jax.flatten import environment
 from unbroken.integrations.jax.pytrees import Pytrees
@@ -106,7 +107,8 @@ class RunStore(Store):
         step = 0 if base is None else base.step
         processes.together(lambda: self._begin(base, state))
         moments = {"process": began_s, "rendezvous": met_s, "align": self._clock.monotonic()}
-        self.record(EventRecord(name="start", step=step, at=moments, facts={"source": "disk" if is_resumed else "fresh", "attempt": 0}))
+        facts = {"source": "disk" if is_resumed else "fresh", "attempt": 0, **job_facts()}
+        self.record(EventRecord(name="start", step=step, at=moments, facts=facts))
         if not is_resumed:
             self.save(0, state)  # a restart must not depend on the script drawing the same initial weights
         elif self.pytrees.is_leader:

@@ -78,7 +78,7 @@ class JournalClient:
         journal.write(EventRecord(name="continued", step=plan.step, facts={"steps": len(kept)}), *in_order)
         return journal
 
-    def start(self, moments: dict[str, float], **facts: float | None) -> None:
+    def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
         """Record the start-up phases. `moments` has the monotonic time at which each ended on the slowest rank."""
         self._aligned_s = self._compensated_s = moments["align"]
         self.write(EventRecord(name="start", step=self._plan.step, at=moments, facts={"source": self._plan.source, **facts}))

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 
-from unbroken.core.errors import EnvironmentChanged
+from unbroken.core import rescues
+from unbroken.core.errors import EnvironmentChanged, StoreError
 from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.records import MAIN_LINEAGE, EventRecord
 from unbroken.health.doctor.findings import Finding, size
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.snapshot.allocator import slot_directory
-from unbroken.store.tiers.choose import local_folder
+from unbroken.store.logs.journal import read_ends
+from unbroken.store.tiers.choose import local_folder, tier_at
 from unbroken.training.config import RunConfig, told_strange_variables
 from unbroken.training.context import RunContext
 from unbroken.training.memory_plan import MemoryPlan
@@ -45,6 +48,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     if context.exchange.rank != 0:
         return
     logger.info(_describe_start(context, plan))
+    if plan.source != "fresh" and plan.last_step > plan.step:
+        logger.info(f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step {plan.last_step}: {_why_repeated(context, plan)}.")
     if not context.has_logged_settings:  # a process that rolls back or outlives another has logged them already
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
@@ -65,6 +70,21 @@ def _describe_start(context: RunContext, plan: Plan) -> str:
     source = "memory snapshot" if plan.source == "memory" else "checkpoint"
     seconds = context.clock.monotonic() - context.moments["process"]
     return f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s. The run is in {where}."
+
+
+def _why_repeated(context: RunContext, plan: Plan) -> str:
+    events = []
+    with contextlib.suppress(OSError, StoreError):  # a missing explanation must not stop the restart
+        _, tail = read_ends(tier_at(context.directory, retry_s=0), context.config.lineage, plan.generation - 1)
+        events = [record for record in tail if isinstance(record, EventRecord)]
+    if any(event.name == "rollback" for event in events):
+        return "the run was rolled back"
+    outcome = rescues.outcome_of([event for event in events if event.name in rescues.EVENTS], plan.step)
+    if outcome is not None and not outcome.is_used:
+        return str(outcome).rstrip(".")
+    if plan.source == "memory":
+        return "no later step had a usable snapshot"
+    return "no later step had a usable checkpoint or memory snapshot"
 
 
 def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: str) -> None:

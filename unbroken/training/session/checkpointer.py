@@ -153,8 +153,8 @@ class Checkpointer:
 
     def start(self) -> None:
         """Journal the startup."""
-        self._journal.start(latest_moments(self._context), **start_facts(self._context))
         origin = self._plan.options.get("started_from")
+        self._journal.start(latest_moments(self._context), **start_facts(self._context, origin))
         if self._plan.source == "fresh" and origin:
             told = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
             self.note("started_from", step=0, taken=", ".join(origin["taken"]), **told)

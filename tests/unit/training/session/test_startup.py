@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset
 
 from tests.rigs.step_rank import CPU, raw, stack_of
 from tests.rigs.thread_exchange import all_ranks
+from tests.rigs.timed_run import TimedRun
 from unbroken.core.errors import EnvironmentChanged, LayoutMismatch, Refused
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
@@ -317,3 +318,22 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
     announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
     told = "unbroken: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
     assert (told in capsys.readouterr().err) is not by_launcher
+
+
+@pytest.mark.parametrize(
+    ("event", "why"),
+    [
+        ("not_rescued", "step 33 was not rescued: the update had begun"),
+        ("rollback", "the run was rolled back"),
+        ("captured", "no later step had a usable checkpoint or memory snapshot"),
+    ],
+)
+def test_a_restart_says_how_many_steps_it_repeats_and_why(capsys, tmp_path, event, why):
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(33)
+    run.event(event, reason="the update had begun")
+    made = startup()
+    made.directory = str(tmp_path)
+    announce(made, Generation(Plan(generation=1, step=21, last_step=33, source="disk", options={"threads": 1})), MEMORY)
+    assert f"unbroken: Repeating 12 steps, up to step 33: {why}.\n" in capsys.readouterr().err
