@@ -57,7 +57,7 @@ def _base(directory: str) -> Path:
 
     base = Path(chosen_lineage(directory)[0].removeprefix("file://")).expanduser()
     if not (base / "run.json").exists() and not (base / "health").is_dir():
-        raise ValueError(f"{directory} is no run folder. For a run in a bucket, or a script without a run, give the job's health_dir.")
+        raise ValueError(f"{directory} is not a run folder. For a run in a bucket, or a script without a run, give the job's health_dir.")
     return base
 
 

@@ -420,7 +420,7 @@ class TrainingState:
 
     def _check_optimizers(self) -> None:
         if not self.parts.optimizers:
-            raise TypeError("optimizer= got nothing: pass the torch.optim.Optimizer (or a list or dict of them) that trains the model")
+            raise TypeError("optimizer= is empty: pass the torch.optim.Optimizer (or a list or dict of them) that trains the model")
         for optimizer in self.parts.optimizers.values():
             if not isinstance(optimizer, torch.optim.Optimizer):
                 raise TypeError(f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from the model's parameters")

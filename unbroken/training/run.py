@@ -288,7 +288,7 @@ class Run:
 
     def _require_open(self) -> None:
         if self._session.is_superseded:
-            raise RuntimeError(f"another Run in this process has opened {self._directory} since, and this one gave way to it: use that one")
+            raise RuntimeError(f"another Run in this process has opened {self._directory} since, which closed this one: use the new Run")
         if self._session.is_closed:  # also true after the loop has ended by itself
             raise RuntimeError("this run is closed; make a new Run to continue")
         if not (self._stepper.is_whole or self._stepper.is_own):

@@ -455,7 +455,7 @@ def test_http_is_used_only_where_the_endpoint_says_so(s3: S3Server, url: str, mo
         ("az://container/run?sig=hushhush", {}, "the environment"),
         ("s3://bucket/run", {"endpoint": "https://me:hushhush@host"}, "the environment"),
         ("s3://bucket/run", {"endpoint": "ftp://host"}, "https://host"),
-        ("gs://bucket/run", {"endpoint": "https://host"}, "leave it away"),
+        ("gs://bucket/run", {"endpoint": "https://host"}, "accept an endpoint"),
         ("ftp://hushhush/run", {}, "it starts with one of"),
         ("s3:///run", {}, "name the bucket"),
     ],

@@ -117,7 +117,7 @@ def test_an_append_that_failed_is_there_once(clock: JumpingClock, kind: str, bef
 
 def test_an_append_of_which_half_is_there_is_not_added_to(clock: JumpingClock) -> None:
     tier, _ = retrying([Fault("append", "short")], clock)
-    with pytest.raises(Permanent, match="neither nothing of it nor all of it"):
+    with pytest.raises(Permanent, match="it was written only in part"):
         tier.append("j", b"line\n")
     assert tier.read("j") == b"li"
 

@@ -167,7 +167,7 @@ def _loss(step: StepRecord) -> str:
         value = struct.unpack(">d", bytes.fromhex(step.loss))[0]
     except (ValueError, struct.error):
         return step.loss
-    return "not told" if step.loss == NO_LOSS else f"{value!r} (bits {step.loss})"
+    return "not reported" if step.loss == NO_LOSS else f"{value!r} (bits {step.loss})"
 
 
 def prove(source: Repository, replay: Repository, base: int, commit: CommitEntry) -> Proof:

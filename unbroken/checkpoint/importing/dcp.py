@@ -207,7 +207,7 @@ class _Reader:
                 here.extend([None] * (key + 1 - len(here)))
             there = here[key] if isinstance(here, list) else here.get(key)
             if is_last and there is not None:
-                raise self._damaged(f"{name!r} comes twice")
+                raise self._damaged(f"{name!r} occurs twice")
             if there is None:
                 there = value if is_last else [] if type(following) is int else {}
                 here[key] = there

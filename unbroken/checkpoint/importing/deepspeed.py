@@ -70,7 +70,7 @@ def read_deepspeed(folder: str, *, lazy: bool = False) -> tuple[dict[str, Any], 
         try:
             model, optimizer = _joined(models, told, parts, notes)
         except (KeyError, IndexError, TypeError, ValueError, AttributeError, RuntimeError) as error:
-            raise Damaged(folder, f"is nothing that DeepSpeed has written ({type(error).__name__}: {str(error)[:200]})") from error
+            raise Damaged(folder, f"is not a DeepSpeed checkpoint ({type(error).__name__}: {str(error)[:200]})") from error
     else:
         model, optimizer = told["module"], told.get("optimizer")
     state = {"model": model} | ({"optimizer": optimizer} if optimizer else {})

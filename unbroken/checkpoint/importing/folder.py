@@ -75,5 +75,5 @@ def _publish(temporary: str, directory: str) -> None:
         os.rename(temporary, directory)  # replaces only an empty folder
     except OSError as error:
         if os.path.lexists(directory):
-            raise Refused(f"{directory}: has been made meanwhile, and nothing is overwritten: choose a new folder") from error
+            raise Refused(f"{directory}: was created in the meantime, and nothing is overwritten: choose a new folder") from error
         raise

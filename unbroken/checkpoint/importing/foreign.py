@@ -70,7 +70,7 @@ def open_source(
         state, at, root, notes, lost, is_newest = found
         return Foreign(path=path, format="unbroken", state=state, step=at, root=root, notes=tuple(notes), lost=lost, is_newest=is_newest)
     if not os.path.lexists(path):
-        raise NoCheckpoint(f"{path}: nothing is there")
+        raise NoCheckpoint(f"{path}: no such file or folder")
     if os.path.isdir(path) and not _is_known(path):
         path = tag_folder(path, step) or _trainer_checkpoint(path, step)
     opened = _from_folder(path, lazy) if os.path.isdir(path) else _from_file(path)

@@ -147,7 +147,7 @@ def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
         raise
     except Exception as error:  # re-raised: a user's object rejected state that looked compatible
         raise LayoutMismatch(
-            f"{spec.source}: a live object did not take its state ({type(error).__name__}: {error}); create them all again, and "
+            f"{spec.source}: a live object could not load its state ({type(error).__name__}: {error}); create them all again, and "
             "leave that part out with take="
         ) from error
     if parts.progress and not spec.goes_on:

@@ -161,7 +161,7 @@ class _Machine:
 
     def _top(self) -> Any:
         if not self.stack or self.stack[-1] is _MARK:
-            raise self._damaged("nothing where something must be")
+            raise self._damaged("a required value is missing")
         return self.stack[-1]
 
     def _pop(self) -> Any:

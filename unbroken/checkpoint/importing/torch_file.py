@@ -64,7 +64,7 @@ def read_torch_file(path: str, *, pass_over: bool = False) -> Any:
 def read_torch_bytes(data: bytes, path: str) -> Any:
     """Like `read_torch_file`, for bytes from a larger file. `path` is used in errors."""
     if data[:4] != MAGIC:
-        raise Damaged(path, "is nothing that torch.save has written")
+        raise Damaged(path, "was not written by torch.save")
     return _read(io.BytesIO(data), torch.frombuffer(bytearray(data), dtype=torch.uint8).untyped_storage(), path)
 
 

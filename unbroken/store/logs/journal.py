@@ -256,7 +256,7 @@ def _complete_lines(tier: Tier, path: str, offset: int, number: int) -> Iterator
         except FileNotFoundError:
             if offset == 0:
                 return
-            raise Damaged(path, "went away while it was read") from None
+            raise Damaged(path, "was deleted while it was being read") from None
         except Permanent as e:
             raise Damaged(path, f"cannot be read ({e})") from e
         offset += len(block)

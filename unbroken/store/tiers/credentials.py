@@ -116,7 +116,7 @@ def _without_secrets(url: str, what: str) -> urllib.parse.SplitResult:
 def _endpoint(endpoint: str, scheme: str) -> str:
     parts = _without_secrets(endpoint, "the endpoint")
     if scheme not in ("s3", "az"):
-        raise ValueError("an endpoint is for s3:// and az:// only: leave it away")
+        raise ValueError("only s3:// and az:// URLs accept an endpoint. Remove it")
     if parts.scheme not in ("http", "https") or not parts.netloc:
         raise ValueError(f"{endpoint!r}: an endpoint is https://host, or http://host for one that has no encryption")
     return endpoint.rstrip("/")

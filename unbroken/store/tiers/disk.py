@@ -238,7 +238,7 @@ def _explained(path: str, *, missing_is_passing: bool = False) -> Iterator[None]
     except FileNotFoundError as e:
         if not missing_is_passing:
             raise
-        raise Transient(f"{path}: its folder went away while it was written") from e
+        raise Transient(f"{path}: its folder was deleted during the write") from e
     except OSError as e:
         kind: type[StoreError] = Transient if e.errno in _PASSING else Permanent
         raise kind(f"{path}: {e.strerror or e} (errno {e.errno})") from e

@@ -136,7 +136,7 @@ class RetryTier(WrappedTier):
             return True
         if now in (before, start):
             return False
-        raise Permanent(f"{path}: {now} bytes after an append to {start} that failed: neither nothing of it nor all of it")
+        raise Permanent(f"{path}: {now} bytes after an append to {start} that failed: it was written only in part")
 
     def _size_if_same(self, path: str, parts: Iterable[Buffer]) -> int | None:
         """The object's size when its bytes are those of `parts`."""

@@ -109,7 +109,7 @@ def test_what_is_no_checkpoint_is_refused_with_what_would_be(tmp_path: Path) -> 
     for name in ("text.pt", "empty.pt", "folder"):
         with pytest.raises(Refused, match=f"{name}: is of no known format; there are: a file of torch.save"):
             open_source(tmp_path / name)
-    with pytest.raises(NoCheckpoint, match="nothing is there"):
+    with pytest.raises(NoCheckpoint, match="no such file or folder"):
         open_source(tmp_path / "gone")
     with pytest.raises(Refused, match="s3://bucket/x: checkpoints are read from a disk only"):
         open_source("s3://bucket/x")

@@ -104,7 +104,7 @@ def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     assert Launchers(tmp_path / "run", count=0).drain("n2").exit_code == 0
     assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0, 120)}
     assert Launchers(tmp_path / "run", HealthOptions(prepare_s=0)).published[2].prepare_s is None
-    assert "is no run folder" in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
+    assert "is not a run folder" in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
 
 
 @pytest.mark.matrix(quick=1)
