@@ -19,6 +19,7 @@ from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys, Team
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
+from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
 from unbroken.core.devices import Devices
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
@@ -90,6 +91,7 @@ class WorkerPool:
 
     assignment: Assignment
     logs: Logs
+    _output: Output
 
     def __init__(self, setup: Setup, clock: Clock, say: Callable[[str], None]) -> None:
         self.setup, self.links, self.devices = setup, setup.links, setup.devices
@@ -130,6 +132,8 @@ class WorkerPool:
         self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
         self._events.assigned(assignment)
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
+        self._output = Output(self.logs.files, self.links.path)
+        self.logs.callback(self._output.close)
         self.is_started, self.is_forked = True, self.can_fork
         self._team = self._promote_team()
         try:
@@ -162,6 +166,7 @@ class WorkerPool:
         for local, process in self.living.items():
             if (code := process.exit_code()) is not None:
                 self.codes[local] = code
+                self._output.ended(local, code)
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
         """Wait until a worker exits or one of `fds` is readable. Returns False after the timeout."""
@@ -266,12 +271,12 @@ class WorkerPool:
         return None
 
     def _order(self, local: int, env: dict[str, str], *, appends: bool = False) -> Order:
-        server, files = self.setup.server, self.logs.files
+        server, (stdout, stderr) = self.setup.server, self._output.streams(local)
         return Order(
             argv=self._argv(local),
             env=self._inherited() | env,
-            stdout=files.stdouts[local] or "",
-            stderr=files.stderrs[local] or "",
+            stdout=stdout,
+            stderr=stderr,
             appends=appends,
             import_log="" if local or server is None else server.import_log,
         )
@@ -282,10 +287,13 @@ class WorkerPool:
                 self.processes[local] = self._create(local, env)
 
     def _create(self, local: int, env: dict[str, str], *, appends: bool = False) -> Process:
-        setup, stdout, stderr = self.setup, self.logs.files.stdouts[local], self.logs.files.stderrs[local]
+        setup, (stdout, stderr) = self.setup, self._output.streams(local)
         if setup.server is None or not self.is_forked:
             args = ("-u", "-m", "unbroken.worker", *self._argv(local))
-            return Process(get_subprocess_handler(setup.python, args, env, stdout, stderr, local, setup.config.numa_options).proc)
+            handler = get_subprocess_handler(setup.python, args, env, stdout, stderr, local, setup.config.numa_options)
+            for file in filter(None, (handler._stdout, handler._stderr)):  # its own `close` would end the worker
+                file.close()
+            return Process(handler.proc)
         process = Process(ForkedProcess(setup.server.fork(self._order(local, env, appends=appends))))
         while setup.server.dropped:
             name, reason = setup.server.dropped.popitem()

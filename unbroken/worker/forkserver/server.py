@@ -350,7 +350,7 @@ def _take_streams(order: Order) -> None:
     for path, number in ((order.stdout, 1), (order.stderr, 2)):
         if path:
             how = os.O_APPEND if order.appends else os.O_TRUNC
-            fd = os.open(path, os.O_WRONLY | os.O_CREAT | how | os.O_CLOEXEC, 0o666)
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | how | os.O_CLOEXEC | os.O_NOCTTY, 0o666)
             os.dup2(fd, number)
             os.close(fd)
     setproctitle(" ".join([sys.executable, *order.argv]))  # so that ps and pgrep find the script
