@@ -492,16 +492,21 @@ def process_facts(pid: int) -> ProcessFacts:
         return ProcessFacts("", 0, 0)
 
 
+def destination(fd: int) -> tuple[int, int] | None:
+    """Identify where a worker's output goes. Pipes and terminals all count as one, because each worker has its own to the launcher's."""
+    found = os.fstat(fd)
+    return None if stat.S_ISFIFO(found.st_mode) or os.isatty(fd) else (found.st_dev, found.st_ino)
+
+
 def say_for(pids: Sequence[int], text: str) -> None:
-    """Write to the standard error of other processes, once per distinct file. Never blocks or raises."""
+    """Write to the standard error of other processes, once per destination. Never blocks or raises."""
     said = set()
     for pid in pids:
         with contextlib.suppress(OSError):
             fd = os.open(f"/proc/{pid}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC)
             try:
-                found = os.fstat(fd)
-                if (found.st_dev, found.st_ino) not in said:
-                    said.add((found.st_dev, found.st_ino))
+                if (where := destination(fd)) not in said:
+                    said.add(where)
                     os.write(fd, text.encode(errors="replace"))
             finally:
                 os.close(fd)

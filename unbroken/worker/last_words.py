@@ -6,14 +6,13 @@ import contextlib
 import faulthandler
 import inspect
 import os
-import stat
 import sys
 import traceback
 import zlib
 from types import TracebackType
 from typing import Any
 
-from unbroken.core.os import DUMP_SIGNAL
+from unbroken.core.os import DUMP_SIGNAL, destination
 from unbroken.core.ports import environment
 
 STACK_SUFFIX = ".stack"
@@ -55,10 +54,8 @@ def is_first_report(error: BaseException, frames: TracebackType | None) -> bool:
     if not launch_file:
         return True
     try:
-        output = os.fstat(sys.stderr.fileno())
-        log = (output.st_dev, output.st_ino) if stat.S_ISREG(output.st_mode) else None  # all others lead to the launcher's
         places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(frames)]
-        key = zlib.crc32(repr((log, type(error), places)).encode())
+        key = zlib.crc32(repr((destination(sys.stderr.fileno()), type(error), places)).encode())
         os.close(os.open(f"{launch_file}.traceback-{key:08x}", os.O_CREAT | os.O_EXCL, 0o600))
     except FileExistsError:
         return False

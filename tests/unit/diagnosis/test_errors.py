@@ -1,6 +1,7 @@
 """From a worker's error to its cause and remedy."""
 
 import json
+import os
 import signal
 
 import pytest
@@ -157,6 +158,18 @@ def test_a_traceback_is_printed_once_per_launch(tmp_path, monkeypatch):
             except LookupError as error:
                 firsts.append(is_first_report(error, error.__traceback__))
     assert firsts == [True, False, True]
+
+
+def test_workers_with_a_pipe_each_share_one_traceback_and_a_silenced_one_does_not_use_it_up(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", str(tmp_path / "launch"))
+    firsts, pipes = [], [os.pipe(), os.pipe()]
+    for stream in [os.devnull, *(writing for _, writing in pipes)]:
+        with open(stream, "w") as err:
+            monkeypatch.setattr("sys.stderr", err)
+            firsts.append(is_first_report(KeyError(), None))
+    for reading, _ in pipes:
+        os.close(reading)
+    assert firsts == [True, True, False]
 
 
 @pytest.mark.parametrize(("file", "expected"), [("job/memory.events", 2), ("memory/job/memory.oom_control", 2), ("other", 7)])
