@@ -11,6 +11,7 @@ imports those in advance.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import importlib
 import os
 import stat
@@ -34,6 +35,8 @@ SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "
 
 _SET_BY_ATTACHING = {ATTACHMENT, "PYTHONPATH"}
 """Variables that `--attach` changes in a worker. Libraries read them only when they go through all variables."""
+
+CUDA_DRIVER = "libcuda.so.1"
 
 MAX_PROBES = 1000
 """Each costs a fork. After so many, the remaining imports are left to the workers."""
@@ -118,7 +121,19 @@ def unsafe() -> str:
     device = None if torch is None else torch.accelerator.current_accelerator()
     if device is not None and torch.get_device_module(device).is_initialized():
         return "initialised an accelerator, which a forked process cannot use"
+    if _is_driver_initialised():
+        return "initialised the CUDA driver, which a forked process cannot use"
     return ""
+
+
+def _is_driver_initialised() -> bool:
+    """Ask the driver itself, if it is loaded. Triton and others call `cuInit` without torch's knowledge."""
+    try:
+        get_context = ctypes.CDLL(CUDA_DRIVER, os.RTLD_NOLOAD).cuCtxGetCurrent
+    except (OSError, AttributeError):
+        return False
+    # Any error will do: "not initialised", or that of a stub library or of a machine without a device.
+    return bool(get_context(ctypes.byref(ctypes.c_void_p())) == 0)
 
 
 def _remember(entries: Iterable[Import]) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -173,6 +175,19 @@ def set_num_threads(number): pass
     job.learn()
     assert job.run(f"{WARM}; print(sys.modules['torch'].used)") == "first last\n[]"
     assert len(job.said) == 1 and "import odd" in job.said[0] and "initialised an accelerator" in job.said[0]
+
+
+@pytest.mark.skipif(shutil.which("gcc") is None, reason="gcc is not installed")
+def test_a_library_that_initialises_the_driver_without_torch_is_skipped(job: Job) -> None:
+    """Loading the driver is harmless, and torch always does it."""
+    source = "static int code = 3; int cuInit(int flags) { return code = 0; } int cuCtxGetCurrent(void** context) { return code; }"
+    driver = job.folder / "libcuda.so.1"
+    subprocess.run(["gcc", "-xc", "-", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", driver], input=source.encode(), check=True)
+    job.install(first=f"import ctypes; driver = ctypes.CDLL({str(driver)!r})", odd="import first; first.driver.cuInit(0)")
+    job.run("import first, odd, last")
+    job.learn()
+    assert job.run(WARM) == "first last"
+    assert len(job.said) == 1 and "import odd" in job.said[0] and "initialised the CUDA driver" in job.said[0]
 
 
 @pytest.mark.parametrize("fault", ["time.sleep(600)", "os._exit(1)"])
