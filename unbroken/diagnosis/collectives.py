@@ -2,10 +2,10 @@
 
 | | Gloo | NCCL |
 |---|---|---|
-| Recorder | One for the process | Another one |
+| Recorder | One for the process | Another one. From torch 2.15, it is found by the backend's name. |
 | The call returns | When the collective has ended, unless it is asynchronous | At once, so only the recorder knows its line |
 | The end shows as | `retired` | The state "completed", then `retired` |
-| The start shows as | Nothing | The state "started", with TORCH_NCCL_ENABLE_TIMING=1 |
+| The start shows as | Nothing | The state "started", with TORCH_NCCL_ENABLE_TIMING=1. Nothing from torch 2.15. |
 | A coalesced call | One entry | An entry per part, which may never end, and then one for the whole |
 | Sends and receives | Not recorded | Recorded, and numbered separately |
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -25,7 +26,15 @@ from unbroken.diagnosis.stacks import Frame, script_line
 MAX_GROUPS = 16
 """Process groups that a rank reports on, most recently used first."""
 
-_RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace", "_dump_xccl_trace")
+_GLOO: tuple[str, dict[str, str]] = "_dump_fr_trace", {}
+_RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
+    _GLOO,
+    ("_dump_nccl_trace", {}),
+    ("_dump_xccl_trace", {}),
+    *(("_dump_fr_trace", {"backend": name}) for name in ("nccl", "nccl2", "nccl-lazy")),
+)
+"""The function that dumps each recorder, and its arguments."""
+
 _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", "_reduce_scatter_base")
 """Collectives whose input has the same size and type on all ranks."""
 
@@ -83,14 +92,19 @@ def read_recorders() -> Recording:
     c10d = sys.modules.get("torch._C._distributed_c10d")
     calls: list[Call] = []
     count = 0
-    for name in _RECORDERS:
-        if not hasattr(c10d, f"{name}_json"):
+    seen = set()
+    for name, arguments in _RECORDERS:
+        try:
+            dumped = getattr(c10d, f"{name}_json")(True, False, **arguments)
+        except (AttributeError, TypeError):  # this build or version of torch has no such recorder
             continue
-        dumped = getattr(c10d, f"{name}_json")(True, False)
+        if dumped in seen:  # two names may lead to one recorder
+            continue
+        seen.add(dumped)
         recording = parse(dumped)
-        is_asynchronous = name != _RECORDERS[0]
+        is_asynchronous = (name, arguments) != _GLOO
         if is_asynchronous and any(call.is_pending for call in recording.calls):
-            recording = parse(dumped, unfinished_lines(getattr(c10d, name)))
+            recording = parse(dumped, unfinished_lines(partial(getattr(c10d, name), **arguments)))
         calls += recording.calls
         count += recording.count
     return Recording(tuple(calls), count)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import linecache
 import re
 import time
+from itertools import takewhile
 from typing import Literal
 
 from msgspec import Struct
@@ -44,12 +45,14 @@ class Sample(Struct, frozen=True):
     Attributes:
         reads_device: The stack is at a line where the host usually waits for its accelerator.
         overhead_s: The CPU time that all samples have taken, which is not the script's work.
+        has_queued_work: The accelerator has not finished the work of the training stream.
     """
 
     stack: Stack = ()
     recording: Recording = Recording()
     reads_device: bool = False
     overhead_s: float = 0.0
+    has_queued_work: bool = False
 
 
 class Evidence(Struct, frozen=True, omit_defaults=True):
@@ -70,11 +73,11 @@ class Evidence(Struct, frozen=True, omit_defaults=True):
     is_on_device: bool = False
 
 
-def take_sample(thread_id: int, *, has_accelerator: bool) -> Sample:
-    """Sample the training thread from another thread. The device is not queried, which would break the capture of a CUDA graph."""
+def take_sample(thread_id: int, *, has_accelerator: bool, has_queued_work: bool = False) -> Sample:
+    """Sample the training thread from another thread."""
     stack = current_stack(thread_id)
     reads_device = has_accelerator and bool(stack) and _may_read_device(stack[0])
-    return Sample(stack, read_recorders(), reads_device, time.thread_time())
+    return Sample(stack, read_recorders(), reads_device, time.thread_time(), has_queued_work)
 
 
 def examine(before: Sample, now: Sample, *, is_busy: bool = False, is_in_step_collective: bool = False) -> Evidence:
@@ -87,14 +90,28 @@ def examine(before: Sample, now: Sample, *, is_busy: bool = False, is_in_step_co
     stack, calls = now.stack, now.recording.calls
     if is_in(stack, *_DEBUGGERS):
         return Evidence("debugged", script_line(stack))
-    waits_in = STEP_COLLECTIVE if is_in_step_collective else _waits_in(now)
+    reads_device = now.reads_device or _stays_behind_device(before, now)
+    waits_in = STEP_COLLECTIVE if is_in_step_collective else _waits_in(now, reads_device=reads_device)
     # Waiting for a peer or a device often spins, so there the use of the CPU proves nothing.
-    may_spin = bool(waits_in) or now.reads_device
+    may_spin = bool(waits_in) or reads_device
     if _has_moved(before, now) or (is_busy and not may_spin):
         return Evidence("working", script_line(stack), task=_task(stack))
     if waits_in:
         return Evidence("waiting", script_line(stack), waits_in, _task(stack), calls)
-    return Evidence("stuck", place_of(stack), task=_task(stack), calls=calls, is_on_device=now.reads_device)
+    return Evidence("stuck", place_of(stack), task=_task(stack), calls=calls, is_on_device=reads_device)
+
+
+def _stays_behind_device(before: Sample, now: Sample) -> bool:
+    """Return True if the host has stayed at one line while its device had work. Any use of a tensor's value waits, such as `if loss:`."""
+    if _is_in_update(now.stack):  # SOAP and GaLore spend minutes at one line in some steps, to factorise matrices
+        return False
+    return before.has_queued_work and now.has_queued_work and bool(now.stack) and before.stack == now.stack
+
+
+def _is_in_update(stack: Stack) -> bool:
+    """Return True inside `optimizer.step()`, but not inside its closure, which runs the forward and backward pass."""
+    inner = takewhile(lambda frame: "closure" not in frame.function, stack)
+    return is_in(inner, "/torch/optim/optimizer.py")
 
 
 def _has_moved(before: Sample, now: Sample) -> bool:
@@ -109,7 +126,7 @@ def _functions(stack: Stack) -> list[tuple[str, str]]:
     return [(frame.file, frame.function) for frame in without_standard(stack)]
 
 
-def _waits_in(sample: Sample) -> str:
+def _waits_in(sample: Sample, *, reads_device: bool) -> str:
     """Name what the rank waits for its peers in, or return "" if it does not."""
     stack = without_standard(sample.stack)
     innermost = stack[0] if stack else Frame("", 0, "")
@@ -127,7 +144,7 @@ def _waits_in(sample: Sample) -> str:
     # Without a recorder, these are the places in which DDP and NCCL make a rank wait.
     if innermost.function == BACKWARD:
         return "backward"
-    return "a read from the device" if sample.reads_device else ""
+    return "a read from the device" if reads_device else ""
 
 
 def _task(stack: Stack) -> Task:

@@ -105,7 +105,7 @@ class RunContext:
         if self.config.trial is not None:
             self.directory = self.config.trial.directory
         self.use_group(Exchange(self.device, self.config.collective_timeout))
-        self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, has_accelerator=self.device.type != "cpu")
+        self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, device=self.device)
         self.differences = Differences(self.stack)
 
     @property

@@ -2,6 +2,8 @@
 
 import json
 import random
+import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -196,6 +198,39 @@ def test_the_installed_recorder_gives_names_sizes_and_lines():
     assert (call.group, call.name, call.size, call.is_pending) == ("gloo:0", "all_reduce", "1,024 Float", True)
     assert call.line.startswith("test_hangs.py:")
     assert collectives.read_recorders().count == last["record_id"] + 1
+
+
+@pytest.mark.parametrize("name", ["nccl2", "nccl-lazy"])
+def test_recorders_that_are_found_by_their_backends_name_are_read(name, monkeypatch):
+    entry = {"record_id": 4, "pg_id": 0, "collective_seq_id": 5, "process_group": ["0", ""], "profiling_name": f"{name}:all_reduce"}
+
+    def dump_json(collectives, only_active, backend="gloo"):
+        return json.dumps({"entries": [entry | {"state": "scheduled"}] if backend == name else []}).encode()
+
+    def dump(collectives, stacks, only_active, backend="gloo"):
+        return {4: "train.py:41"} if backend == name else {}
+
+    monkeypatch.setitem(sys.modules, c10d.__name__, SimpleNamespace(_dump_fr_trace_json=dump_json, _dump_fr_trace=dump))
+    monkeypatch.setattr(collectives, "unfinished_lines", lambda dump: dump(True, True, True))
+    assert collectives.read_recorders() == Recording((Call(f"{name}:0", 5, "all_reduce", is_pending=True, line="train.py:41"),), 5)
+
+
+def test_a_rank_that_spins_at_one_line_behind_its_device_does_not_count_as_working():
+    def at(line, has_queued_work=True):
+        stack = (Frame(SITE + "transformers/trainer.py", line, "_inner_training_loop"), script(60))
+        return Sample(stack, Recording((DONE,), 9), has_queued_work=has_queued_work)
+
+    assert among(IN_BACKWARD, examine(at(1922), at(1922), is_busy=True)).text.startswith("Rank 1 is stuck on its device at train.py:60")
+    assert examine(at(1900), at(1922), is_busy=True).state == "working"
+    assert examine(at(1922, False), at(1922), is_busy=True).state == "working"
+    assert examine(at(1922), at(1922, False), is_busy=True).state == "working"
+
+
+def test_an_optimizer_may_keep_its_device_busy_at_one_line_but_its_closure_may_not():
+    step = (Frame(SITE + "torch/optim/optimizer.py", 500, "wrapper"), script(60))
+    update = Sample((Frame(SITE + "soap.py", 9, "factorise"), *step), Recording((DONE,), 9), has_queued_work=True)
+    closure = Sample((script(20, "training_step"), script(30, "closure"), *step), Recording((DONE,), 9), has_queued_work=True)
+    assert [examine(one, one, is_busy=True).state for one in (update, closure)] == ["working", "stuck"]
 
 
 def test_each_live_group_gives_its_first_unfinished_call_and_the_one_before():
