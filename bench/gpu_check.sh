@@ -1,5 +1,6 @@
 #!/bin/sh
 # Test and measure the whole accelerator path. Exits with 1 if any part fails.
+# Only a real GPU shows whether a rescue runs beside a hung NCCL kernel, with 8 hardware queues and with 1: see test_device_rescue.py.
 # Writes gpu_check.json to the given folder, $OUT or bench/results. Run `make setup` first, or set PYTHON to one whose torch sees the device.
 set -eu
 cd "$(dirname "$0")/.."

@@ -1,4 +1,7 @@
-"""A rescue on several accelerators. As under NCCL, the survivors never hear of the failure, and stay blocked in a collective."""
+"""A rescue on several accelerators, whose survivors stay blocked in a collective until NCCL's watchdog ends them."""
+
+import functools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -6,16 +9,106 @@ import torch
 from tests.contract.test_device import ACCELERATORS
 from tests.rigs.rescued_job import Failure
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
+from unbroken.core.records import Piece
+from unbroken.snapshot.capture.copying import Capture
+from unbroken.snapshot.capture.reserve import BLOCK_BYTES, joined_bytes, reserve_of
+from unbroken.state.flatten import Item
+from unbroken.training.recovery.watchdog_client import _has_queued_work
 
 RANKS = min(3, torch.accelerator.device_count())
+SEVERAL = ACCELERATORS if RANKS > 1 else []
+STANDIN = [kind for kind in ACCELERATORS if kind == "standin"]
+CUDA = [kind for kind in SEVERAL if kind == "cuda"]
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS if RANKS > 1 else [])
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    @functools.cache
+    def results(kind, layout):
+        return launch(tmp_path_factory.mktemp("plain"), layout, plain=True, ranks=RANKS, epochs=1, env={"RESCUED_DEVICE": kind})
+
+    return results
+
+
+@pytest.fixture
+def strike(tmp_path, kind, plain):
+    """Checks the final bits, and returns the step that had finished, the one that the job resumed from, and why they differ."""
+
+    def outcome(layout, failure, **env):
+        struck = launch(tmp_path, layout, [failure], ranks=RANKS, epochs=1, env=RESCUE_ALONE | {"RESCUED_DEVICE": kind} | env)
+        assert struck == plain(kind, layout)
+        (restart,) = restarts(tmp_path / "run")
+        return restart.finished, restart.resumed, restart.reasons
+
+    return outcome
+
+
+@pytest.mark.parametrize("kind", SEVERAL)
 @pytest.mark.parametrize(("layout", "action"), [("ddp", "kill"), ("fsdp", "raise")])
-def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(tmp_path, kind, layout, action):
-    options = {"ranks": RANKS, "epochs": 1, "env": RESCUE_ALONE | {"RESCUED_DEVICE": kind}}
-    struck = launch(tmp_path / "struck", layout, [Failure(1, 4, action=action)], **options)
-    assert struck == launch(tmp_path / "plain", layout, plain=True, **options)
-    assert [(one.finished, one.resumed, one.reasons) for one in restarts(tmp_path / "struck/run")] == [(3, 3, [])]
+def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(strike, layout, action):
+    """The stand-in then refuses new memory and streams. The delay lets the survivors reach their collective."""
+    assert strike(layout, Failure(1, 4, action=action), STANDIN_HANGS="1", RESCUED_SLOWLY_S="1") == (3, 3, [])
+
+
+@pytest.mark.parametrize("kind", SEVERAL)
+def test_the_watchdog_ends_the_survivors_only_after_their_rescue(strike):
+    sockets = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1", "STANDIN_NOTICES_S": "1"}
+    assert strike("ddp", Failure(1, 4), RESCUED_SLOWLY_S="4", **sockets) == (3, 3, [])
+
+
+@pytest.mark.parametrize("kind", STANDIN + CUDA)
+def test_a_rank_with_a_failed_device_reports_its_error_before_the_watchdog_ends_it(strike, tmp_path):
+    assert strike("ddp", Failure(1, 4, action="assert"), RESCUED_SLOWLY_S="6") == (3, 3, [])
+    assert not (tmp_path / "aborted").exists()
+
+
+@pytest.mark.parametrize("kind", STANDIN)
+def test_the_optimizer_does_not_apply_the_gradients_of_an_aborted_collective(strike):
+    assert strike("ddp", Failure(0, 4, "backward", "abort"), TORCH_NCCL_ASYNC_ERROR_HANDLING="2") == (3, 3, [])
+
+
+@pytest.mark.parametrize("kind", CUDA)
+def test_a_single_hardware_queue_costs_at_most_the_rescue(strike):
+    _, resumed, reasons = strike("ddp", Failure(1, 4), CUDA_DEVICE_MAX_CONNECTIONS="1")
+    if resumed != 3:
+        pytest.xfail(f"no rescue with one queue: {reasons}")
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+def test_the_reserve_gives_the_bytes_and_hashes_of_an_ordinary_capture_without_allocating(kind):
+    table = torch.randn(BLOCK_BYTES // 1024 + 3, 300).to(kind)
+    odd = table.view(torch.uint8).view(-1)[1:70_000]
+    tensors = [table, table.T, table[::2, 5:200], odd, table[:64].bfloat16(), table[0]]
+    items = [Item(Piece(pointer=f"/{number}", dtype="uint8", shape=(one.nbytes,)), one) for number, one in enumerate(tensors)]
+    vectors = [table[:, 1], table[2, :7]] * 300  # more than a block
+
+    def read():
+        targets = {item.piece: memoryview(bytearray(item.nbytes)) for item in items}
+        return (
+            Capture(items, targets).finish(),
+            Capture(items, {}).finish(),
+            list(map(bytes, targets.values())),
+            bytes(joined_bytes(vectors)),
+        )
+
+    expected, reserve, module = read(), reserve_of(table.device), torch.get_device_module(kind)
+    module.reset_peak_memory_stats()
+    before = module.memory_allocated()
+    with reserve.use():
+        assert read() == expected
+    assert module.max_memory_allocated() == before
+
+
+@pytest.mark.parametrize("kind", STANDIN)
+def test_the_sampler_sees_that_the_training_stream_hangs(kind):
+    stream = torch.accelerator.current_stream(torch.device(kind, 0))
+    stream.synchronize()
+    with ThreadPoolExecutor(1) as pool:
+        assert not pool.submit(_has_queued_work, stream).result()
+        torch.ops.standin.set_hung(True)
+        try:
+            assert pool.submit(_has_queued_work, stream).result()
+        finally:
+            torch.ops.standin.set_hung(False)

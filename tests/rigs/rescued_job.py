@@ -37,7 +37,8 @@ class Failure(NamedTuple):
 
     Attributes:
         at: "forward", "backward" (after the last one), "update" (between the optimizers) or "logging".
-        action: "kill", "raise", "hang", or "wait" for the test to kill the node.
+        action: "kill", "raise", "hang", or "wait" for the test to kill the node. On an accelerator also "assert". On the stand-in also
+            "abort", which all ranks do.
         second: A rank that is killed during the rescue, and the failpoint.
     """
 
@@ -57,10 +58,13 @@ class Saboteur:
         self._folder, self._step, self._ends = folder, 1 if run is None else run.completed + 1, [time.monotonic()] * 2
         if self._failure.second and self._failure.second[0] == dist.get_rank():
             arm(self._failure.second[1], self._kill)
+        if seconds := float(os.environ.get("RESCUED_SLOWLY_S", "0")):
+            arm("rescue.begin", lambda: time.sleep(seconds))
 
-    def passes(self, place):
+    def passes(self, place, net=None):
         failure = self._failure
-        if (dist.get_rank(), self._step, place) != failure[:3]:
+        rank = failure.rank if failure.action == "abort" else dist.get_rank()
+        if (rank, self._step, place) != failure[:3]:
             return
         self._failure = Failure(-1, -1)
         if failure.delay:
@@ -69,6 +73,10 @@ class Saboteur:
             raise OSError(f"a bad shard at {place}")
         elif failure.action == "kill":
             self._kill()
+        elif failure.action == "assert":
+            self._fail_assertion()
+        elif failure.action == "abort":
+            self._abort_reduction(net)
         else:
             time.sleep(0.5)  # the other ranks of the node reach this step too, and their records leave it
             (self._folder / "waiting").touch()
@@ -77,6 +85,22 @@ class Saboteur:
     def step_done(self):
         self._step += 1
         self._ends.append(time.monotonic())
+
+    def _fail_assertion(self):
+        def watchdog():
+            time.sleep(0.8 * float(os.environ["RESCUED_SLOWLY_S"]))
+            (self._folder / "aborted").touch()
+            os.abort()
+
+        threading.Thread(target=watchdog, daemon=True).start()
+        if DEVICE == "standin":
+            torch.ops.standin.fail("CUDA error: device-side assert triggered")
+        torch.zeros(1, device=DEVICE)[torch.tensor([5], device=DEVICE)].item()
+
+    def _abort_reduction(self, net):
+        dist.group.WORLD.fail(torch._C._distributed_c10d.ErrorType.COMM_ERROR)
+        for parameter in net.head.parameters():
+            parameter.grad.fill_(0.01)
 
     def _kill(self):
         os.kill(os.getpid(), signal.SIGKILL)
@@ -152,7 +176,7 @@ def own_loop(folder, kind, epochs, *, is_plain):
             loss.backward()
             if (number if run is None else run.batch_index) % 2 == 0:
                 continue
-            saboteur.passes("backward")
+            saboteur.passes("backward", net)
             for optimizer in optimizers:
                 optimizer.step()
                 # The stand-in takes the release of FSDP2's gradients, which belong to its own stream, for a race.

@@ -4,16 +4,19 @@
 - A collective runs on the group's own stream. `wait()` orders the current stream after it, and never raises.
 - A peer's death or abort is silent. The collective hangs until this rank aborts, and then leaves garbage.
 - The first collective of each kind takes device memory outside torch's allocator.
-- A timeout shows in `get_error()`, and ends the process unless TORCH_NCCL_ASYNC_ERROR_HANDLING was 0 when the group was created.
+- A timeout shows in `get_error()`. The watchdog calls the abort hooks, and then does what TORCH_NCCL_ASYNC_ERROR_HANDLING said when the
+  group was created: 0 nothing, 2 abort the group, 1 and 3 end the process.
+- With STANDIN_NOTICES_S, a lost peer is such an error after so many seconds, as it is over sockets from torch 2.15.
+- A collective that has waited for `HUNG_AFTER_S` is a hung kernel (standin.cpp), if STANDIN_HANGS is set.
 
 One difference remains: kernels run eagerly here, so the host blocks in the call instead of at its next synchronization.
 """
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import datetime
+import math
 import os
 import sys
 import threading
@@ -29,6 +32,8 @@ GARBAGE = 0x3C
 """As bytes of a float this is a plausible gradient, which no scan for NaN finds."""
 
 WATCHDOG_EXIT_CODE = 134
+
+HUNG_AFTER_S = 0.002
 
 BUFFER_BYTES = 10 << 20
 connected: set[tuple[int, str]] = set()
@@ -61,7 +66,10 @@ class Collectives(dist.ProcessGroup):
         super().__init__(rank, world_size)
         self._gloo = _leak(dist.ProcessGroupGloo(store, rank, world_size, timeout + datetime.timedelta(minutes=1)))
         self._timeout_s = timeout.total_seconds()
-        self._tears_down = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") != "0"
+        self._mode = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")
+        self._notices_s = float(os.environ.get("STANDIN_NOTICES_S", "inf"))
+        self._may_hang = bool(os.environ.get("STANDIN_HANGS"))
+        self._abort_hooks: dict[int, Callable[[], None]] = {}
         self._aborted = threading.Event()
         self._error = ErrorType.SUCCESS
         self._stream: torch.Stream | None = None
@@ -119,6 +127,24 @@ class Collectives(dist.ProcessGroup):
     def get_error(self) -> ErrorType:
         return self._error
 
+    def register_abort_hook(self, hook_id: int, hook: Callable[[], None]) -> None:
+        self._abort_hooks.setdefault(hook_id, hook)
+
+    def unregister_abort_hook(self, hook_id: int) -> None:
+        self._abort_hooks.pop(hook_id, None)
+
+    def fail(self, error: ErrorType) -> None:
+        """Do what the watchdog does when it finds an error."""
+        self._error = error
+        for hook in list(self._abort_hooks.values()):
+            hook()
+        if self._mode == "2":
+            self._aborted.set()
+        elif self._mode != "0":
+            found = "a collective that timed out" if error == ErrorType.TIMEOUT else "that a remote process exited"
+            print(f"the watchdog found {found}", file=sys.stderr, flush=True)
+            os._exit(WATCHDOG_EXIT_CODE)
+
     def _set_default_timeout(self, timeout: datetime.timedelta) -> None:
         self._timeout_s = timeout.total_seconds()
 
@@ -153,16 +179,22 @@ class Collectives(dist.ProcessGroup):
         return Work(self._stream, [out, given])
 
     def _completes(self, work: dist.Work) -> bool:
-        deadline_s = time.monotonic() + self._timeout_s
-        while not self._aborted.wait(0.001):
-            with contextlib.suppress(RuntimeError):
-                if work.is_completed():
-                    return work.wait()
-            if time.monotonic() > deadline_s:
-                if self._tears_down:
-                    print("the watchdog found a collective that timed out", file=sys.stderr, flush=True)
-                    os._exit(WATCHDOG_EXIT_CODE)
-                self._error = ErrorType.TIMEOUT
+        began_s, notice_s = time.monotonic(), math.inf
+        try:
+            while not self._aborted.wait(0.001):
+                now_s = time.monotonic()
+                try:
+                    if work.is_completed():
+                        return work.wait()
+                except RuntimeError:  # a peer is lost
+                    notice_s = min(notice_s, now_s + self._notices_s)
+                if self._may_hang and now_s > began_s + HUNG_AFTER_S:
+                    torch.ops.standin.set_hung(True)
+                if self._error == ErrorType.SUCCESS and now_s > min(notice_s, began_s + self._timeout_s):
+                    self.fail(ErrorType.COMM_ERROR if now_s > notice_s else ErrorType.TIMEOUT)
+        finally:
+            if self._may_hang:
+                torch.ops.standin.set_hung(False)
         _leak(work)
         return False
 

@@ -98,6 +98,19 @@ def test_collectives_need_a_wait_and_an_abort_is_silent(monkeypatch: pytest.Monk
     assert outs[0].tolist() == [GARBAGE] * 2
 
 
+def test_other_threads_get_no_memory_and_no_stream_beside_a_hung_kernel() -> None:
+    value, default = torch.ones(8, device=DEVICE), torch.accelerator.current_stream(DEVICE)
+    torch.ops.standin.set_hung(True)
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            for work in (value.clone, value.sum, lambda: torch.Stream(DEVICE)):
+                with pytest.raises(RuntimeError, match="beside a hung kernel"):
+                    pool.submit(work).result()
+            assert not any(pool.submit(default.query).result() for _ in range(3))
+    finally:
+        torch.ops.standin.set_hung(False)
+
+
 def test_a_reduce_scatter_averages_each_ranks_part() -> None:
     store, options = dist.HashStore(), dist.ReduceScatterOptions()
     options.reduceOp = dist.ReduceOp.AVG

@@ -3,6 +3,8 @@
 // - Streams that touch the same bytes must be ordered by events (timeline.h).
 // - An asynchronous copy to pinned memory arrives only when the host waits for it. The source of one from pinned memory must not change
 //   until then. Copies of unpinned memory block, and are counted.
+// - After `fail`, every kernel, copy, wait and query raises that error, as after an assertion or an ECC error.
+// - Beside a hung kernel, other threads get neither memory nor a stream, and the default stream never finishes. CUDA might block instead.
 // - Kernels refuse host tensors. New memory holds garbage. A norm depends on the tensor's alignment.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
@@ -24,6 +26,7 @@
 #include <deque>
 #include <map>
 #include <mutex>
+#include <thread>
 
 #include "timeline.h"
 
@@ -38,12 +41,24 @@ std::atomic<bool> is_used{false};
 std::atomic<int64_t> num_waits{0}, pinned_bytes{0}, unpinned_bytes{0};
 Timeline& timeline = *new Timeline;  // never destroyed: tensors are freed until the process ends
 
+std::string sticky_error;
+std::atomic<bool> has_failed{false};
+std::atomic<std::thread::id> hung_thread{};  // the one whose kernel hangs
+
+void require_working() { TORCH_CHECK(!has_failed, sticky_error); }
+
+bool is_beside_hung_kernel() {
+  const auto hung = hung_thread.load();
+  return hung != std::thread::id() && hung != std::this_thread::get_id();
+}
+
 c10::Stream stream_of(c10::Device device) {
   const auto index = device.has_index() ? device.index() : current_device;
   return c10::Stream(c10::Stream::UNSAFE, c10::Device(KIND, index), current_stream.at(index));
 }
 
 void touch(const at::Tensor& tensor, bool writes, const std::string& what) {
+  require_working();
   timeline.access(tensor, writes, key_of(stream_of(tensor.device())), what);
 }
 
@@ -52,6 +67,7 @@ void touch(const at::Tensor& tensor, bool writes, const std::string& what) {
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
     is_used = true;
+    TORCH_CHECK(!size || !is_beside_hung_kernel(), "memory was allocated beside a hung kernel");
     const c10::Device device(KIND, current_device);
     void* data = size ? memset(aligned_alloc(512, (size + 511) / 512 * 512), 0xFF, size) : nullptr;
     timeline.allocated(data, size, key_of(stream_of(device)));
@@ -127,6 +143,7 @@ void complete(const Clock& clock) {
 }
 
 void wait_for(const Clock& clock) {
+  require_working();
   ++num_waits;
   complete(clock);
 }
@@ -176,6 +193,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   c10::Stream getStream(c10::Device device) const override { return stream_of(device); }
   c10::Stream getDefaultStream(c10::Device device) const override { return c10::Stream(c10::Stream::DEFAULT, device); }
   c10::Stream getNewStream(c10::Device device, int) const override {
+    TORCH_CHECK(!is_beside_hung_kernel(), "a stream was created beside a hung kernel");
     static std::atomic<c10::StreamId> last{0};
     return c10::Stream(c10::Stream::UNSAFE, c10::Device(KIND, device.has_index() ? device.index() : current_device), ++last);
   }
@@ -186,6 +204,8 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     return before;
   }
   bool queryStream(const c10::Stream& stream) const override {
+    require_working();
+    if (stream.id() == 0 && is_beside_hung_kernel()) return false;
     const auto key = key_of(stream);
     const bool was_idle = timeline.now(key)[key] <= timeline.host_waits({})[key];
     if (!was_idle && !std::exchange(was_stream_asked, true)) return false;
@@ -279,6 +299,7 @@ at::Tensor on_host(const at::Tensor& tensor) {
 }
 
 at::Tensor on_device(const at::Tensor& host, c10::DeviceIndex index) {
+  TORCH_CHECK(!host.numel() || !is_beside_hung_kernel(), "memory was allocated beside a hung kernel");
   auto* keeper = new c10::Storage(host.storage());
   const auto release = [](void* held) {
     timeline.freed(static_cast<c10::Storage*>(held)->data());
@@ -454,6 +475,11 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
 
 TORCH_LIBRARY(standin, library) {
   library.def("is_used() -> bool", +[]() -> bool { return is_used; });
+  library.def("fail(str error) -> ()", +[](std::string error) {
+    sticky_error = std::move(error);
+    has_failed = true;
+  });
+  library.def("set_hung(bool is_hung) -> ()", +[](bool is_hung) { hung_thread = is_hung ? std::this_thread::get_id() : std::thread::id(); });
   library.def("host_register(int address, int size) -> int", host_register);
   library.def("host_unregister(int address) -> int", host_unregister);
   library.def("counters() -> int[]", +[]() -> std::vector<int64_t> {

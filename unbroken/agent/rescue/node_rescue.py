@@ -39,6 +39,8 @@ if TYPE_CHECKING:  # a single node does not load the HTTP server
 
 POLL_S = 0.01
 
+_SILENT = f"it did not answer within {RESCUE_ANSWER_S:g} s. Its process or its device is blocked"
+
 Reply = TypeVar("Reply", Held, Given)
 
 
@@ -132,6 +134,8 @@ class NodeRescue:
 
         held: dict[int, Held] = {}
         yield from self._ask({rank: (Hold(step=step), []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S)
+        has_lost_rank = len(held) < len(self._ranks)
+        held |= {rank: Held(refusal=_SILENT) for rank in self._rescuers.keys() - held.keys()}
         step = self._tried_step = max(step, *(one.step for one in held.values()), -1)  # the ranks may have been just before a boundary
         yield from self._until(lambda: not self._is_copying(step), began_s + RESCUE_ANSWER_S)
         files = dict(self._files)
@@ -158,7 +162,7 @@ class NodeRescue:
 
         reasons = [*left_out.values(), *self._why_not_given(orders, given, step)]
         stood_in_for = sorted(rank for donor, ranks in orders.items() for rank in ranks if rank != donor)
-        has_lost_rank = len(held) < len(self._ranks) or any(rank not in self._ranks for rank in needed)
+        has_lost_rank |= any(rank not in self._ranks for rank in needed)
         # The other nodes would all say the same.
         if (needed or reasons) and (0 in self._ranks or has_lost_rank or any(one.refusal for one in given.values())):
             self._journal.write_events([self._event(step, reasons, stood_in_for, began_s)])

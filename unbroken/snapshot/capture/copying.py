@@ -21,6 +21,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece, Placed, SlotIndex
 from unbroken.snapshot.capture.device_copy import DeviceCopy
+from unbroken.snapshot.capture.reserve import ReservedCopy, copier
 from unbroken.snapshot.slots import Hashes, Slot, checksum, slot_bytes
 from unbroken.state.flatten import Item, view
 from unbroken.state.tensors import borrowed_bytes
@@ -146,7 +147,7 @@ class Capture:
         copied: Callable[[], None] = lambda: None,
     ) -> None:
         self._targets, self._copied = dict(targets), copied
-        self._devices: dict[torch.device, DeviceCopy] = {}
+        self._devices: dict[torch.device, DeviceCopy | ReservedCopy] = {}
         self._checksums: dict[Piece, bytes] = {}
         in_blocks = []
         for item in items:
@@ -165,7 +166,7 @@ class Capture:
                     self._checksums[piece] = _copy_small(item.data, targets.get(piece))
                 continue
             if item.data.device not in self._devices:
-                self._devices[item.data.device] = DeviceCopy(item.data.device)
+                self._devices[item.data.device] = copier(item.data.device)
             device = self._devices[item.data.device]
             if is_large:
                 device.fingerprint(piece, item.data)

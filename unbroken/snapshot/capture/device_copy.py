@@ -30,7 +30,7 @@ WORK_BLOCKS = 5
 DeviceOutOfMemory = torch.OutOfMemoryError
 
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
-_ROW_WORDS = 16 << 10
+ROW_WORDS = 16 << 10
 _PORTABLE = 1  # cudaHostRegisterPortable
 _CAPTURE_MODE_RELAXED = 2
 
@@ -80,14 +80,14 @@ class DeviceCopy:
 
     def fingerprint(self, piece: Piece, tensor: torch.Tensor) -> None:
         """Queue the fingerprint on the current stream."""
-        self._sums[piece] = [sums for block in torch.split(_flat(tensor), BLOCK_BYTES) for sums in _row_sums(block)]
+        self._sums[piece] = [sums for block in torch.split(flat_bytes(tensor), BLOCK_BYTES) for sums in _row_sums(block)]
 
     def copy(self, piece: Piece, tensor: torch.Tensor, target: memoryview, *, later: bool) -> None:
         """Queue the copy on the current stream, or leave it to `finish`. A later copy needs a fingerprint."""
         if later:
             self._later.append((piece, tensor.detach(), target))  # the reference keeps the allocator from reusing the memory
         else:
-            torch.frombuffer(target, dtype=torch.uint8).copy_(_flat(tensor), non_blocking=True)
+            torch.frombuffer(target, dtype=torch.uint8).copy_(flat_bytes(tensor), non_blocking=True)
 
     def submit(self) -> None:
         """Order the side stream after everything that is queued on the current stream."""
@@ -167,12 +167,14 @@ def _side_stream(device: torch.device) -> torch.Stream:
 
 
 @functools.cache
-def _keys(device: torch.device) -> torch.Tensor:
-    random = bytearray(hashlib.shake_128(b"unbroken.fingerprint").digest(8 * _ROW_WORDS))
+def row_keys(device: torch.device) -> torch.Tensor:
+    """Return the numbers by which the words of a row are multiplied."""
+    random = bytearray(hashlib.shake_128(b"unbroken.fingerprint").digest(8 * ROW_WORDS))
     return (torch.frombuffer(random, dtype=torch.int64) | 1).to(device)
 
 
-def _flat(tensor: torch.Tensor) -> torch.Tensor:
+def flat_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's logical bytes on its device, as a view if it is contiguous."""
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
@@ -180,10 +182,10 @@ def _flat(tensor: torch.Tensor) -> torch.Tensor:
 def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
     if block.storage_offset() % 4 or len(block) % 4:
         block = torch.cat([block, block.new_zeros(-len(block) % 4)])
-    words, keys = block.view(torch.int32), _keys(block.device)
-    rest = len(words) % _ROW_WORDS
+    words, keys = block.view(torch.int32), row_keys(block.device)
+    rest = len(words) % ROW_WORDS
     if len(words) > rest:
-        yield (words[: len(words) - rest].view(-1, _ROW_WORDS) * keys).sum(1)
+        yield (words[: len(words) - rest].view(-1, ROW_WORDS) * keys).sum(1)
     if rest:
         yield (words[-rest:] * keys[:rest]).sum(0, keepdim=True)
 
@@ -191,7 +193,7 @@ def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
 def _copy_with_sums(tensor: torch.Tensor, target: memoryview) -> list[torch.Tensor]:
     sums: list[torch.Tensor] = []
     host = torch.frombuffer(target, dtype=torch.uint8)
-    for live, out in zip(torch.split(_flat(tensor), BLOCK_BYTES), torch.split(host, BLOCK_BYTES), strict=True):
+    for live, out in zip(torch.split(flat_bytes(tensor), BLOCK_BYTES), torch.split(host, BLOCK_BYTES), strict=True):
         block = live.clone()  # the sums must describe exactly the bytes that reach the host
         out.copy_(block, non_blocking=True)
         sums += _row_sums(block)

@@ -9,8 +9,9 @@ import contextlib
 import functools
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
@@ -19,6 +20,8 @@ from unbroken.snapshot.slots import Slot
 
 if TYPE_CHECKING:
     import torch
+
+_pinned: WeakValueDictionary[tuple[int, int, int], SlotPages] = WeakValueDictionary()
 
 
 class SlotPages:
@@ -50,6 +53,14 @@ class SlotPages:
                 self._unpin = pin(self._slot.memory, self._device)
             except PinningFailed as error:
                 _warn_once(str(error))
+            if self._unpin is not None:
+                _pinned[_identity(self._slot)] = self
+
+    @contextlib.contextmanager
+    def kept(self) -> Iterator[Slot | None]:
+        """Keep the slot open and pinned during the block. Yields None if it is not pinned any more."""
+        with self._lock:
+            yield None if self._unpin is None else self._slot
 
     def close(self) -> None:
         """Unpin the pages. Call before the slot is closed."""
@@ -58,6 +69,16 @@ class SlotPages:
             unpin, self._unpin = self._unpin, None
         if unpin is not None:
             unpin()
+
+
+@contextlib.contextmanager
+def fastest_mapping(slot: Slot) -> Iterator[Slot]:
+    """Yield this process's pinned mapping of the same memory, or else `slot`. Pins nothing, because that may wait for the device."""
+    pages = _pinned.get(_identity(slot))
+    with contextlib.nullcontext() if pages is None else pages.kept() as pinned:
+        if pinned is None:
+            slot.populate()
+        yield pinned or slot
 
 
 def pin_in_background(pages: Sequence[SlotPages], device: torch.device) -> None:
@@ -83,6 +104,11 @@ def allocate_in_background(slots: Sequence[Slot]) -> None:
 
     if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
         threading.Thread(target=allocate, name="unbroken-allocate", daemon=True).start()
+
+
+def _identity(slot: Slot) -> tuple[int, int, int]:
+    file = os.fstat(slot.fd)
+    return file.st_dev, file.st_ino, slot.size_bytes
 
 
 @functools.cache

@@ -21,6 +21,7 @@ from unbroken.agent.rescue.record_file import Record, StepPart
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES, Capture
+from unbroken.snapshot.capture.reserve import joined_bytes
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
@@ -55,7 +56,7 @@ class Sampler:
 
     def read(self) -> bytes:
         with torch.no_grad():
-            return b"".join(tensors.host_bytes(torch.cat(list(map(torch.Tensor.as_strided, *group)))) for group in self._groups)
+            return b"".join(joined_bytes(list(map(torch.Tensor.as_strided, *group))) for group in self._groups)
 
 
 class Division:

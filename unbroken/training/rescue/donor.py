@@ -15,6 +15,7 @@ from unbroken.core.records import Piece
 from unbroken.core.rescue_messages import Borrow
 from unbroken.snapshot.capture.copying import Capture, Replicas, begin_slot, finish_slot, is_frozen, left_to_others, plan_slot
 from unbroken.snapshot.capture.frozen import FrozenSlot
+from unbroken.snapshot.capture.pinning import fastest_mapping
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
 from unbroken.state.flatten import Item
 from unbroken.training.context import RunContext
@@ -60,7 +61,7 @@ class Donor:
             known |= {piece: self.hashes[piece.pointer] for piece in others if piece.pointer in self.hashes}
             (slot,) = self._borrow(rank, slot_bytes(index), 1)
             stack.callback(slot.close)
-            slot.populate()
+            slot = stack.enter_context(fastest_mapping(slot))
             hashes = known | Capture([item for item in items if item.piece not in known], begin_slot(slot, index, frozen_slot.id)).finish()
             failpoint("rescue.copied")
             for piece, found in hashes.items():

@@ -11,6 +11,7 @@ import contextlib
 import os
 import threading
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -25,13 +26,14 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Hello, Plan
 from unbroken.core.ports import failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
-from unbroken.snapshot.capture.device_copy import enter_side_thread
+from unbroken.snapshot.capture.reserve import Reserve, reserve_of
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
 from unbroken.training.rescue.pairing import pair_nodes
 from unbroken.training.rescue.recorder import Budget, Recorder
+from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
 
 if TYPE_CHECKING:  # the session imports this package
     from unbroken.training.session.checkpointer import Checkpointer
@@ -69,6 +71,8 @@ class Rescuer:
     @contextlib.contextmanager
     def at_boundary(self, checkpointer: Checkpointer, *, is_resumable: bool) -> Iterator[None]:
         """Leave a step record, and keep a rescue away from the slots while the block takes a snapshot."""
+        if not self._context.policy.continues:  # such a policy outlives the script's groups
+            require_intact_groups(self._context.device)
         with self._gate:
             if self._duty is not None and checkpointer.counters.step:
                 self._duty.record(checkpointer, is_resumable=is_resumable)
@@ -92,8 +96,10 @@ class Rescuer:
         with self._gate:
             duty.has_left = True
             self._gate.notify_all()
-        with contextlib.suppress(UnbrokenError, OSError), contextlib.closing(_connect(self._context)) as link:
-            link.ask(Rescue(), Rescue, RESCUE_S + 1)
+        # A rank whose device has failed can give nothing, and must report its error before NCCL's watchdog ends it.
+        # Its exit starts the rescue.
+        if duty.reserve is None or not duty.reserve.has_device_failed:
+            _await_rescue(self._context)
 
     def resign(self, *, has_failed: bool = False) -> None:
         """Leave the generation. The step record stays only after a failure."""
@@ -110,6 +116,7 @@ class _Duty:
         self._context, self._generation, self.recorder, self._gate = context, plan.generation, recorder, gate
         self.pid = os.getpid()
         self.has_guardian = self.has_left = self._has_told = self._is_closed = False
+        self.reserve: Reserve | None = None
         self._checkpointer: Checkpointer | None = None
         self._counters, self._recorded_step, self._refusal = Counters(), -1, ""
         self.link = _connect(context)
@@ -123,6 +130,7 @@ class _Duty:
             raise
         self.address, self._file = enlisted.address, RecordFile(fds[0])
         self._hook = register_optimizer_step_pre_hook(after_gradients(self._before_update))
+        self._abort_hooks = AbortHooks(context.device, partial(_await_rescue, context))
         threading.Thread(target=self._serve, name="unbroken-rescue", daemon=True).start()
 
     # The training thread
@@ -134,6 +142,9 @@ class _Duty:
         wanted = checkpointer.wanted
         milestone = self._context.config.is_milestone(counters.step) or (wanted is not None and wanted.milestone)
         try:
+            self._abort_hooks.refresh()
+            if self._context.device.type != "cpu":
+                self.reserve = reserve_of(self._context.device)
             if is_resumable:
                 boundary = self.recorder.mark(counters)
                 checkpointer.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
@@ -151,6 +162,7 @@ class _Duty:
     def close(self, *, keeps_record: bool) -> None:
         self._is_closed, self.recorder.boundary = True, None
         self._hook.remove()
+        self._abort_hooks.remove()
         if not keeps_record:
             self._file.clear()
         self._file.close()
@@ -177,6 +189,7 @@ class _Duty:
         if device.type != "cpu" and self._context.exchange.world_size > 1:
             # NCCL returns at once. Without this wait, the update would count as begun while the gradients wait for a dead peer.
             torch.accelerator.current_stream(device).synchronize()
+            require_intact_groups(device)  # an abort ends the wait too
         with self._gate:
             try:
                 self.recorder.update_begins()
@@ -200,7 +213,8 @@ class _Duty:
             self._gate.wait_for(lambda: not self._is_about_to_arrive(step), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
-                    stack.enter_context(_side_stream(self._context.device))
+                    if self.reserve is not None:  # the boundary has waited for the training stream, which may be blocked now
+                        stack.enter_context(self.reserve.use())
                     donor = self._hold()
                 except Exception as error:  # noqa: BLE001  such as an error of the device
                     self.link.send(Held(refusal=_reason(error)))
@@ -255,12 +269,10 @@ def _connect(context: RunContext) -> AgentClient:
     return AgentClient.open(context.directory, hello, context.clock, start=False, lineage=lineage, first_rank=first_rank)
 
 
-def _side_stream(device: torch.device) -> contextlib.AbstractContextManager[object]:
-    """Return a stream that does not wait for the training stream, which may be blocked. The boundary has waited for it."""
-    if device.type == "cpu":
-        return contextlib.nullcontext()
-    enter_side_thread(device)
-    return torch.Stream(device)
+def _await_rescue(context: RunContext) -> None:
+    """Have the agent rescue the node's last boundary, and wait until that is over. Safe in any thread."""
+    with contextlib.suppress(UnbrokenError, OSError), contextlib.closing(_connect(context)) as link:
+        link.ask(Rescue(), Rescue, RESCUE_S + 1)
 
 
 def _reason(error: Exception) -> str:

@@ -234,6 +234,7 @@ class Session:
 
     def leave(self, error: BaseException) -> None:
         """Have the last boundary rescued, then report that this rank is exiting with an error."""
+        self.context.bad_steps.failed(error)  # first, because NCCL's watchdog may end this process during the rescue
         self.rescuer.rescue()
         self.context.leave(error)
 

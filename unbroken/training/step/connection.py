@@ -98,7 +98,7 @@ class MonitoredConnection(Connection):
 
     def check(self) -> None:
         for group in self.groups:
-            if error := _error_of(group):
+            if error := error_of(group):
                 _failed_groups.append(group)
                 self.drop(f"the backend reported {error}")
 
@@ -201,7 +201,8 @@ def _options(name: str, timeout: datetime.timedelta) -> Any:
     return options
 
 
-def _error_of(group: Any) -> str:
+def error_of(group: Any) -> str:
+    """Return the name of the error that a backend has recorded, or ""."""
     try:
         name = str(group.get_error().name)
     except (AttributeError, RuntimeError):  # the backend does not report errors this way

@@ -81,6 +81,21 @@ def assert_rescued_exactly(directory, **hooks):
     assert stored(directory) == stored(reference)
 
 
+def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be_ended(directory, monkeypatch):
+    job, recorded, give = build(directory, skip_bad_steps=1), [], Donor.give
+    monkeypatch.setattr(Donor, "give", lambda *args: (recorded.extend(directory.rglob("*-error-*.json")), give(*args)))
+    with contextlib.suppress(Crash), contextlib.closing(job.run):
+        for index in job.run.steps(3):
+            loss = job.model(torch.randn(4, WIDTH)).square().mean()
+            if index == 2:
+                job.run._loop.leave(RuntimeError("CUDA error: device-side assert triggered"))
+                raise Crash
+            loss.backward()
+            job.optimizer.step()
+            job.run.step(loss)
+    assert len(recorded) == 1
+
+
 def in_step_3(change):
     return lambda job, step: step == 3 and change(job)
 
