@@ -13,7 +13,7 @@ from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.reserve import BLOCK_BYTES, joined_bytes, reserve_of
 from unbroken.state.flatten import Item
-from unbroken.training.recovery.watchdog_client import _has_queued_work
+from unbroken.training.stream_probe import stream_probe
 
 RANKS = min(3, torch.accelerator.device_count())
 SEVERAL = ACCELERATORS if RANKS > 1 else []
@@ -103,12 +103,12 @@ def test_the_reserve_gives_the_bytes_and_hashes_of_an_ordinary_capture_without_a
 
 @pytest.mark.parametrize("kind", STANDIN)
 def test_the_sampler_sees_that_the_training_stream_hangs(kind):
-    stream = torch.accelerator.current_stream(torch.device(kind, 0))
-    stream.synchronize()
+    probe = stream_probe(device := torch.device(kind, 0))
+    torch.accelerator.synchronize(device)
     with ThreadPoolExecutor(1) as pool:
-        assert not pool.submit(_has_queued_work, stream).result()
+        assert not pool.submit(probe).result()
         torch.ops.standin.set_hung(True)
         try:
-            assert pool.submit(_has_queued_work, stream).result()
+            assert pool.submit(probe).result()
         finally:
             torch.ops.standin.set_hung(False)

@@ -39,6 +39,7 @@ from unbroken.training.step.exchange import Exchange, is_world_untouched, join_w
 from unbroken.training.step.roles import roles_of
 from unbroken.training.step.rounds import launch_round
 from unbroken.training.step.sharded import max_shards
+from unbroken.training.stream_probe import stream_probe
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.link import LauncherLink, launcher_link
 
@@ -105,7 +106,7 @@ class RunContext:
         if self.config.trial is not None:
             self.directory = self.config.trial.directory
         self.use_group(Exchange(self.device, self.config.collective_timeout))
-        self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, device=self.device)
+        self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, probe=stream_probe(self.device))
         self.differences = Differences(self.stack)
 
     @property

@@ -7,9 +7,9 @@ import os
 import socket
 import sys
 import threading
+from collections.abc import Callable
 
 import msgspec
-import torch
 
 from unbroken.agent.client import AgentClient
 from unbroken.agent.heartbeat import Heartbeat
@@ -21,16 +21,18 @@ from unbroken.core.os import heed_watchdog, ignore_watchdog
 from unbroken.core.ports import Clock, environment
 from unbroken.diagnosis.evidence import take_sample
 from unbroken.diagnosis.gloo_abort import hold_aborts, release_aborts
-from unbroken.snapshot.capture.device_copy import enter_side_thread
 
 
 class WatchdogClient:
-    """Registers this rank with the watchdog. `hang_timeout` is in seconds, "auto" to learn it, or None to disable detection."""
+    """Registers this rank with the watchdog. `hang_timeout` is in seconds, "auto" to learn it, or None to disable detection.
 
-    def __init__(self, hang_timeout: float | str | None, clock: Clock, *, device: torch.device | None = None) -> None:
+    A rank with an accelerator passes its `stream_probe`.
+    """
+
+    def __init__(self, hang_timeout: float | str | None, clock: Clock, *, probe: Callable[[], bool] | None = None) -> None:
         self.heartbeat = Heartbeat(clock.monotonic)
         self._hang_timeout = hang_timeout
-        self._accelerator = None if device is None or device.type == "cpu" else device
+        self._probe = probe
         self._fd = -1
         self._sampler: _Sampler | None = None
 
@@ -54,8 +56,8 @@ class WatchdogClient:
         self.heartbeat.attach(self._fd)
         heed_watchdog(self._fd)
         if fds[1:]:  # an agent of an earlier release sends only the page
-            self._sampler = _Sampler(socket.socket(fileno=fds[1]), self._accelerator)
-        if self._accelerator is None:
+            self._sampler = _Sampler(socket.socket(fileno=fds[1]), self._probe)
+        if self._probe is None:
             hold_aborts()
 
     def stop(self) -> None:
@@ -74,11 +76,11 @@ class WatchdogClient:
 class _Sampler:
     """A thread that sleeps until the watchdog finds this rank late, and then samples the thread that has created it."""
 
-    def __init__(self, connection: socket.socket, accelerator: torch.device | None) -> None:
+    def __init__(self, connection: socket.socket, probe: Callable[[], bool] | None) -> None:
         connection.setblocking(True)
         connection.set_inheritable(False)
         self._connection = connection
-        self._stream = None if accelerator is None else torch.accelerator.current_stream(accelerator)
+        self._probe = probe
         self._training_thread, self._pid = threading.get_ident(), os.getpid()
         self._thread = threading.Thread(target=self._serve, name="unbroken-sampler", daemon=True)
         self._thread.start()
@@ -93,21 +95,10 @@ class _Sampler:
     def _serve(self) -> None:
         try:
             while self._connection.recv(1):
-                has_queued_work = self._stream is not None and _has_queued_work(self._stream)
-                sample = take_sample(self._training_thread, has_accelerator=self._stream is not None, has_queued_work=has_queued_work)
+                has_queued_work = self._probe is not None and self._probe()
+                sample = take_sample(self._training_thread, has_accelerator=self._probe is not None, has_queued_work=has_queued_work)
                 self._connection.send(msgspec.msgpack.encode(sample), socket.MSG_NOSIGNAL)
         except OSError:  # the agent has gone, or the run is closed
             pass
         except Exception as error:  # noqa: BLE001  the watchdog still has the stack dumps
             logger.warning(f"a hang of this rank will be diagnosed from its stack alone: {describe(error)}")
-
-
-def _has_queued_work(stream: torch.Stream) -> bool:
-    """Ask without waiting. Only the default stream is asked: any other may be capturing a CUDA graph, which a query would fail."""
-    if stream.stream_id != 0:
-        return False
-    try:
-        enter_side_thread(stream.device)
-        return not stream.query()
-    except RuntimeError:  # the device has failed, so nothing waits for it
-        return False

@@ -56,7 +56,7 @@ def _backends(device: torch.device) -> dict[Any, Any]:
     """Return what serves `device` in each of the script's groups. Gloo needs no watching, because its collectives raise."""
     if device.type == "cpu":
         return {}
-    backends = {}
+    backends: dict[Any, Any] = {}
     for group in list(c10d._world.pg_map):
         if hasattr(group, "get_error"):  # a vendor's group may be its own backend
             backends[group] = group

@@ -1,0 +1,28 @@
+"""Ask from another thread whether an accelerator has finished the training stream's work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from unbroken.snapshot.capture.device_copy import enter_side_thread
+
+
+def stream_probe(device: torch.device) -> Callable[[], bool] | None:
+    """Return a call that is True while this thread's current stream has queued work, and never waits. None on the CPU."""
+    if device.type == "cpu":
+        return None
+    stream = torch.accelerator.current_stream(device)
+
+    def has_queued_work() -> bool:
+        # Any stream but the default one may be capturing a CUDA graph, which a query would fail.
+        if stream.stream_id != 0:
+            return False
+        try:
+            enter_side_thread(stream.device)
+            return not stream.query()
+        except RuntimeError:  # the device has failed, so nothing waits for it
+            return False
+
+    return has_queued_work
