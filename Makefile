@@ -36,7 +36,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-rescue bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-rescue bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -203,6 +203,10 @@ $(NVRX): $(STAMP)
 bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,024 nodes, in Chromium.
 	$(BIN)/python -W ignore -m bench.dashboard > bench/results/dashboard.json.new
 	mv bench/results/dashboard.json.new bench/results/dashboard.json
+
+bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a folder of 200 runs, in Chromium.
+	$(BIN)/python -W ignore -m bench.many_runs > bench/results/many_runs.json.new
+	mv bench/results/many_runs.json.new bench/results/many_runs.json
 
 bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
 	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new

@@ -36,7 +36,7 @@ def command(
 ) -> None:
     """Serve a read-only page that shows whether a run needs attention, and Prometheus metrics at /metrics.
 
-    DIR is a run folder, or the --log-dir of a script that only uses the launcher.
+    DIR is a run folder, a folder of runs, or the --log-dir of a script that only uses the launcher.
     """
     if launcher is not None:
         die_with_parent()
@@ -45,6 +45,9 @@ def command(
             return
     with errors_as_exit_codes(as_json=False):
         from unbroken.checkpoint.reference import chosen_lineage
+        from unbroken.cli.many_runs import fleet_of
+        from unbroken.planner.run_folders import find_runs
+        from unbroken.web.fleet import Fleet
         from unbroken.web.server import listen, serve
         from unbroken.web.watcher import Options, Watcher
 
@@ -53,11 +56,15 @@ def command(
         per_hour, limit = planning.price_and_budget(price, budget)
         stall_s = None if stall_after is None else seconds("--stall-after", stall_after)
         options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps, stall_after_s=stall_s)
-        watcher = Watcher(folder, options, clock)
-        try:
-            watcher.update(with_history=False)
-        except NoCheckpoint as error:
-            say(f"{error}. Waiting for a run to start there.")
+        watcher: Watcher | Fleet
+        if launcher is None and (runs := find_runs(folder)):
+            watcher = fleet_of(folder, runs, options, with_metrics=True)
+        else:
+            watcher = Watcher(folder, options, clock)
+            try:
+                watcher.update(with_history=False)
+            except NoCheckpoint as error:
+                say(f"{error}. Waiting for a run to start there.")
         with listen(host, port) as listener:
             say(f"the dashboard is at http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/")
             serve(watcher, listener, token, clock)

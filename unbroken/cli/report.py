@@ -26,17 +26,22 @@ def command(
 ) -> None:
     """Show the effective training time ratio (ETTR), the lost time by cause, and each incident.
 
-    DIR is a run folder, or the --log-dir of a script that only uses the launcher.
+    DIR is a run folder, a folder of runs, or the --log-dir of a script that only uses the launcher.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
+        from unbroken.cli import many_runs
         from unbroken.planner import summaries
+        from unbroken.planner.run_folders import find_runs
         from unbroken.web.reports import report_page
         from unbroken.web.watcher import Options, read_history
 
         per_hour, limit = planning.price_and_budget(price, budget)
         folder, lineage = chosen_lineage(directory, lineage)
         options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps)
+        if runs := find_runs(folder):
+            many_runs.report(many_runs.fleet_of(folder, runs, options), html, as_json=as_json)
+            return
         with showing_progress("Reading the journal", as_json):
             history = read_history(folder, options, with_metrics=html is not None)
         ledger, cost = history.ledger, history.cost
@@ -47,6 +52,9 @@ def command(
             print_json({name: value for name, value in asdict(ledger).items() if name != "timeline"} | {"cost": cost})
             return
         console().print(styled(ledger.summary(), "bold"))
+        if ledger.finished is False:
+            where = f" at step {ledger.step:,}" if ledger.step else ""
+            console().print(f"The run is unfinished{where}. An interruption is counted once the run has resumed from it.")
         if ledger.gave_up is not None:
             console().print(styled(ledger.gave_up.text, "bold red", f" {ledger.gave_up.remedy}"))
         planning.print_rows(summaries.cause_rows(ledger, cost))

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 COST_INTERVAL_S = 60.0
 """The cost needs the whole journal, so `--watch` updates it only this often."""
 
-_STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "dead": "bold red"}
+_STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "finished": "bold green", "dead": "bold red"}
 
 
 def command(
@@ -42,7 +42,24 @@ def command(
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Show whether a run is alive, its progress, its nodes' health, what a failure would lose now, and its cost."""
+    """Show whether a run is alive, its progress, its nodes' health, what a failure would lose now, and its cost.
+
+    For a folder of runs, list them with those that need action first.
+    """
+    with errors_as_exit_codes(as_json):
+        from unbroken.checkpoint.reference import chosen_lineage
+        from unbroken.planner.run_folders import find_runs
+
+        parent, branch = chosen_lineage(directory, lineage)
+        if runs := find_runs(parent):
+            from unbroken.cli import many_runs
+            from unbroken.web.watcher import Options
+
+            per_hour, limit = planning.price_and_budget(price, budget)
+            options = Options(lineage=branch, price=per_hour, budget=limit, total_steps=total_steps)
+            with contextlib.suppress(KeyboardInterrupt):
+                many_runs.status(many_runs.fleet_of(parent, runs, options), watch=watch, as_json=as_json)
+            return
     with errors_as_exit_codes(as_json), contextlib.suppress(KeyboardInterrupt), planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
         from unbroken.planner.status import read_status
@@ -65,7 +82,7 @@ def command(
             if as_json:
                 print_json(asdict(status) | {"health": health, "outlook": outlook, "cost": cost})
             else:
-                _print(status, clear=watch)
+                _print(status, health, clear=watch)
                 if cost is not None:
                     _print_cost(cost)
                 if health is not None:
@@ -102,7 +119,9 @@ def _print_cost(cost: Cost) -> None:
     console().print("", *(styled(line, "bold red") if line.startswith("Warning") else line for line in cost_lines(cost)), sep="\n")
 
 
-def _print(status: Status, *, clear: bool) -> None:
+def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
+    from unbroken.health.job.reports import DATA_REMEDY
+
     progress = [f"step {status.step:,}" + (f" of {status.total_steps:,}" if status.total_steps else "")]
     if status.steps_per_s:
         progress.append(f"{duration(1 / status.steps_per_s)} per step")
@@ -113,7 +132,12 @@ def _print(status: Status, *, clear: bool) -> None:
     out = console()
     if clear:
         out.clear()
-    out.print(styled(status.state, _STYLES[status.state], f": {status.detail}"))
+    state = "finished" if status.finished else status.state
+    out.print(styled(state, _STYLES[state], f": {status.text}"))
+    if status.state == "dead" and status.gave_up is None:
+        out.print("Run the same command again to resume.")
+    if status.state == "running" and health is not None and (wait := health.data_wait()):
+        out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
     if status.gave_up is not None:
         out.print(styled(status.gave_up.text, "bold red", f" {status.gave_up.remedy}"))
     if status.late is not None:
@@ -123,6 +147,8 @@ def _print(status: Status, *, clear: bool) -> None:
     out.print(", ".join(progress))
     names = status.node_names or status.hosts
     out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(names)})" if names else ""))
+    if status.job:
+        out.print(f"job: {status.job}")
     rows = [["tier", "newest step", "steps at risk"]]
     for name, tier in status.tiers.items():
         rows.append([name, f"{tier.step:,}", f"{tier.at_risk_steps:,}" + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else "")])

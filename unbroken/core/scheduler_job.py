@@ -2,17 +2,50 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
+
+from unbroken.core import slurm_stop
 from unbroken.core.os import hostname
 from unbroken.core.ports import environment
+
+STOP_CAUSE_WAIT_S = 1.0
+"""The last commit follows the question, and must not wait for a busy controller."""
+_STOP_CAUSES = {
+    "time_limit": "the job reached its time limit",
+    "preemption": "the job was preempted",
+    "cancelled": "the job was cancelled",
+    "requeued": "the job was requeued",
+}
 
 
 def job_facts() -> dict[str, str]:
     """Return the `scheduler` and the `job_id` for the journal's `start` event, or nothing outside a scheduler."""
-    if job_id := environment("SLURM_JOB_ID"):
-        array, task = environment("SLURM_ARRAY_JOB_ID"), environment("SLURM_ARRAY_TASK_ID")
-        return {"scheduler": "slurm", "job_id": f"{array}_{task}" if array and task else job_id}
+    if job_id := slurm_stop.job_id():
+        return {"scheduler": "slurm", "job_id": job_id}
     if environment("KUBERNETES_SERVICE_HOST"):
         # The host name of an indexed Job's pod is JOB-INDEX. Any other pod stands for its job.
         pod, index = hostname().partition(".")[0], environment("JOB_COMPLETION_INDEX")
         return {"scheduler": "kubernetes", "job_id": pod.removesuffix(f"-{index}") if index else pod}
     return {}
+
+
+def with_stop_cause(facts: dict[str, str]) -> dict[str, str]:
+    """Add to the facts of a `stopped` event why Slurm has signalled the job, if it answers in time. Call on one rank."""
+    if "restart" in facts or not slurm_stop.job_id():
+        return facts
+    answer: dict[str, str] = {}
+
+    def ask() -> None:
+        with contextlib.suppress(OSError):
+            answer["cause"] = slurm_stop.stop_cause()
+
+    thread = threading.Thread(target=ask, name="unbroken-scontrol", daemon=True)
+    thread.start()
+    thread.join(STOP_CAUSE_WAIT_S)
+    return facts | answer
+
+
+def stop_in_words(cause: object) -> str:
+    """Describe the `cause` of a `stopped` event. Returns "" if it is not known."""
+    return _STOP_CAUSES.get(str(cause), "")

@@ -136,7 +136,8 @@ def launch_status(launch: Launch, now_s: float) -> Status:
         state, detail = "stopped", f"stopped by {launch.signal}" if launch.signal else "the script ended"
     else:
         state, detail = "dead", f"its launcher ended with exit code {launch.exit_code}"
-    return Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes, gave_up=launch.gave_up)
+    finished = launch.exit_code == 0 and not launch.signal
+    return Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes, gave_up=launch.gave_up, finished=finished)
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:

@@ -18,10 +18,12 @@ from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
+from unbroken.core.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import GAVE_UP, Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.planner.timeline import Attempt, AttemptReader, entries_of, has_steps, to_unix, to_utc
+from unbroken.store.logs.ending import is_finished
 from unbroken.store.repository import Repository
 
 CAUSES = {
@@ -40,6 +42,7 @@ COLUMNS = ("productive", *CAUSES)
 SLOW_FACTOR = 1.5
 """A step is slow if it takes this many times the median of its neighbours."""
 
+_NO_CAUSE = "cause not recorded"
 _CORRUPTIONS_SHOWN = 10
 _NEIGHBOURS = 256
 _TIMELINE_BINS = 480
@@ -52,7 +55,8 @@ class Incident(Struct, frozen=True, kw_only=True):
     """One interruption, after `step`. `outage_s` is the time without training; `lost_s` also has the recomputed work.
 
     `node` names the node of the rank that failed, if the job had several. `rescue` tells whether `step` was saved after the failure.
-    An incident `is_final` if the run has not resumed since.
+    An incident `is_final` if the run has not resumed since. `ranks` is the world size that it interrupted, and
+    `stop_cause` Slurm's reason for a stop.
     """
 
     time: str
@@ -67,6 +71,8 @@ class Incident(Struct, frozen=True, kw_only=True):
     rescue: RescueOutcome | None = None
     cause: Cause | None = None
     is_final: bool = False
+    ranks: int = 0
+    stop_cause: str = ""
 
     @property
     def text(self) -> str:
@@ -77,6 +83,10 @@ class Incident(Struct, frozen=True, kw_only=True):
     def _located(self) -> str:
         if self.cause is not None and (self.cause.line or self.cause.kind not in ("unknown", "node")):
             return self.cause.text if self.rescue is None else self.cause.text.removesuffix(".")
+        if words := stop_in_words(self.stop_cause):
+            return f"{words} ({self.detail})"
+        if self.detail == _NO_CAUSE:
+            return "all processes ended at once and recorded no cause, as when the job is killed"
         if not self.node:
             return self.detail
         rank = re.match(r"rank \d+", self.detail)
@@ -92,6 +102,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         timeline: Seconds by cause in equal parts of the wall time.
         corruptions: The silent data corruptions that were detected. `notes` describes the latest ones.
         gave_up: Why the last launcher has stopped restarting.
+        finished: The script has reached its end. None if its writer does not record that.
     """
 
     started: str
@@ -111,6 +122,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     timeline: dict[str, list[float]] = {}
     corruptions: list[Corruption] = []
     gave_up: Surrender | None = None
+    finished: bool | None = None
 
     @property
     def failures(self) -> list[Incident]:
@@ -121,7 +133,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         """Describe the failures and the lost time in one line."""
         count, cost_s = len(self.failures), sum(sum(incident.lost_s.values()) for incident in self.failures)
         failures = f"{count} failure{'s' * (count != 1)} cost {duration(cost_s)}" if count else "no failures"
-        return f"ETTR {self.ettr:.1%}: {duration(self.productive_s)} of {duration(self.wall_s)} were productive; {failures}"
+        return f"Effective training time (ETTR) {self.ettr:.1%}: {duration(self.productive_s)} of {duration(self.wall_s)}; {failures}"
 
 
 def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
@@ -178,6 +190,8 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
                 node=_node_of(attempt) if kind in ("failure", "hang") else "",
                 rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
                 cause=_cause_of(before, attempt) if kind in ("failure", "hang") else None,
+                ranks=before.generation.world_size,
+                stop_cause=str(before.events["stopped"].facts.get("cause", "")) if "stopped" in before.events else "",
             )
         )
     gave_up = _surrender_of(last)
@@ -204,6 +218,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_skip_notes(attempts, surviving), *_steering_notes(attempts)],
         corruptions=corruptions,
         gave_up=gave_up,
+        finished=None if last.number("start", "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
     )
 
@@ -291,6 +306,7 @@ class _Book:
             if lost:
                 at_s, detail = float(times_s[index]), f"rank {', '.join(map(str, lost))}: lost while the others kept training"
                 where = {"time": to_utc(at_s), "at_s": at_s - float(self._edges_s[0]), "step": step - 1, "resumed_step": step - 1}
+                where["ranks"] = self._ranks
                 self.survived.append(Incident(kind="failure", detail=detail, outage_s=0.0, lost_s={}, **where))  # type: ignore[arg-type]
             if self.survived and (outage_s := self.survived[-1].outage_s + float(delays_s[index : index + 1].sum())):
                 self.survived[-1] = structs.replace(self.survived[-1], outage_s=outage_s, lost_s={"restart": outage_s})
@@ -353,7 +369,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
         return "stop", "the script ended"
     if before.number("start", "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
         return "stop", "cause not recorded; no recorded step was lost"
-    return "failure", "cause not recorded"
+    return "failure", _NO_CAUSE
 
 
 def _surrender_of(attempt: Attempt) -> Surrender | None:
@@ -380,6 +396,7 @@ def _final_incident(attempt: Attempt, cause: Cause, now_s: float, start_s: float
         lost_s={},
         cause=cause,
         is_final=True,
+        ranks=attempt.generation.world_size,
     )
 
 

@@ -10,19 +10,18 @@ from msgspec import Struct
 
 from unbroken.core import unprotected
 from unbroken.core.os import boot_id, hostname, is_alive
-from unbroken.core.records import Generation, StepRecord
+from unbroken.core.records import EventRecord, Generation
+from unbroken.core.scheduler_job import stop_in_words
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import GAVE_UP, Surrender, parse
 from unbroken.diagnosis.hangs import Late
-from unbroken.planner.timeline import Attempt, entries_of, has_steps, journal_end_s, to_unix
-from unbroken.store.logs.journal import read_ends
+from unbroken.planner.timeline import RECENT_STEPS, Attempt, entries_of, has_steps, journal_end_s, outline_of, to_unix
+from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
 from unbroken.store.repository import Repository
 
 State = Literal["running", "recovering", "stopped", "dead"]
-
-_RATE_STEPS = 100
 
 
 class TierStatus(Struct, frozen=True, kw_only=True):
@@ -42,6 +41,9 @@ class Status(Struct, frozen=True, kw_only=True):
         step_age_s: The time since the last step ended.
         late: Who holds up a running job.
         gave_up: Why the launcher has stopped restarting.
+        finished: The state is "stopped" because the script has reached its end.
+        job: The scheduler and its job at the last start, such as "slurm 4711".
+        stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
     """
 
     state: State
@@ -60,6 +62,15 @@ class Status(Struct, frozen=True, kw_only=True):
     step_age_s: float | None = None
     late: Late | None = None
     gave_up: Surrender | None = None
+    finished: bool = False
+    job: str = ""
+    stop_cause: str = ""
+
+    @property
+    def text(self) -> str:
+        """The detail, with the scheduler's reason for a stop."""
+        words = stop_in_words(self.stop_cause)
+        return f"{words} ({self.detail})" if words else self.detail
 
 
 class _Progress(Struct):
@@ -93,14 +104,15 @@ def read_status(
     if generation is None:
         return Status(state="running" if is_live else "stopped", detail="nothing has been recorded yet", step=0)
     if attempt is None:
-        attempt = Attempt(generation)
-        head, tail = read_ends(repository.tier, repository.lineage, generation.number)
-        for record in [*(record for record in head if not isinstance(record, StepRecord)), *tail]:
-            attempt.add(record)
+        attempt = outline_of(repository, generation)
+    events = (
+        attempt.events if "start" in attempt.events else last_events(repository.tier, repository.lineage, repository.log.state.generations)
+    )
+    has_finished = is_finished(events, total_steps)
     progress = _progress(lease, generation.number)
     durable = max((commit.step for commit in repository.visible()), default=None)
     step = max(attempt.last_step, progress.last_applied or 0, durable or 0)
-    total_steps = total_steps or int(attempt.number("start", "total_steps") or 0) or None
+    total_steps = total_steps or planned_steps(events)
 
     ending = attempt.events.get(GAVE_UP)
     gave_up = parse(ending.facts, Surrender) if ending else None
@@ -155,7 +167,16 @@ def read_status(
         step_age_s=None if stepped_s is None else max(0.0, now_s - stepped_s),
         late=progress.late if state in ("running", "recovering") else None,
         gave_up=gave_up,
+        finished=state == "stopped" and has_finished,
+        job=_job(events.get("start")),
+        stop_cause=str(events["stopped"].facts.get("cause", "")) if state == "stopped" and "stopped" in events else "",
     )
+
+
+def _job(start: EventRecord | None) -> str:
+    if start is None or "job_id" not in start.facts:
+        return ""
+    return f"{start.facts.get('scheduler')} {start.facts['job_id']}"
 
 
 def _stepped_s(repository: Repository, generation: Generation, attempt: Attempt) -> float | None:
@@ -190,5 +211,5 @@ def _progress(lease: LeaseRecord | None, generation: int) -> _Progress:
 
 
 def _steps_per_s(attempt: Attempt) -> float | None:
-    ends_s = attempt.ends_s[-_RATE_STEPS:]
+    ends_s = attempt.ends_s[-RECENT_STEPS:]
     return (len(ends_s) - 1) / (ends_s[-1] - ends_s[0]) if ends_s and ends_s[-1] > ends_s[0] else None

@@ -23,10 +23,11 @@ from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
 from unbroken.store import paths
-from unbroken.store.logs.journal import JournalTail, read_ends
+from unbroken.store.logs.journal import JournalTail, read_outline
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_bounded, unseal
 
+RECENT_STEPS = 100
 _SAME_CLOCK_S = 5.0
 """Generations of one boot share an offset if theirs differ by less. That removes the jitter of the log write."""
 
@@ -131,11 +132,21 @@ def entries_of(repository: Repository, generation: int, first: int | None = None
         yield entry
 
 
+def outline_of(repository: Repository, generation: Generation) -> Attempt:
+    """Return a generation with only its last steps and the last event of each name. This is fast at any length."""
+    attempt = Attempt(generation)
+    for record in read_outline(repository.tier, repository.lineage, generation.number, RECENT_STEPS):
+        attempt.add(record)
+    if attempt.begin_s and (opening := next(entries_of(repository, generation.number), None)):
+        attempt.offset_s = to_unix(opening.time) - attempt.begin_s
+    return attempt
+
+
 def journal_end_s(repository: Repository, generation: int) -> float | None:
     """Return the Unix time of a journal's last step, without reading all of it."""
-    head, tail = read_ends(repository.tier, repository.lineage, generation)
-    begin = next((record for record in head if isinstance(record, BeginRecord)), None)
-    last = next((record for record in reversed(tail) if isinstance(record, StepRecord)), None)
+    records = read_outline(repository.tier, repository.lineage, generation, 1)
+    begin = next((record for record in records if isinstance(record, BeginRecord)), None)
+    last = next((record for record in records if isinstance(record, StepRecord)), None)
     opening = next(entries_of(repository, generation), None)
     return to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
 
@@ -197,6 +208,10 @@ class AttemptReader:
                 attempts.append(attempt)  # branching and maintenance also open generations
                 is_copy = False
         return attempts
+
+    def damage(self) -> list[str]:
+        """Describe the journals and log entries that could not be read."""
+        return list(self._notes.values())
 
     def notes(self) -> list[str]:
         """Describe everything that could not be read."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from unbroken.core.log import terminal_safe
 from unbroken.health.job.reports import JobHealth
 from unbroken.planner.ledger import Incident
 from unbroken.planner.timeline import to_unix
@@ -90,6 +91,27 @@ def metric_panel(history: History, choice: MetricChoice) -> Panel:
     shown = low, max(high, low + 1)
     charts = [_metric_chart(name, curve, shown) for name, curve in curves.items()]
     return Panel(axis, shown, charts, _marks(history.ledger.incidents, shown, by_time=choice.by_time), more=len(names) - len(curves))
+
+
+def overlay_panel(histories: Mapping[str, History], choice: MetricChoice) -> Panel:
+    """Return the chosen metrics, with a line for each run. A run without the metric has an empty line, so that it keeps its colour."""
+    axis = "time" if choice.by_time else "step"
+    known = dict.fromkeys(name for history in histories.values() for name in history.series)
+    names = sorted((name for name in known if choice.search.casefold() in name.casefold()), key=lambda name: name != choice.first)
+    if not names:
+        return Panel(axis, note="These runs have no such metric.")
+    curves = {
+        (name, run): history.curve(name, by_time=choice.by_time).kept if name in history.series else np.empty((0, 2))
+        for name in names[: choice.limit]
+        for run, history in histories.items()
+    }
+    shown = choice.zoom or _extent(curves.values())
+    charts = [
+        Chart(name, [_line(terminal_safe(run), curves[name, run], shown, COLUMNS // 2) for run in histories])
+        for name in names[: choice.limit]
+    ]
+    only = terminal_safe(next(iter(histories))) if len(histories) == 1 else ""  # a chart with one line has no legend
+    return Panel(axis, shown, charts, more=len(names) - len(charts), note=only)
 
 
 def device_panel(telemetry: Telemetry, incidents: Sequence[Incident], zoom: Range | None) -> Panel:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.health.job.reports import DATA_REMEDY
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.ledger import Ledger
 from unbroken.planner.quantities import duration
@@ -34,6 +35,7 @@ KINDS: dict[str, Level] = {
     "poisoned": "watch",
     "diverged": "watch",
     "copy_failed": "watch",
+    "data_bound": "watch",
     "node_repair": "watch",
     "node_suspect": "watch",
     "link": "watch",
@@ -43,7 +45,8 @@ KINDS: dict[str, Level] = {
 
 STALE_S = 60.0
 REPEATED_FAILURES = 3
-_NODES_NAMED = 3
+_NODES_NAMED = 4
+_REASONS_NAMED = 3
 
 
 class Concern(Struct, frozen=True):
@@ -66,7 +69,9 @@ def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern
     if view.status is not None:
         found += [*_about_state(view, view.status), *_about_checkpoints(view), *_about_nodes(view, view.status, nodes)]
     if view.history is not None:
-        found += _about_corruption(view, view.history.ledger)
+        found += _about_corruption(view, view.history.ledger, nodes)
+    if view.is_live and view.health is not None and (wait := view.health.data_wait()):
+        found.append(Concern("data_bound", wait, DATA_REMEDY))
     if view.history is not None and view.is_live:
         found += _about_failures(view, view.history.ledger)
         if view.history.cost and view.history.cost.warning:
@@ -74,9 +79,22 @@ def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern
     return sorted(found, key=lambda concern: list(KINDS).index(concern.kind))
 
 
+def state_of(view: View, concerns: Sequence[Concern]) -> str:
+    """Return the word for a run's state that people see. It is finer than `Status.state`."""
+    if view.status is None:
+        return "unreadable" if view.error else "waiting"
+    if view.status.finished:
+        return "finished"
+    return "stalled" if any(concern.kind == "stalled" for concern in concerns) else view.status.state
+
+
 def _about_reading(view: View, now_s: float) -> Iterator[Concern]:
-    is_loading = view.history is None and view.status is not None and view.last_step_s is None
-    if view.error or (now_s - view.read_s > STALE_S and not is_loading):
+    verify = shlex.join(["unbroken", "verify", view.directory])
+    for note in view.unreadable_journals[:1]:
+        yield Concern("damaged", note, "See which checkpoints are affected:", verify)
+    if view.error and view.status is None:
+        yield Concern("unreadable", "The run folder cannot be read.", view.error)
+    elif view.error or (now_s - view.read_s > STALE_S and not view.is_partial):
         text = f"The run folder cannot be read, so this page is {duration(max(0, now_s - view.read_s))} old."
         yield Concern("unreadable", text, view.error or "Check the storage: a read has not returned.")
 
@@ -98,8 +116,8 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
         yield Concern("late", status.late.text, f"Training has stood still for {duration(status.late.seconds)}.")
     elif status.state == "recovering":
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
-    elif status.state == "stopped" and status.step < (status.total_steps or 0):
-        yield Concern("stopped", f"The run ended before its last step: {status.detail}.", restart)
+    elif status.state == "stopped" and not status.finished and status.step < (status.total_steps or 0):
+        yield Concern("stopped", f"The run ended before its last step: {status.text}.", restart)
 
 
 def _about_checkpoints(view: View) -> Iterator[Concern]:
@@ -141,7 +159,7 @@ def _about_failures(view: View, ledger: Ledger) -> Iterator[Concern]:
             yield Concern("frequent_failures", f"The run has recovered from {len(recent)} failures in the last hour.")
 
 
-def _about_corruption(view: View, ledger: Ledger) -> Iterator[Concern]:
+def _about_corruption(view: View, ledger: Ledger, nodes: Sequence[Node]) -> Iterator[Concern]:
     rollbacks = [one for one in ledger.failures if one.kind == "rollback" and one.detail.startswith("silent data")]
     if not (rollbacks and ledger.corruptions):
         return
@@ -149,7 +167,11 @@ def _about_corruption(view: View, ledger: Ledger) -> Iterator[Concern]:
     trained_until_s = view.read_s if view.is_live else to_unix(ledger.started) + ledger.wall_s
     if trained_until_s - to_unix(rollbacks[-1].time) < HOUR_S:
         last = ledger.corruptions[-1]
-        yield Concern("corruption", f"The run rolled back after {last}.", "Test that device." if last.devices else "")
+        if any(node.state in ("failing", "suspect") and node.reasons and str(last).startswith(node.reasons[0].reason) for node in nodes):
+            # That node's own concern has the details and the remedy.
+            yield Concern("corruption", f"The run rolled back to step {rollbacks[-1].resumed_step:,}.")
+        else:
+            yield Concern("corruption", f"The run rolled back after {last}.", "Test that device." if last.devices else "")
 
 
 def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[Concern]:
@@ -157,27 +179,48 @@ def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[
     in_use = [node for node in nodes if node.is_member and status.state != "stopped"]
     idle = [node for node in nodes if not node.is_member or status.state == "stopped"]
     for state in ("failing", "suspect"):
-        if not (bad := [node for node in in_use if node.state == state]):
-            continue
-        first, text = bad[0], _name_nodes(bad)
-        if first.drain is not None:
-            yield Concern(f"node_{state}", text, "Its drain was requested. The job moves when a spare is available.")
-        elif state == "failing" and view.is_live:
-            yield Concern("node_failing", text, "Move the job off it:", shlex.join(["unbroken", "drain", view.directory, first.name]))
-        else:
-            yield Concern(f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1]))
+        groups = _by_reason(in_use, state)
+        for bad in groups[:_REASONS_NAMED]:
+            first, text = bad[0], _name_nodes(bad)
+            if first.drain is not None:
+                yield Concern(f"node_{state}", text, "Its drain was requested. The job moves when a spare is available.")
+            elif state == "failing" and view.is_live:
+                yield Concern("node_failing", text, "Move the job off it:", shlex.join(["unbroken", "drain", view.directory, first.name]))
+            else:
+                yield Concern(f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1]))
+        yield from _about_other_reasons(f"node_{state}", groups)
     for state, kind, verb in (("failing", "node_repair", "Repair"), ("suspect", "node_suspect", "Test")):
-        if bad := [node for node in idle if node.state == state]:
+        groups = _by_reason(idle, state)
+        for bad in groups[:_REASONS_NAMED]:
             yield Concern(kind, _name_nodes(bad), f"{verb} {bad[0].name if len(bad) == 1 else 'them'} before the next use.")
+        yield from _about_other_reasons(kind, groups)
     for fault in view.health.link_faults[:1] if view.health else ():
         yield Concern("link", f"A link is degraded: {fault.device}, {fault.reason}.", fault.remedy)
 
 
+def _by_reason(nodes: Sequence[Node], state: str) -> list[list[Node]]:
+    """Group the nodes in one state, so that what is said of a group is true of each of its nodes."""
+    groups: dict[object, list[Node]] = {}
+    for node in nodes:
+        if node.state == state:
+            reason = [(one.device, one.reason) for one in node.reasons[:1]]
+            groups.setdefault((*reason, node.drain is None), []).append(node)
+    return list(groups.values())
+
+
+def _about_other_reasons(kind: str, groups: Sequence[Sequence[Node]]) -> Iterator[Concern]:
+    if rest := [node for group in groups[_REASONS_NAMED:] for node in group]:
+        yield Concern(kind, f"Also {rest[0].state}, for other reasons: {_listed(rest)}.")
+
+
 def _name_nodes(nodes: Sequence[Node]) -> str:
-    """Describe the first of several nodes in one state, and name a few of the others."""
-    first, others = nodes[0], [node.name for node in nodes[1 : _NODES_NAMED + 1]]
-    text = f"{first.name} is {first.state}" + "".join(f": {one.device}, {one.reason}" for one in first.reasons[:1]) + "."
-    if others:
-        more = len(nodes) - 1 - len(others)
-        text += f" So {'is' if len(others) == 1 else 'are'} {', '.join(others)}{f' and {more:,} more' if more else ''}."
-    return text
+    """Describe nodes that have the same state and reason."""
+    reason = "".join(f": {one.device}, {one.reason}" for one in nodes[0].reasons[:1])
+    return f"{_listed(nodes)} {'is' if len(nodes) == 1 else 'are'} {nodes[0].state}{reason}."
+
+
+def _listed(nodes: Sequence[Node]) -> str:
+    names = [node.name for node in nodes[:_NODES_NAMED]]
+    if len(nodes) > len(names):
+        names.append(f"{len(nodes) - len(names):,} more")
+    return names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"

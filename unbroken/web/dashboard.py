@@ -8,7 +8,7 @@ from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money, duration
 from unbroken.planner.status import Status
 from unbroken.planner.timeline import to_unix, to_utc
-from unbroken.web.concerns import Concern, concerns_of
+from unbroken.web.concerns import Concern, concerns_of, state_of
 from unbroken.web.markup import Child, Html, card, document, table, tag
 from unbroken.web.node_sections import link_section, node_section, worst_first
 from unbroken.web.panels import device_section, metric_section, rank_sections
@@ -18,16 +18,20 @@ from unbroken.web.view import View
 LATE_S, LATE_STEPS = 30.0, 5
 """The age of the last step is highlighted once it exceeds both."""
 
-_HEADLINES = {"act": "Action needed", "watch": "Worth a look", "fine": "No action needed"}
+HEADLINES = {"act": "Action needed", "watch": "Worth a look", "fine": "No action needed"}
 
 
-def dashboard_page(view: View, now_s: float, colour_by: str | None = None) -> str:
-    """Render a view at the Unix time `now_s`. `colour_by` names the reading by which the nodes are coloured."""
+def dashboard_page(view: View, now_s: float, colour_by: str | None = None, *, has_overview: bool = False) -> str:
+    """Render a view at the Unix time `now_s`. `colour_by` names the reading by which the nodes are coloured.
+
+    With `has_overview`, the page is two levels below that of its folder, and links to it.
+    """
     nodes, status, history = view.nodes(), view.status, view.history
     concerns = concerns_of(view, nodes, now_s)
-    state = _state(view, concerns)
+    state = state_of(view, concerns)
     top = [tag("h1", "", view.directory), tag("span", f"pill {state}", state), tag("p", "", _size(status), _age(view))]
-    sections: list[Child] = [tag("header", "top wide", top, id="top"), _verdict(view, concerns, now_s)]
+    back = tag("a", "", "All runs", href="../../") if has_overview else None
+    sections: list[Child] = [tag("header", "top wide", back, top, id="top"), _verdict(view, concerns, now_s)]
     if status is not None:
         tiles = [*_progress_tiles(view, status), *(ledger_tiles(history) if history else ())]
         sections.append(tag("section", "tiles wide", tiles, id="tiles"))
@@ -40,18 +44,11 @@ def dashboard_page(view: View, now_s: float, colour_by: str | None = None) -> st
     return document(f"{state} · {view.directory}", sections, is_live=True)
 
 
-def _state(view: View, concerns: Sequence[Concern]) -> str:
-    if view.status is None:
-        return "waiting"
-    status = view.status
-    has_no_steps_left = status.step >= status.total_steps if status.total_steps else status.detail == "the script ended"
-    if status.state == "stopped" and has_no_steps_left:
-        return "finished"
-    return "stalled" if any(concern.kind == "stalled" for concern in concerns) else status.state
-
-
 def _size(status: Status | None) -> str:
-    return f"{counted(status.ranks, 'rank')} on {counted(status.nodes, 'node')} · " if status and status.ranks else ""
+    if status is None or not status.ranks:
+        return ""
+    job = f"{status.job} · " if status.job else ""
+    return f"{job}{counted(status.ranks, 'rank')} on {counted(status.nodes, 'node')} · "
 
 
 def _age(view: View) -> str:
@@ -69,11 +66,16 @@ def _verdict(view: View, concerns: Sequence[Concern], now_s: float) -> Html:
     ]
     late = view.status and view.status.late
     busy = tag("p", "", late.text) if late and late.kind == "working" and not items else None
-    body = [tag("h2", "", _HEADLINES[level]), tag("ul", "", items) if items else None, busy, tag("p", "", _last_incident(view, now_s))]
+    body = [
+        tag("h2", "", HEADLINES[level]),
+        tag("ul", "", items) if items else None,
+        busy,
+        tag("p", "", _last_incident(view, concerns, now_s)),
+    ]
     return tag("section", f"verdict wide {level}", body, id="verdict")
 
 
-def _last_incident(view: View, now_s: float) -> str:
+def _last_incident(view: View, concerns: Sequence[Concern], now_s: float) -> str:
     if view.history is None:
         return "Reading the journal." if view.status and view.status.step else "No step has been recorded yet."
     if not (failures := view.history.ledger.failures):
@@ -86,7 +88,9 @@ def _last_incident(view: View, now_s: float) -> str:
     money = priced(Money(price.amount * billed_h, price.currency), price) if price else ""
     resumed = f" The run resumed from step {last.resumed_step:,}." if last.step else ""
     ago = duration(max(0, now_s - to_unix(last.time)))
-    return f"The last failure was {ago} ago ({describe(last)}) and cost {duration(lost_s)}{money}.{resumed}"
+    stated_by = "corruption" if last.kind == "rollback" else "crash_loop"
+    what = "" if any(concern.kind == stated_by for concern in concerns) else f" ({describe(last)})"
+    return f"The last failure was {ago} ago{what} and cost {duration(lost_s)}{money}.{resumed}"
 
 
 def _progress_tiles(view: View, status: Status) -> list[Html]:

@@ -8,14 +8,18 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample
 
 from unbroken.core.log import terminal_safe
 from unbroken.health.network.links import LinkState
 from unbroken.planner.ledger import Kind
 from unbroken.planner.status import State, Status
 from unbroken.web.concerns import KINDS, concerns_of
+from unbroken.web.overview import overview_of
 from unbroken.web.series import LOSS
 from unbroken.web.view import NODE_STATES, History, Node, View
+
+MAX_NODE_SERIES = 100
 
 
 class RunCollector(Collector):
@@ -38,6 +42,29 @@ class RunCollector(Collector):
             *(_of_history(view.history) if view.history else ()),
         ]
         return [family for family in families if family.samples]
+
+
+class FleetCollector(Collector):
+    """The metrics of many runs. Each has the series of `RunCollector`, with its folder as the label `run`."""
+
+    def __init__(self, views: Mapping[str, View], now_s: float) -> None:
+        self._views, self._now_s = views, now_s
+
+    def collect(self) -> Iterable[Metric]:
+        merged: dict[str, Metric] = {}
+        for view in self._views.values():
+            run = {"run": terminal_safe(view.directory)}
+            for family in RunCollector(view, self._now_s).collect():
+                if family.name not in merged:
+                    merged[family.name] = Metric(family.name, family.documentation, family.type)
+                merged[family.name].samples += [Sample(one.name, one.labels | run, one.value) for one in family.samples]
+        totals = overview_of(self._views, self._now_s).totals
+        by_node = {terminal_safe(one.node): one.gpu_hours for one in totals.by_node[:MAX_NODE_SERIES]}
+        sums = [
+            _labelled("lost_gpu_hours", "The GPU-hours that all runs have lost, by cause.", "cause", totals.by_cause),
+            _labelled("node_lost_gpu_hours", "The GPU-hours that all runs have lost to the failures of a node.", "node", by_node),
+        ]
+        return [*merged.values(), *(family for family in sums if family.samples)]
 
 
 def _of_status(view: View, status: Status, nodes: list[Node]) -> Iterator[Metric]:

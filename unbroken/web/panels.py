@@ -18,15 +18,23 @@ def metric_section(history: History) -> Html | None:
     """Return the frame of the metrics' charts."""
     if not history.series:
         return None
+    ranges = tag("nav", "", (choice("last", steps, text) for steps, text in RANGES.items()), aria_label="range")
+    version = f"{len(history.ledger.incidents)}-{history.ledger.wall_s}-{sum(map(len, history.series.values()))}"
+    return _panel("curve", "Metrics", "metrics", version, [_metric_controls(), ranges], wide=True)
+
+
+def overlay_section(version: str) -> Html:
+    """Return the frame of the charts that have a line for each of several runs."""
+    return _panel("curve", "Compare runs", "metrics", version, _metric_controls(), wide=True)
+
+
+def _metric_controls() -> list[Html]:
     slider = void("input", type="range", min=0, max=0.99, step=0.01, value=0, data_key="smooth")
-    controls = [
+    return [
         void("input", type="search", placeholder="Filter metrics", aria_label="Filter metrics", data_key="search"),
         tag("label", "", "Smoothing", slider),
         tag("nav", "", choice("x", "", "steps"), choice("x", "time", "time"), aria_label="x axis"),
-        tag("nav", "", (choice("last", steps, text) for steps, text in RANGES.items()), aria_label="range"),
     ]
-    version = f"{len(history.ledger.incidents)}-{history.ledger.wall_s}-{sum(map(len, history.series.values()))}"
-    return _panel("curve", "Metrics", "metrics", version, controls, wide=True)
 
 
 def device_section(health: JobHealth | None, default_node: str | None) -> Html | None:

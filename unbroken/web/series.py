@@ -51,9 +51,9 @@ class Series:
         if self._pending:
             self.points, self._pending = np.concatenate([self.points, np.reshape(self._pending, (-1, 4))]), array("d")
 
-    def thin(self) -> None:
+    def thin(self, exact: int) -> None:
         """Keep about half of the old points, or fewer: the minimum, the median and the maximum of each stretch of steps."""
-        old, recent = self.points[:-EXACT_POINTS], self.points[-EXACT_POINTS:]
+        old, recent = self.points[:-exact], self.points[-exact:]
         if len(old):
             width = 1 << int(np.ptp(old[:, 0]) * 6 // len(old)).bit_length()  # a power of two, so that later stretches contain earlier ones
             self.points = np.concatenate([old[np.unique(_spread(old[:, 1], old[:, 0] // width, old[:, 2]))], recent])
@@ -71,8 +71,9 @@ def _spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[
 class Metrics:
     """Collects the loss, the step time and the first `MAX_SERIES` logged metrics from journal records."""
 
-    def __init__(self, max_points: int = MAX_POINTS) -> None:
+    def __init__(self, max_points: int = MAX_POINTS, exact_points: int = EXACT_POINTS) -> None:
         self._max_points, self._num_pending = max_points, 0
+        self._exact = exact_points
         self._loss, self._step_time = Series(), Series()
         self._logged: dict[str, Series] = {}
         self._previous = (-1, 0.0)
@@ -109,7 +110,7 @@ class Metrics:
             series.flush()
         for series in sorted(everything, key=lambda series: -len(series.points)):
             if sum(len(one.points) for one in everything) > self._max_points:
-                series.thin()
+                series.thin(self._exact)
 
 
 def curve_of(points: Points, survives_to: Mapping[int, int], rolled_back: frozenset[int], offsets_s: Mapping[int, float] | None) -> Curve:

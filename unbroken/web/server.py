@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import hmac
 import socket
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from urllib.parse import urlsplit
 
 import msgspec
@@ -15,10 +16,13 @@ import msgspec
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import is_loopback
 from unbroken.core.ports import Clock, unix_time
-from unbroken.web.chart_data import FIRST_CHARTS, MetricChoice, Panel, Range, device_panel, metric_panel, rank_panel
+from unbroken.web.chart_data import FIRST_CHARTS, MetricChoice, Panel, Range, device_panel, metric_panel, overlay_panel, rank_panel
 from unbroken.web.dashboard import dashboard_page
+from unbroken.web.fleet import Fleet
 from unbroken.web.markup import ASSETS, asset, content_security_policy
 from unbroken.web.node_sections import worst_first
+from unbroken.web.overview import overview_of
+from unbroken.web.overview_page import overlaid, overview_page
 from unbroken.web.telemetry import read_telemetry
 from unbroken.web.view import View
 from unbroken.web.watcher import Watcher
@@ -36,43 +40,90 @@ try:
     from starlette.routing import Route
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from unbroken.web.metrics import RunCollector
+    from unbroken.web.metrics import FleetCollector, RunCollector
 except ModuleNotFoundError as error:
     raise MissingExtra(str(error.name).partition(".")[0], "web") from None
 
 
-def make_app(watcher: Watcher, token: str | None, clock: Clock) -> Starlette:
+def make_app(watcher: Watcher | Fleet, token: str | None, clock: Clock) -> Starlette:
     """Return the application. With a token, every request needs it. Without one, only requests to a loopback name are answered."""
-    headers = {
+    if isinstance(watcher, Fleet):
+        routes = [*_fleet_routes(watcher, clock), *_run_routes("/runs/{key}", functools.partial(_member_view, watcher), clock)]
+    else:
+        routes = _run_routes("", lambda request: watcher.view, clock)
+    middleware = [Middleware(_Guard, token), Middleware(GZipMiddleware, compresslevel=1)]
+    return Starlette(routes=routes, middleware=middleware, exception_handlers={_BadQuery: _refuse})
+
+
+def _run_routes(prefix: str, view_of: Callable[[Request], View], clock: Clock) -> list[Route]:
+    def page(request: Request) -> Response:
+        _metric_choice(request.query_params)  # the script would pass a wrong address on, and show no chart
+        text = dashboard_page(view_of(request), unix_time(clock), request.query_params.get("colour"), has_overview=bool(prefix))
+        return HTMLResponse(text, headers=_headers())
+
+    def charts(request: Request) -> Response:
+        return _json(_panel(view_of(request), request.path_params["source"], request.query_params))
+
+    def metrics(request: Request) -> Response:
+        return _exposition(request, RunCollector(view_of(request), unix_time(clock)))
+
+    handlers = {"/": page, "/metrics": metrics, "/charts/{source}": charts, "/static/{name:path}": _static}
+    return [Route(prefix + path, handler) for path, handler in handlers.items()]
+
+
+def _fleet_routes(fleet: Fleet, clock: Clock) -> list[Route]:
+    def keys(request: Request) -> list[str]:
+        return request.query_params.get("runs", "").split(",")
+
+    def page(request: Request) -> Response:
+        _metric_choice(request.query_params)
+        overview = overview_of(fleet.views(), unix_time(clock))
+        return HTMLResponse(overview_page(fleet.directory, overview, fleet.options.price, keys(request)), headers=_headers())
+
+    def charts(request: Request) -> Response:
+        views = fleet.views()
+        drawn = overlaid(overview_of(views, unix_time(clock)), keys(request))
+        histories = {run.name: history for run in drawn if (history := views[run.name].history)}
+        return _json(overlay_panel(histories, _metric_choice(request.query_params)))
+
+    def metrics(request: Request) -> Response:
+        return _exposition(request, FleetCollector(fleet.views(), unix_time(clock)))
+
+    return [Route("/", page), Route("/metrics", metrics), Route("/charts/metrics", charts), Route("/static/{name:path}", _static)]
+
+
+def _member_view(fleet: Fleet, request: Request) -> View:
+    if (watcher := fleet.watcher(request.path_params["key"])) is None:
+        raise HTTPException(404, "This run is no longer in the folder.")
+    return watcher.view
+
+
+def _headers() -> dict[str, str]:
+    return {
         "Content-Security-Policy": content_security_policy(),
         "X-Content-Type-Options": "nosniff",
         "Referrer-Policy": "no-referrer",
         "Cache-Control": "no-store",
     }
 
-    def page(request: Request) -> Response:
-        _metric_choice(request.query_params)  # the script would pass a wrong address on, and show no chart
-        return HTMLResponse(dashboard_page(watcher.view, unix_time(clock), request.query_params.get("colour")), headers=headers)
 
-    def charts(request: Request) -> Response:
-        panel = _panel(watcher.view, request.path_params["source"], request.query_params)
-        return Response(msgspec.json.encode(panel), headers=headers, media_type="application/json")
+def _json(panel: Panel) -> Response:
+    return Response(msgspec.json.encode(panel), headers=_headers(), media_type="application/json")
 
-    def static(request: Request) -> Response:
-        if (name := f"static/{request.path_params['name']}") not in ASSETS:
-            raise HTTPException(404)
-        return Response(asset(name), headers=headers, media_type=ASSETS[name])
 
-    def refuse(request: Request, error: Exception) -> Response:
-        return PlainTextResponse(f"{error}\n", 400, headers)
+def _exposition(request: Request, collector: RunCollector | FleetCollector) -> Response:
+    encode, media_type = choose_encoder(request.headers.get("accept", ""))
+    return Response(encode(collector), headers=_headers() | {"Content-Type": media_type})
 
-    def metrics(request: Request) -> Response:
-        encode, media_type = choose_encoder(request.headers.get("accept", ""))
-        return Response(encode(RunCollector(watcher.view, unix_time(clock))), headers=headers | {"Content-Type": media_type})
 
-    middleware = [Middleware(_Guard, token), Middleware(GZipMiddleware, compresslevel=1)]
-    routes = [Route("/", page), Route("/metrics", metrics), Route("/charts/{source}", charts), Route("/static/{name:path}", static)]
-    return Starlette(routes=routes, middleware=middleware, exception_handlers={_BadQuery: refuse})
+def _static(request: Request) -> Response:
+    if (name := f"static/{request.path_params['name']}") not in ASSETS:
+        raise HTTPException(404)
+    return Response(asset(name), headers=_headers(), media_type=ASSETS[name])
+
+
+def _refuse(request: Request, error: Exception) -> Response:
+    return PlainTextResponse(f"{error}\n", 400, _headers())
 
 
 class _BadQuery(ValueError):
@@ -126,7 +177,7 @@ def listen(host: str, port: int) -> socket.socket:
         raise OSError(f"cannot listen on {host}, port {port} ({error.strerror}). Choose another port or address.") from None
 
 
-def serve(watcher: Watcher, listener: socket.socket, token: str | None, clock: Clock) -> None:
+def serve(watcher: Watcher | Fleet, listener: socket.socket, token: str | None, clock: Clock) -> None:
     """Follow the run and answer requests, until SIGINT or SIGTERM."""
     stop = threading.Event()
     threading.Thread(target=watcher.follow, args=(stop,), name="watcher", daemon=True).start()

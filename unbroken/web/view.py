@@ -76,6 +76,7 @@ class View(Struct, frozen=True, kw_only=True):
     Attributes:
         status: None until the folder holds a run.
         error: Why the last attempt to read the folder failed. The other fields are then older.
+        is_partial: Only the ends of the newest journal were read.
         last_step_s: The Unix time of the last progress, or a later time if that is not known. None if the run records no steps.
         stepped_s: The Unix time of the last completed step. Unlike `last_step_s`, a restart does not change it.
         telemetry: The directories that may hold the nodes' telemetry.
@@ -87,6 +88,7 @@ class View(Struct, frozen=True, kw_only=True):
     read_s: float
     status: Status | None = None
     error: str | None = None
+    is_partial: bool = False
     history: History | None = None
     health: JobHealth | None = None
     last_step_s: float | None = None
@@ -95,12 +97,18 @@ class View(Struct, frozen=True, kw_only=True):
     stall_after_s: float | None = None
     peer_clock: list[ClockEntry] = []
     problems: list[EventRecord] = []
+    unreadable_journals: list[str] = []
     price: Money | None = None
 
     @property
     def is_live(self) -> bool:
         """True if the job's processes exist."""
         return self.status is not None and self.status.state in ("running", "recovering")
+
+    @property
+    def step(self) -> int:
+        """The last completed step."""
+        return self.status.step if self.status else 0
 
     @property
     def step_s(self) -> float | None:

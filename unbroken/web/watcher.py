@@ -24,13 +24,13 @@ from unbroken.planner.launches import Launch, launch_status, ledger_of, read_lau
 from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
 from unbroken.planner.status import Status, read_status
-from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, journal_end_s, to_unix
+from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, journal_end_s, outline_of, to_unix
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import name_of, tier_at
-from unbroken.web.series import Metrics
+from unbroken.web.series import EXACT_POINTS, MAX_POINTS, MAX_SERIES, Metrics
 from unbroken.web.view import History, View
 
 POLL_S = 1.0
@@ -39,13 +39,14 @@ MAX_BUSY_SHARE = 0.05
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """The command line's choices. `price` is per GPU-hour."""
+    """The command line's choices. `price` is per GPU-hour, and `max_points` bounds the metrics that are kept."""
 
     lineage: str = MAIN_LINEAGE
     price: Money | None = None
     budget: Money | None = None
     total_steps: int | None = None
     stall_after_s: float | None = None
+    max_points: int = MAX_POINTS
 
 
 class Watcher:
@@ -80,18 +81,25 @@ class Watcher:
             self.view = self._run.read(self._empty, with_history)
         return self.view
 
+    def try_update(self, *, with_history: bool = True) -> View:
+        """Like `update`, but an error is shown in the view."""
+        try:
+            self.update(with_history=with_history)
+        except NoCheckpoint:
+            self.view = replace(self._empty, read_s=self._now_s())
+        except Exception as error:  # noqa: BLE001  # otherwise the page would show an old state forever
+            text = f"{type(error).__name__}: {error}"
+            if text != self.view.error and not isinstance(error, UnbrokenError | OSError):
+                logger.warning("Cannot read %s: %s", self._directory, text, exc_info=True)
+            self.view = replace(self.view, error=text)
+        return self.view
+
     def follow(self, stop: threading.Event) -> None:
-        """Update the view until `stop` is set. An error is shown in the view, and the next update is tried as usual."""
+        """Update the view until `stop` is set."""
         while not stop.is_set():
-            try:
-                self.update()
-            except NoCheckpoint:
-                self.view = replace(self._empty, read_s=self._now_s())
-            except Exception as error:  # noqa: BLE001  # otherwise the page would show an old state forever
-                text = f"{type(error).__name__}: {error}"
-                if text != self.view.error:
-                    logger.warning("Cannot read %s: %s", self._directory, text, exc_info=not isinstance(error, UnbrokenError | OSError))
-                self.view = replace(self.view, error=text)
+            before = self.view.error
+            if (error := self.try_update().error) not in (None, before):
+                logger.warning("Cannot read %s: %s", self._directory, error)
             stop.wait(POLL_S)
 
     def _now_s(self) -> float:
@@ -103,8 +111,9 @@ class _Run:
 
     def __init__(self, repository: Repository, options: Options, clock: Clock) -> None:
         self.repository, self._options, self._clock = repository, options, clock
-        self._metrics = Metrics()
-        self._reader = AttemptReader(repository, observe=self._metrics.observe)
+        exact_points = min(EXACT_POINTS, 1 + options.max_points // (2 * MAX_SERIES))  # half of the points are left for old steps
+        self._metrics = Metrics(options.max_points, exact_points)
+        self._reader = AttemptReader(repository, observe=self._metrics.observe if options.max_points else None)
         self._history: History | None = None
         self._has_news, self._due_s = False, -math.inf
         self._phase: tuple[object, ...] = ()
@@ -120,6 +129,8 @@ class _Run:
             self._has_news |= self._reader.read()
         now_s, journals, generations = unix_time(self._clock), self._reader.journals(), repository.log.state.generations
         newest = journals.get(generations[-1].number) if generations else None
+        if generations and not with_history:
+            newest = outline_of(repository, generations[-1])
         status = read_status(repository, lease, now_s, self._options.total_steps, newest)
         phase = status.generation, status.state, newest and (len(newest.events), len(newest.regroups))
         if self._has_news and (phase != self._phase or self._clock.monotonic() >= self._due_s):
@@ -129,19 +140,21 @@ class _Run:
             self._has_news, self._phase = False, phase
             self._due_s = began_s + (self._clock.monotonic() - began_s) / MAX_BUSY_SHARE
         health = read_health(folder, repository.lineage, now_s)
-        last_step_s = self._last_step_s(status, newest, lease, now_s) if with_history and has_steps(repository) else None
+        last_step_s = self._last_step_s(status, newest, lease, now_s) if has_steps(repository) else None
         return replace(
             empty,
             read_s=now_s,
             status=status,
+            is_partial=not with_history,
             history=self._history,
             health=health,
             last_step_s=last_step_s,
-            stepped_s=self._stepped_s(status, newest) if has_steps(repository) else None,
+            stepped_s=self._stepped_s(status, newest, now_s) if has_steps(repository) else None,
             # The monitors' own path is needed for a `health_dir`. This host may have mounted the run folder elsewhere.
             telemetry=(Path(folder, NODES), Path(health.telemetry or Path(folder, NODES))) if health else (),
             peer_clock=memory_clock(lease, "peer") if lease is not None and status.state != "dead" else [],
             problems=_problems(newest.events.values(), status) if newest else [],
+            unreadable_journals=self._reader.damage(),
         )
 
     def _last_step_s(self, status: Status, newest: Attempt | None, lease: LeaseRecord | None, now_s: float) -> float:
@@ -158,12 +171,14 @@ class _Run:
             return max(self._progress[2], to_unix(lease.since))  # a job that was started again has not stalled while it was down
         return self._progress[2]
 
-    def _stepped_s(self, status: Status, newest: Attempt | None) -> float | None:
+    def _stepped_s(self, status: Status, newest: Attempt | None, now_s: float) -> float | None:
         """Date the last completed step. Call after `_last_step_s`."""
         if newest is None:
             return None if status.generation is None else journal_end_s(self.repository, status.generation)
         if status.step > newest.generation.base_step:
             return self._progress[2]
+        if not self._reader.journals():
+            return None if status.step_age_s is None else now_s - status.step_age_s
         return max((one.ends_s[-1] + one.offset_s for one in self._reader.journals().values() if one.steps), default=None)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
+from statistics import median
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,6 +23,8 @@ from unbroken.health.verdicts import NodeVerdict
 
 BASELINE_FILE = "baseline.json"
 SUMMARY_FILE = "summary.json"
+MIN_DATA_WAIT_S = 0.02
+DATA_REMEDY = "Use more DataLoader workers or faster storage, or preprocess the data beforehand."
 
 
 class RankTimes(Struct, frozen=True):
@@ -89,6 +92,16 @@ class JobHealth(Struct, frozen=True):
     readings: dict[str, Readings] = {}
     telemetry: str = ""
     unchecked: dict[str, int] = {}
+
+    def data_wait(self) -> str:
+        """Return a sentence if the median rank spends most of its step waiting for data, and otherwise ""."""
+        if not self.rank_times:
+            return ""
+        loader_s = median(times.loader_s for times in self.rank_times.values())
+        step_s = median(times.loader_s + times.compute_s + times.collective_s for times in self.rank_times.values())
+        if loader_s <= max(step_s / 2, MIN_DATA_WAIT_S):
+            return ""
+        return f"The job mostly waits for data: {loader_s:.2f} s of each {step_s:.2f} s step."
 
     def silent_name(self, index: int) -> str:
         """Return the name of a silent node, or else its position."""

@@ -30,6 +30,7 @@ from unbroken.core.once import check_key
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import EventRecord
 from unbroken.core.replay import replay_in_force
+from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.core.settings import find_file, gather, read_file
 from unbroken.integrations.jax.flatten import is_key
 from unbroken.integrations.jax.restore import sharding_of
@@ -233,7 +234,8 @@ class FollowedRun:
         if must_stop:
             self._stop.obeyed()
             self._journal_step()
-            self._store.record(EventRecord(name="stopped", step=self.completed, facts=self._stop.facts))
+            facts = with_stop_cause(self._stop.facts) if self._store.pytrees.is_leader else self._stop.facts
+            self._store.record(EventRecord(name="stopped", step=self.completed, facts=facts))
             self.close()
             self._stop.exit(logger.info if self._store.pytrees.is_leader else None, self.completed)
         if is_due or self._is_wanted or (self._interval.steps is not None and self.completed % self._interval.steps == 0):

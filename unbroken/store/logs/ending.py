@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
-from unbroken.store.logs.journal import read_ends
+from unbroken.store.logs.journal import read_outline
 
 
 def last_events(tier: Tier, lineage: str, generations: Sequence[Generation]) -> dict[str, EventRecord]:
     """Return the events since the last start of a script, by name. Maintenance and a replaced agent also open generations."""
     events: dict[str, EventRecord] = {}
     for generation in reversed(generations):
-        head, tail = read_ends(tier, lineage, generation.number)
-        events = {record.name: record for record in (*head, *tail) if isinstance(record, EventRecord)} | events
+        records = read_outline(tier, lineage, generation.number, 1)
+        events = {record.name: record for record in records if isinstance(record, EventRecord)} | events
         if "start" in events:
             break
     return events

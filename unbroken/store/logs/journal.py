@@ -9,6 +9,8 @@ in a power failure read as zeros. Any other break in the chain is damage. Readin
 
 from __future__ import annotations
 
+import math
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -21,13 +23,14 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Permanent, StoreError
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.ports import Tier, failpoint
-from unbroken.core.records import Digest, JournalLine, Record
+from unbroken.core.records import Digest, JournalLine, Record, StepRecord
 from unbroken.store import paths
 from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, check_format
 
 _MAGIC = "unbroken/journal"
 _BLOCK_BYTES = 1 << 20
 _MAX_WAITING_BYTES = 64 << 20
+_KIND = re.compile(rb'"record":\{"type":("event","name":"[^"]*"|"(?!event")[^"]*")')
 
 
 class _Header(Struct, frozen=True, kw_only=True):
@@ -166,6 +169,32 @@ def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], 
         return list(records(0)), list(records(max(0, tier.size(path) - _BLOCK_BYTES)))
     except FileNotFoundError:
         return [], []
+
+
+def read_outline(tier: Tier, lineage: str, generation: int, num_steps: int) -> list[Record]:
+    """Return, of the records of `read_ends`, only the last `num_steps` steps and the last one of each other kind, in their order."""
+    path = paths.journal(lineage, generation)
+    try:
+        offsets = {0, max(0, tier.size(path) - _BLOCK_BYTES)}
+        lines = [line for offset in sorted(offsets) for line in tier.read(path, offset, _BLOCK_BYTES).split(b"\n")[1:-1]]
+    except FileNotFoundError:
+        return []
+    records: list[Record] = []
+    seen, oldest_step = set(), math.inf
+    for raw in reversed(lines):
+        kind = match[1] if (match := _KIND.search(raw)) else raw  # far cheaper than decoding the line
+        if kind in seen:
+            continue
+        with suppress(*BROKEN_INPUT):
+            record = _decode_record(_decode_line(raw).record)
+            if isinstance(record, StepRecord):
+                if record.step >= oldest_step:  # the two ends overlap
+                    continue
+                oldest_step, num_steps = record.step, num_steps - 1
+            if not isinstance(record, StepRecord) or num_steps <= 0:
+                seen.add(kind)
+            records.append(record)
+    return records[::-1]
 
 
 def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:

@@ -26,6 +26,7 @@ from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import position
+from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.store.tiers.choose import identity_of
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
@@ -220,7 +221,8 @@ class Session:
 
     def stop_and_exit(self) -> NoReturn:
         """Commit the current boundary and exit with code 0."""
-        self.checkpointer.note("stopped", step=self.counters.step, is_last=True, **self.stop.facts)
+        facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
+        self.checkpointer.note("stopped", step=self.counters.step, is_last=True, **facts)
         self.stop.obeyed()
         self.close()
         step, committed = self.counters.step, self.context.link.committed

@@ -3,6 +3,8 @@ import { choose, chosen, element, request, showTip } from "./page.js";
 import { Panel } from "./panel.js";
 
 const REFRESH_MS = 1000, HIDDEN_REFRESH_MS = 15000, TIMEOUT_MS = 10000;
+const PAGE_KEYS = ["colour", "runs"], MAX_TOGGLED = 8;
+const pageQuery = () => Object.fromEntries(PAGE_KEYS.map((key) => [key, chosen(key)]));
 const main = document.querySelector("main");
 const offline = document.body.appendChild(element("div", { id: "offline", hidden: true, role: "alert" }));
 const panels = new Map();
@@ -42,9 +44,9 @@ function attachPanels() {
 
 async function refresh() {
   try {
-    const colour = chosen("colour");
-    const text = await (await request("", { colour }, TIMEOUT_MS)).text();
-    if (colour === chosen("colour")) update(new DOMParser().parseFromString(text, "text/html"));
+    const query = pageQuery();
+    const text = await (await request("", query, TIMEOUT_MS)).text();
+    if (PAGE_KEYS.every((key) => query[key] === chosen(key))) update(new DOMParser().parseFromString(text, "text/html"));
     refreshedAt = Date.now();
     offline.hidden = true;
   } catch {
@@ -59,7 +61,15 @@ async function keepRefreshing() {
   setTimeout(keepRefreshing, REFRESH_MS);
 }
 
+// A choice of several values starts from those that the server has marked.
+function toggle(button) {
+  const { toggle: key } = button.dataset, pressed = [...main.querySelectorAll("[data-toggle][aria-pressed=true]")].map((one) => one.value);
+  const values = chosen(key) ? chosen(key).split(",") : pressed, others = values.filter((value) => value !== button.value);
+  choose({ [key]: (others.length < values.length ? others : [...others, button.value]).slice(-MAX_TOGGLED).join(",") });
+}
+
 addEventListener("click", ({ target }) => {
+  if (target.dataset.toggle) return toggle(target);
   const button = target.closest("button[data-key]");
   if (!button && !target.dataset.node) return;
   const [key, value] = button ? [button.dataset.key, button.value] : ["node", target.dataset.node];
@@ -68,7 +78,7 @@ addEventListener("click", ({ target }) => {
 });
 addEventListener("input", ({ target }) => target.dataset.key && choose({ [target.dataset.key]: target.value }));
 addEventListener("choice", ({ detail: keys }) => {
-  if (keys.includes("colour")) refresh();
+  if (keys.some((key) => PAGE_KEYS.includes(key))) refresh();
   for (const panel of panels.values()) panel.chose(keys);
 });
 for (const name of ["pointermove", "pointerdown"]) {

@@ -3,7 +3,7 @@ import { Chart } from "./chart.js";
 import { allChosen, choose, chosen, element, request } from "./page.js";
 
 // The choices that each source of points takes, and those that only change how points are drawn.
-const QUERIES = { metrics: ["x", "last", "zoom", "metric", "search", "all"], devices: ["node"], ranks: [] };
+const QUERIES = { metrics: ["x", "last", "zoom", "metric", "search", "all", "runs"], devices: ["node"], ranks: [] };
 const STYLES = ["smooth", "log"];
 
 export class Panel {

@@ -394,3 +394,17 @@ def test_I10_nothing_to_certify_is_an_error_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("not ours")
     with pytest.raises(ForeignFolder):
         certify(DiskTier(str(tmp_path)))
+
+
+@pytest.mark.parametrize(("steps", "events", "finished"), [(9, ["closed"], True), (5, [], False), (5, ["stopped", "closed"], False)])
+def test_a_certificate_says_whether_its_run_has_finished(steps, events, finished):
+    run = SyntheticRun(tier := MemoryTier())
+    run.begin()
+    run.journal.add(EventRecord(name="start", step=0, facts={"attempt": 0, "total_steps": 9}))
+    run.train(steps)
+    run.save()
+    for name in events:
+        run.journal.add(EventRecord(name=name, step=steps))
+    run.journal.sync()
+    certificate = certify(tier)
+    assert (certificate.certified, certificate.finished, certificate.total_steps) == (True, finished, 9)
