@@ -122,12 +122,13 @@ class Persister:
                 self._turn.wait_for(lambda: self._job is not None or self._unsynced or self._ending, IDLE_WAIT_S)
                 job, self._job = self._job, None
                 journals, self._unsynced = list(self._unsynced.values()), {}
+                is_ending = self._ending  # read with the journals, so that none is handed over in between
             for journal in journals:
                 try_sync(journal)
             if job is not None:
                 self._done(self._persist(job))
                 self._folder.remover.start(partial(_collect_failed, job))
-            elif not journals and self._ending:
+            elif not journals and is_ending:
                 return
 
     def _persist(self, job: PersistJob) -> Outcome:

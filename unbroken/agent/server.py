@@ -108,6 +108,11 @@ class Server:
             else:
                 key.data()
 
+    def hear_queued(self) -> None:
+        """Handle all messages that the clients have sent by now."""
+        for client in self:
+            self._serve(client, selectors.EVENT_READ, MAX_LAST_WORDS)
+
     def watch(self, pid: int, client: Client | None) -> None:
         """Watch for a process's exit.
 
@@ -216,12 +221,12 @@ class Server:
             self._clients[channel.fileno()] = client
             self._selector.register(channel, selectors.EVENT_READ, client)
 
-    def _serve(self, client: Client, events: int) -> None:
+    def _serve(self, client: Client, events: int, at_most: int = MESSAGES_PER_TURN) -> None:
         try:
             if events & selectors.EVENT_WRITE:
                 client.flush()
             if events & selectors.EVENT_READ:
-                for message in self._messages(client, MESSAGES_PER_TURN, is_alive=True):
+                for message in self._messages(client, at_most, is_alive=True):
                     self._hear(client, message)
         except (OSError, Damaged):
             self.drop(client)

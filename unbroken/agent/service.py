@@ -166,6 +166,8 @@ class NodeAgent(ABC):
         since = self._lonely_since if self._ending_since is None else self._ending_since
         if since is None or (now < self._serve_until_s and any(client.role == "worker" for client in self._server)):
             return False
+        if self._ending_since is not None:  # a worker's last records may have arrived between the last turn and the request to end
+            self._server.hear_queued()
         if self._is_persisting():
             return now - since > DRAIN_TIMEOUT_S
         if self._ending_since is None and now - since < LINGER_S:

@@ -1,0 +1,44 @@
+"""An agent that is stopped reads what its workers have sent before."""
+
+import threading
+
+import torch
+
+import unbroken
+from tests.rigs import threaded_agents
+from unbroken.agent.coordinator import Coordinator
+from unbroken.core.messages import Status
+from unbroken.training.session.checkpointer import Checkpointer
+
+
+def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_path, monkeypatch):
+    is_held, may_go_on = threading.Event(), threading.Event()
+    holds, turn, journal_end = [], Coordinator._turn, Checkpointer._journal_end
+
+    def held_turn(agent):
+        turn(agent)
+        if holds and not is_held.is_set():
+            is_held.set()
+            assert may_go_on.wait(30)
+            agent.stop()
+
+    def end_while_held(checkpointer):
+        holds.append(True)
+        checkpointer._context.link.send(Status())  # ends the agent's wait
+        assert is_held.wait(30)
+        journal_end(checkpointer)
+        may_go_on.set()
+
+    monkeypatch.setattr(Coordinator, "_turn", held_turn)
+    monkeypatch.setattr(Checkpointer, "_journal_end", end_while_held)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    run = unbroken.follow(tmp_path / "run", model=model, optimizer=optimizer)
+    for _ in run.steps(2):
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        run.step()
+    threaded_agents.stop()
+
+    journals = b"".join(path.read_bytes() for path in (tmp_path / "run").rglob("journal*/*") if path.is_file())
+    assert b'"closed"' in journals
