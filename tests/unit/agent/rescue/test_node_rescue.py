@@ -1,12 +1,15 @@
 """What the agent keeps of the ranks that enlist for a rescue."""
 
+import contextlib
+import itertools
 import os
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from unbroken.agent.rescue.node_rescue import NodeRescue
-from unbroken.agent.rescue.record_file import Record, RecordFile
+from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
 from unbroken.core.rescue_messages import Enlist
 
 
@@ -25,3 +28,15 @@ def test_step_records_last_for_one_generation_of_one_run(run_id, generation, is_
     assert (second.read() is not None) == is_kept
     for opened in (first, second, rescue):
         opened.close()
+
+
+def test_a_live_rank_that_does_not_answer_is_not_said_to_be_gone():
+    journal, clock, client = Mock(generation=0), Mock(monotonic=itertools.count().__next__), Mock()
+    rescue = NodeRescue(Mock(), Mock(slots_of=lambda rank: []), Mock(peer_access=None), journal, clock, slots_changed=Mock())
+    rescue.answers[Enlist](client, Enlist(run_id="a", generation=0, rank=0, node_ranks=(0,)))
+    with contextlib.closing(rescue), contextlib.closing(RecordFile(os.dup(client.send.call_args.args[1][0]))) as file:
+        file.write(Record(b"", msgspec.msgpack.encode(StepPart(0, 3))))
+        for _ in rescue.wait():
+            rescue.turn()
+    ((event,),) = journal.write_events.call_args.args
+    assert event.facts["reason"].startswith("rank 0: it did not answer within 10 s")
