@@ -32,6 +32,11 @@ class Trial(Struct, frozen=True, kw_only=True):
         return f"{self.directory}.carried"
 
     @property
+    def held_folder(self) -> str:
+        """Where each rank lists the hashes of all tensors that its trainer can reach."""
+        return f"{self.directory}.held"
+
+    @property
     def saved_steps(self) -> tuple[int, ...]:
         return self.kill_step, self.kill_step + 1, self.last_step
 

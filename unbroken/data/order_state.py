@@ -55,6 +55,11 @@ class OrderState:
             found = {name: (value, encode(value)) for name, value in self._attributes(key)}
             self._initial[id(owner)] = known.get(id(owner), found)
 
+    def member_ids(self) -> set[int]:
+        """Return the ids of the objects and of their generators, which nothing else may restore."""
+        generators = (value for owner in self._objects.values() for value in vars(owner).values() if type(value) in KINDS)
+        return {*map(id, self._objects.values()), *map(id, generators)}
+
     def read(self) -> dict[str, Any]:
         """Return a copy of the state."""
         attributes = {key: changed for key in self._objects if self._has_attributes(key) and (changed := self._changed(key)) is not None}

@@ -234,6 +234,10 @@ class PositionedLoader:
         """Return why the data after this restart is known or likely to differ from an uninterrupted run's, or ""."""
         return (self._batches.mismatch if self._batches is not None else "") or self._order.unsaved
 
+    def member_ids(self) -> set[int]:
+        """See `OrderState.member_ids`."""
+        return self._order.member_ids()
+
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""
         trace, record = ({}, {}) if self._batches is None else (dict(self._batches.trace), self._batches.epoch_order)

@@ -31,6 +31,8 @@ from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.batch_digest import PendingDigest, content_digest, digest_later
 from unbroken.training.config import Options
 from unbroken.training.controls import Controls
+from unbroken.training.held.walk import Roots
+from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 
@@ -130,8 +132,9 @@ class AcceleratedRun(Controls):
             lambda saved, _: self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches),
             self._placed.mismatch,
         )
+        job = Job(getattr(loader, "dataset", None))
         try:
-            self._loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), **options)
+            self._loop = OwnLoop(directory, parts=parts, data=data, wrapped=tuple(wrapped.values()), holds=self._holds, job=job, **options)
         except BaseException:  # raised again: the loader must be as it was
             self._placed.remove()
             raise
@@ -247,6 +250,7 @@ class AcceleratedRun(Controls):
 
     def close(self) -> None:
         """Commit the last update, wait until it is durable, and release the run. The end of `epochs` calls it. Idempotent."""
+        self._loop.settle()  # of a finished run
         self._placed.remove()
         self._evaluation.remove()
         if self._is_at_end:  # the script has left its loop, for example to stop early
@@ -254,6 +258,14 @@ class AcceleratedRun(Controls):
             self._progress.epoch, self._progress.batches = self._epoch + 1, 0
         self._loop.boundary(last=True)
         self._loop.close()
+
+    def _holds(self) -> Roots:
+        """Return all that was prepared or registered for checkpointing. `accelerator.save_state` would save the same."""
+        accelerator = self._accelerator
+        prepared = {"models": accelerator._models, "optimizers": accelerator._optimizers, "registered": accelerator._custom_objects}
+        prepared["schedulers"] = [getattr(one, "scheduler", one) for one in accelerator._schedulers]
+        objects = {f"accelerator {kind}[{number}]": one for kind, found in prepared.items() for number, one in enumerate(found)}
+        return Roots(objects, ignored_ids=self._placed.member_ids())
 
     def _fetch(self, batches: Iterator[Any]) -> Any:
         try:
@@ -297,6 +309,7 @@ class AcceleratedRun(Controls):
         else:
             self._loop.streams.write(self._streams_then)
             self._evaluation.restore(self._loop.rank_state)
+            self._loop.settle()
             self._is_between_epochs = True
 
     def _begin_pass(self, saved: Mapping[str, Any] | None, *, is_mid: bool) -> None:

@@ -31,10 +31,12 @@ from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, replaced
-from unbroken.integrations.huggingface_state import NEEDED, WRAPPED, Progress, RankPart
+from unbroken.integrations.huggingface_state import NEEDED, SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.training_state import Parts
 from unbroken.training.batch_digest import content_digest, digest_later
+from unbroken.training.held.walk import Roots, named_by_class
+from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 
@@ -178,9 +180,18 @@ class TrainerLoop:
         # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
         origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}
+        job = Job(trainer.train_dataset, model_source=str(getattr(trainer.model, "name_or_path", "")))
         try:
             self.own_loop = OwnLoop(
-                directory, parts=parts, data=data, wrapped=(trainer.model_wrapped,), origin=by_itself, goes_on=True, **options
+                directory,
+                parts=parts,
+                data=data,
+                wrapped=(trainer.model_wrapped,),
+                origin=by_itself,
+                goes_on=True,
+                holds=self._holds,
+                job=job,
+                **options,
             )
         except BaseException:  # raised again: the loader must be as it was
             self._placed.remove()
@@ -228,6 +239,12 @@ class TrainerLoop:
         self._give_back()
         if hasattr(self, "own_loop"):
             self.own_loop.abandon()
+
+    def _holds(self) -> Roots:
+        trainer = self._trainer
+        others = {"compute_loss_func": trainer.compute_loss_func} | named_by_class(trainer.accelerator._custom_objects)
+        objects = {"trainer": trainer} | named_by_class(trainer.callback_handler.callbacks) | others
+        return Roots(objects, SAVED_BY_NAME, self._placed.member_ids())
 
     def _rank_state(self) -> dict[str, Any]:
         return self._own.state() | self._evaluation.state()
@@ -280,6 +297,7 @@ class TrainerLoop:
             vars(self._trainer.control).update(self._control_then)
         if self._rewind is not None:
             self._rewind.apply()
+        self.own_loop.settle()
         self.own_loop.streams.write(self._streams_then)
         self._evaluation.restore(self.own_loop.rank_state)
 

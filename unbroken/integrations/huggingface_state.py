@@ -33,6 +33,9 @@ _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
 WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate", "get_eval_dataloader")
 """The methods of a Trainer that the callback wraps during `train()`."""
 
+SAVED_BY_NAME = frozenset(_OF_TRL)
+"""The attributes of a subclass that `RankPart` saves."""
+
 NEEDED = (*WRAPPED, "_tr_loss", *_OF_RANK[:3])
 
 

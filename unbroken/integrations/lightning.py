@@ -34,6 +34,8 @@ from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.batch_digest import PendingDigest, content_digest, digest_later
+from unbroken.training.held.walk import Roots, named_by_class
+from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 
@@ -241,7 +243,10 @@ class FittedLoop:
         origin = {"source": os.path.basename(str(trainer.ckpt_path)), "format": "lightning", "step": trainer.global_step}
         by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.ckpt_path else {}
         trainer._signal_connector.teardown()  # Lightning's own handler of SIGTERM ends training before the step is committed
-        self.own_loop = OwnLoop(self._directory, parts=parts, data=data, wrapped=(trainer.model,), origin=by_itself, **self._options)
+        job = Job(None if trainer.reload_dataloaders_every_n_epochs else getattr(loader, "dataset", None))  # it may depend on the epoch
+        self.own_loop = OwnLoop(
+            self._directory, parts=parts, data=data, wrapped=(trainer.model,), origin=by_itself, holds=self._holds, job=job, **self._options
+        )
         self._evaluation.find(loader)
         self._tolerate_errors()
         if self.own_loop.is_resumed:
@@ -263,6 +268,10 @@ class FittedLoop:
             )
         self._streams_then = self.own_loop.streams.read()
         self._calls, self._scale = _updates(trainer), _scale(trainer)
+
+    def _holds(self) -> Roots:
+        objects = {"trainer": self._trainer} | named_by_class(self._trainer.callbacks)
+        return Roots(objects, ignored_ids=self._placed.member_ids())
 
     def _tolerate_errors(self) -> None:
         if hasattr(self, "own_loop") and self.own_loop.may_skip:
@@ -342,6 +351,7 @@ class FittedLoop:
             self._open_and_position()
             self._theirs["run"]()
         if self._saved is not None and not self._is_entered:
+            self.own_loop.settle()
             builtin.finalize_finished(self._trainer)
 
     def _open_and_position(self) -> None:
@@ -393,6 +403,7 @@ class FittedLoop:
             self.own_loop.streams.write(self._streams_then)
             self._placed.restore(self._saved["place"], is_resplit=self.own_loop.split_change is not None)
             self._restore_validation(self._saved)
+            self.own_loop.settle()
         with builtin.repeating_epoch_start(self._trainer) if self._rewind is not None else nullcontext():
             self._theirs["on_advance_start"]()
 

@@ -8,6 +8,8 @@ from typing import Any
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.batch_digest import digest_later
+from unbroken.training.held.walk import Roots
+from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 
 
@@ -69,7 +71,10 @@ class TitanLoop:
         facts = _facts(trainer)
         data = OwnLoopData(facts, facts["accumulation"] * facts["world_size"], self._rank_state)
         data.max_steps = trainer.config.training.steps
-        loop = self._loop = OwnLoop(self._directory, parts=parts, data=data, seed=trainer.config.debug.seed or 0)
+        roots = Roots({"trainer": trainer, "loss": trainer.loss_fn})
+        job = Job(getattr(trainer.dataloader, "dataset", None), data_name=str(getattr(trainer.config.dataloader, "dataset", "") or ""))
+        seed = trainer.config.debug.seed or 0
+        loop = self._loop = OwnLoop(self._directory, parts=parts, data=data, holds=lambda: roots, job=job, seed=seed)
         is_loaded = loop.is_resumed or bool(self._theirs["load"](step=step))
         if loop.is_resumed:
             self._restore(loop)

@@ -23,7 +23,7 @@ from unbroken.state.rebuild import Pieces
 from unbroken.state.rng import Streams
 
 _TENSORS = ("/model/parameters", "/model/buffers")
-_PER_STAGE = {"model", "optimizer", "scheduler", "scaler", "extras", "naming", "layout", "caches", "rank_buffers", "per_rank"}
+_PER_STAGE = {"model", "optimizer", "scheduler", "scaler", "extras", "held", "naming", "layout", "caches", "rank_buffers", "per_rank"}
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,9 @@
 
     /model/parameters  /model/buffers  /model/modes  /model/frozen        restored, logical   framework
     /optimizer/groups  /optimizer/state  /scheduler  /scaler  /extras     restored, logical   framework
+    /held                                                                 restored, logical   framework
     /data  /counters                                                      restored, logical   scheduling
-    /rng  /loader  /caches  /rank_extras                                  restored, per rank  framework, scheduling
+    /rng  /loader  /caches  /rank_extras  /rank_held                      restored, per rank  framework, scheduling
     /model/structure  /environment                                        compared            framework, hardware
     /hardware  /topology  /layout  /options  /naming                      recorded            hardware, scheduling
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -47,6 +48,20 @@ from unbroken.state.walks import unchanging, walked_once
 
 Pieces = Mapping[str, tuple[Piece, Buffer]]
 
+HELD, RANK_HELD = "/held", "/rank_held"
+
+
+class Held(Protocol):
+    """State that a trainer holds without having registered it. `training.held` implements this."""
+
+    optimized: dict[str, torch.Tensor]
+
+    def items(self) -> list[Item]: ...
+
+    def shard_items(self) -> list[Item]: ...
+
+    def restore(self, pieces: Pieces) -> None: ...
+
 
 @dataclass
 class Parts:
@@ -62,6 +77,7 @@ class Parts:
     stages: Stages | None = None
     engines: dict[str, Engine] = field(default_factory=dict)
     """DeepSpeed engines, by the key of their optimizer. See `adopt_engines`."""
+    held: Held | None = None
 
     def schedulers_per(self, interval: str) -> list[Any]:
         """Return the schedulers that `Run` steps after each "step" or each "epoch"."""
@@ -158,6 +174,11 @@ class TrainingState:
         """The first name of each parameter, by id. Walks the models."""
         return names.parameter_names(self.parts.models)
 
+    @property
+    def outside_models(self) -> dict[str, torch.Tensor]:
+        """The optimized parameters that belong to no model, such as those of a trainer's loss."""
+        return {} if self.parts.held is None else self.parts.held.optimized
+
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return each initialized parameter once, by its first name, in registration order."""
         return {name: p for name, p in names.parameters_once(self.parts.models).items() if not is_lazy(p)}
@@ -186,6 +207,8 @@ class TrainingState:
             items += flatten(parts.rank_extras, "/rank_extras", kind="extra", scope="rank")
         if parts.extras:
             items += flatten(parts.extras, "/extras", kind="extra", shards=True)
+        if parts.held is not None:
+            items += parts.held.items()
         items += flatten(dict(position), "/data", kind="data", layer="scheduling")
         items += flatten(dict(counters), "/counters", kind="counter", layer="scheduling")
         if loader:
@@ -316,6 +339,8 @@ class TrainingState:
             load_into(pieces, parts.rank_extras, pointer="/rank_extras", resizable=unedited, device=self.streams.device)
         if "/extras" in pieces:
             load_into(pieces, parts.extras, pointer="/extras", resizable=unedited, device=self.streams.device)
+        if parts.held is not None:
+            parts.held.restore(pieces)
         for entries, key in vacant.values():
             entries[key] = None
         self.vacant = tuple(vacant)
@@ -333,6 +358,7 @@ class TrainingState:
             return {}
         sharded.reshard(self.parts.models)
         items = [*self.models.tensor_items(), *flatten(self.parts.extras, "/extras", kind="extra", shards=True)]
+        items += [] if self.parts.held is None else self.parts.held.shard_items()
         stages, owners = self.parts.stages, self._owners()
         local = [msgspec.structs.replace(p, pointer=stages.local_pointer(p.pointer)) if stages else p for p in stored if self.wants(p)]
         boxes = local_shards.boxes(local, items, owners) | self._flat.boxes(local, owners)
@@ -361,7 +387,7 @@ class TrainingState:
     def optimizer_views(self) -> dict[str, OptimizerState]:
         """Return a view of each optimizer. Walks the models."""
         sharded.reshard(self.parts.models)
-        parameters = names.parameters_once(self.parts.models)
+        parameters: dict[str, Any] = {**names.parameters_once(self.parts.models), **self.outside_models}
         found: dict[str, OptimizerState] = {}
         for key, optimizer in self.parts.optimizers.items():
             if key in self.parts.engines and self.parts.engines[key].partitions:

@@ -28,13 +28,14 @@ from unbroken.core.trial import TRIAL, Trial
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.held.trial import first_held_difference
 
 MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000
 POLL_S = 0.1
 
 _NO_TRACKERS = {"WANDB_MODE": "disabled", "SWANLAB_MODE": "disabled", "COMET_MODE": "DISABLED", "DISABLE_MLFLOW_INTEGRATION": "TRUE"}
-_CAUSES_FIRST = ("/rng", "/extras", "/scheduler", "/model/buffers", "/model")
+_CAUSES_FIRST = ("/rng", "/extras", "/held", "/scheduler", "/model/buffers", "/model")
 """Weights and optimizer state differ whatever the cause is, so other variables say more."""
 
 
@@ -84,7 +85,12 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
             _train(command, trial, lambda _: max(_saved(trial, folder), default=0) >= last)
 
         def compare(one: Trial, other: Trial) -> tuple[int | None, list[str]]:
-            return _first_difference(_path(one, folder), _path(other, folder), range(middle + 1, one.last_step + 1))
+            compared = range(middle + 1, one.last_step + 1)
+            step, variables = _first_difference(_path(one, folder), _path(other, folder), compared)
+            held_step, held = first_held_difference(one, other, compared)
+            if held_step is None or (step is not None and step < held_step):
+                return step, variables
+            return held_step, [*held, *(variables if step == held_step else ())][:MAX_NAMED]
 
         say(f"resuming from step {middle} in new processes")
         resume(first)

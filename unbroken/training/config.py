@@ -88,6 +88,8 @@ class Options(TypedDict, total=False):
         log_to: Metric sinks: "jsonl" (default, metrics.jsonl in the run folder), "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT",
             "mlflow:URI", "swanlab:PROJECT", an `unbroken.loggers.Sink`, a list of these, or None.
         if_unprotected: What to do while snapshots cannot be saved: "continue" (default) with a warning, or "stop" with `GaveUp`.
+        if_changed: What a trainer integration does if its initial weights or data show that the run belongs to another job: "stop"
+            (default) with `Refused`, or "continue".
         lineage: Branch to train, created by `unbroken branch`. Default: "main".
         anomalies: How to handle NaN and loss spikes. See `unbroken.Anomalies`.
         skip_bad_steps: Leave out up to this many steps that fail in the same way again after a restart, or make the loss or the state
@@ -127,6 +129,7 @@ class Options(TypedDict, total=False):
     hang_timeout: str | timedelta | None
     log_to: LogTo
     if_unprotected: Literal["continue", "stop"]
+    if_changed: Literal["stop", "continue"]
     lineage: str
     anomalies: Anomalies | Literal["skip", "stop", "ignore"]
     skip_bad_steps: int
@@ -314,6 +317,9 @@ class RunConfig:
     )
     if_unprotected: Literal["continue", "stop"] = option(
         "continue", choice("continue", "stop"), "Whether training continues, with a warning, while its snapshots cannot be saved."
+    )
+    if_changed: Literal["stop", "continue"] = option(
+        "stop", choice("stop", "continue"), "Whether a trainer continues a run that was created with other initial weights or other data."
     )
     anomalies: Anomalies = option(
         "skip", _anomalies, "How to handle steps with NaN or infinity. `unbroken.Anomalies` can also handle loss spikes."

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from msgspec import msgpack, structs
@@ -24,6 +24,10 @@ from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step_report import MAX_GATHERED_RANKS
+
+if TYPE_CHECKING:  # they import the run's context, which imports this module
+    from unbroken.training.held.held_state import HeldState
+    from unbroken.training.identity.job import JobCheck
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
@@ -67,6 +71,8 @@ class OwnLoopData:
     """The source of the initial state, if the loop has loaded one itself."""
     max_steps: int | None = None
     """The step at which the loop ends at the latest, as it counts them. It is only reported."""
+    held: HeldState | None = None
+    job: JobCheck | None = None
 
     @property
     def grade(self) -> Grade:
@@ -102,7 +108,11 @@ class OwnLoopData:
     def state(self) -> dict[str, Any]:
         of_ddp = {"buckets": {key: order.state() for key, order in self.buckets.items()}, "unsynced": unsynced(self.wrappers)}
         split = {"split": split_of(self.given)} if self.is_resplit else {}
-        return {name: value for name, value in of_ddp.items() if value} | self.rank_state() | split
+        state = {name: value for name, value in of_ddp.items() if value} | self.rank_state() | split
+        if self.held is not None:
+            self.held.look(state)
+        found = {"held": self.held and self.held.record(), "job": self.job and self.job.stored}
+        return state | {name: value for name, value in found.items() if value}
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
 
@@ -135,6 +145,10 @@ class OwnLoopData:
             data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
         self.is_resplit = data != created
         return structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step})
+
+    def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
+        """See `JobCheck.compare`."""
+        return () if self.job is None else self.job.compare(saved.get("job", b""), plan.step, exchange)
 
     def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
         """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""

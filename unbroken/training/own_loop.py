@@ -27,6 +27,7 @@ from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.codec.losses import NO_LOSS, loss_bits
 from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
@@ -41,6 +42,10 @@ from unbroken.training.config import Options
 from unbroken.training.context import RunContext, device_of
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.deepspeed_engines import adopt_engines
+from unbroken.training.held.held_state import HeldState
+from unbroken.training.held.trial import write_fingerprints
+from unbroken.training.held.walk import Roots
+from unbroken.training.identity.job import Job, JobCheck
 from unbroken.training.joins import JoinWatcher
 from unbroken.training.own_anomalies import OwnAnomalies
 from unbroken.training.own_data import OwnLoopData, config_of, ranks_per_batch
@@ -94,6 +99,8 @@ class OwnLoop:
         wrapped: The modules that reduce gradients, if different from those in `parts`.
         origin: The source of the initial state, if the loop loaded one itself.
         goes_on: The loop also takes over the data position of `start_from`.
+        holds: Returns the objects in which a trainer keeps further state.
+        job: What tells this job from another one.
     """
 
     def __init__(
@@ -107,6 +114,8 @@ class OwnLoop:
         resume: str | None = None,
         origin: Mapping[str, Any] | None = None,
         goes_on: bool = False,
+        holds: Callable[[], Roots] | None = None,
+        job: Job | None = None,
         **options: Unpack[Options],
     ) -> None:
         self._clock = SystemClock()
@@ -116,7 +125,11 @@ class OwnLoop:
         self._config = config_of(lose_at_most, resume, options, goes_on=goes_on)
         adopt_engines(parts, wrapped)
         device = device_of(parts.models)
+        self._held = parts.held = data.held = None if holds is None else HeldState(parts, holds, device, self._clock)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
+        if job is not None:
+            continues = self._config.if_changed == "continue" or self._config.trial is not None
+            data.job = JobCheck(job, directory, self._stack.models.tensor_items, self._clock, continues=continues, has_loaded=bool(origin))
         self._is_inside = self._boundary_open = self._gave_up = False
         self._has_data = False
         self._units: list[tuple[str | PendingDigest, int, Any]] = []
@@ -141,6 +154,10 @@ class OwnLoop:
         self._bad_steps, self._anomalies = context.bad_steps, OwnAnomalies(self._session, self._stop_saving)
         self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
+        if data.job is not None:
+            data.job.end()
+        if self._held is not None and self.is_resumed:
+            self._resume_held(self._held)
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
         is_moved = parts.stages is not None and self.split_change is not None  # the saved order may be another stage's
@@ -166,6 +183,12 @@ class OwnLoop:
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
         """The imported checkpoint, if this start created the run from one."""
         return 0
+
+    def _resume_held(self, held: HeldState) -> None:
+        exchange, change = self._session.exchange, self.split_change
+        is_resharded = change is not None and change.before["world_size"] != change.now["world_size"]
+        is_from_older = exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
+        held.resume(self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older)
 
     def _reseed_like(self, seeded: dict[str, Any]) -> None:
         """Start new random streams, equal on those ranks that the script has seeded equally.
@@ -242,9 +265,16 @@ class OwnLoop:
         rewind.undo_more = undo_more
         return rewind
 
+    def settle(self) -> None:
+        """Restore what the trainer holds. Call once the start-up hooks have created it, unless `enter` comes next."""
+        if self._held is not None:
+            self._held.settle()
+
     def enter(self) -> None:
         """Start the loop: save a new run's initial state, and defer stop requests to step boundaries from now on."""
         self._require_open()
+        if self._held is not None:
+            self._held.begin()
         self._session.stop.underway()
         self._session.heartbeat.mark(Phase.BODY)
         if not self.is_resumed and not self.completed:
@@ -390,9 +420,10 @@ class OwnLoop:
             self._require_sound()
 
     def _check_data(self, step: int) -> None:
-        """After a restart, lower the certificate's grade if any rank could not reproduce its data."""
+        """After a restart, lower the certificate's grade if any rank could not reproduce its data or held state."""
         plan, self._unchecked, exchange = self._unchecked, None, self._session.exchange
-        if plan is not None and (reason := max(exchange.share(self._data.mismatch(), str))):
+        of_held = "" if self._held is None else self._held.mismatch
+        if plan is not None and (reason := max(exchange.share(self._data.mismatch() or of_held, str))):
             journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
             journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
 
@@ -435,6 +466,9 @@ class OwnLoop:
         self._boundary_open = False
         if self._joins.is_inside and not self._all_go_on(goes_on=True):
             return
+        if self._held is not None:
+            self._held.is_thorough = last or self._config.trial is not None
+            write_fingerprints(self._held, self._config.trial, self.completed, self._session.exchange.rank)
         is_checked = last and self._session.checkpointer.can_store()
         if is_checked and self.completed:  # no later step would carry the comparison
             self._require_intact(self._session.checkpointer.integrity.inspect)
@@ -520,6 +554,12 @@ class OwnLoop:
 
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
+        has_not_trained = self._unchecked is not None and self.completed > 0 and not self._is_inside
+        if has_not_trained and self._data.job is not None and self._session.is_active and self._session.exchange.rank == 0:
+            logger.warning(
+                f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
+                "its stored result. To train anew, use a new run folder."
+            )
         self._session.close()
 
     def abandon(self) -> None:

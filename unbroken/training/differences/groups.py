@@ -21,7 +21,7 @@ from unbroken.state.training_state import TrainingState
 Content = Literal["weights", "optimizer", "other"]
 
 _ALWAYS_EQUAL = ("data", "counters", "options", "anomalies")
-_CHANGED_BY_SCRIPTS = ("/extras", "/model/buffers", "/model/modes", "/model/extra_state", "/model/custom_state")
+_CHANGED_BY_SCRIPTS = ("/extras", "/held", "/model/buffers", "/model/modes", "/model/extra_state", "/model/custom_state")
 _EXTRAS_WITH_ENTRIES = ("own", "callbacks")
 
 
@@ -63,7 +63,7 @@ def classifier_of(stack: TrainingState, reduced: Sequence[torch.Tensor] | None, 
         reduced: The parameters whose gradients all ranks reduce. None stands for all parameters and buffers, as under `Run`.
         num_ranks: The number of ranks that hold this model, or this stage of a pipeline.
     """
-    parameters = list(stack.parameters().values())
+    parameters = [*stack.parameters().values(), *stack.outside_models.values()]
     equal = parameters if reduced is None else [*reduced, *_kept_equal(stack, parameters, num_ranks)]
     equal_ids = {id(tensor) for parameter in equal for tensor in (parameter, *wrappers.leaves(sharded.local(parameter)).values())}
     is_all_equal = all(id(parameter) in equal_ids for parameter in parameters if parameter.requires_grad)
@@ -122,7 +122,7 @@ def _object_of(pointer: str) -> str:
     tokens = pointer.split("/")
     if tokens[1] == "extras":
         return "/".join(tokens[: 4 if tokens[2:3] and tokens[2] in _EXTRAS_WITH_ENTRIES else 3])
-    return "/".join(tokens[: 3 if tokens[1] in ("model", "optimizer") else 2])
+    return "/".join(tokens[: 3 if tokens[1] in ("model", "optimizer", "held") else 2])
 
 
 @lru_cache(maxsize=64)

@@ -181,12 +181,17 @@ def _divide(items: Sequence[Item], rewritten: Set[str]) -> tuple[list[Item], lis
 
 def _by_value(items: Sequence[Item]) -> list[Entry]:
     with torch.no_grad():
-        values = iter(_to_host([item.data.reshape(-1) for item in items if not isinstance(item.data, bytes)]))
+        values = iter(to_host([item.data.reshape(-1) for item in items if not isinstance(item.data, bytes)]))
     return [(item.piece, item.data if isinstance(item.data, bytes) else next(values), item.is_partial) for item in items]
 
 
 def _by_reference(items: Sequence[Item]) -> list[Entry]:
     return [(item.piece, None, item.is_partial) for item in items]
+
+
+def sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view of the elements that a `Sampler` reads."""
+    return tensor.as_strided(*_window(tensor))
 
 
 def _window(tensor: torch.Tensor) -> tuple[tuple[int], tuple[int]]:
@@ -198,7 +203,7 @@ def _window(tensor: torch.Tensor) -> tuple[tuple[int], tuple[int]]:
     return (min(NUM_SAMPLES, (span - 1) // stride + 1),), (stride,)
 
 
-def _to_host(vectors: Sequence[torch.Tensor]) -> list[memoryview]:
+def to_host(vectors: Sequence[torch.Tensor]) -> list[memoryview]:
     """Return a copy of the bytes of each vector, with one transfer for each device and dtype."""
     groups: dict[Any, list[int]] = defaultdict(list)
     for number, vector in enumerate(vectors):

@@ -164,6 +164,7 @@ class Stages:
             known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
             differences = restorer.compare(restorer.stored, known)
             if isinstance(source, OwnLoopData):
+                differences += source.compare_job(plan, loader_state, context.exchange)
                 loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)
             if split_change is not None:
                 differences += (str(split_change),)

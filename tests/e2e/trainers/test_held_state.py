@@ -1,0 +1,94 @@
+"""What a trainer, its callbacks or its model hold beside the trained weights survives a restart, or is named."""
+
+import pytest
+import torch
+
+import unbroken
+from tests.rigs import held_state as scripts
+from tests.rigs.noisy_loaders import SLOW_DISK
+from tests.rigs.rescues import restarts
+from tests.rigs.tiny_run import end_agent
+
+pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
+
+
+def held_pointers(directory):
+    return [one for one in unbroken.open(directory).variables() if "/held/" in str(one)]
+
+
+@pytest.mark.matrix(quick=2)
+@pytest.mark.parametrize("kind", scripts.SAVED[1:])
+@pytest.mark.parametrize("driver", scripts.DRIVERS)
+def test_I24_a_restart_continues_with_all_that_has_changed(directory, driver, kind, capfd):
+    for step in (2, 4, 7):
+        scripts.fail(driver, directory, kind, step)
+    assert driver(directory, kind) == driver(None, kind)
+    assert unbroken.open(directory).certify().grade == "sequence"
+    assert "WARNING" not in capfd.readouterr().err
+
+
+@pytest.mark.long
+@pytest.mark.defaults
+@pytest.mark.parametrize("kind", [scripts.Reference, scripts.Average, scripts.Queue])
+@pytest.mark.parametrize("driver", scripts.DRIVERS)
+def test_I18_a_rescue_includes_the_held_state(directory, driver, kind):
+    rarely = {"lose_at_most": "1h", "snapshot_every": "off"}
+    scripts.fail(driver, directory, kind, 7, **rarely)
+    assert driver(directory, kind, **rarely) == driver(None, kind)
+    end_agent(directory)
+    assert restarts(directory)[0].resumed == 7
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("driver", scripts.DRIVERS)
+def test_a_teacher_that_never_changes_is_in_no_checkpoint(directory, driver):
+    scripts.fail(driver, directory, scripts.Teacher, 5)
+    assert driver(directory, scripts.Teacher) == driver(None, scripts.Teacher)
+    assert not held_pointers(directory)
+    driver(changing := directory.with_name("changing"), scripts.Reference)
+    assert len(held_pointers(changing)) >= 4
+    end_agent(changing)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("driver", scripts.DRIVERS)
+def test_I21_what_cannot_be_saved_is_named_at_once_and_in_the_certificate(directory, driver, capfd):
+    scripts.fail(driver, directory, scripts.LateAverage, 5)
+    assert "keeper.average has changed and cannot be saved" in capfd.readouterr().err
+    assert driver(directory, scripts.LateAverage) == driver(None, scripts.LateAverage)
+    assert "could not be given its earlier values" in capfd.readouterr().err
+    end_agent(directory)
+    assert unbroken.open(directory).certify().grade == "inexact"
+
+
+@pytest.mark.long
+def test_I24_a_teacher_that_the_script_builds_differently_is_named(directory, capfd):
+    class Unseeded(scripts.Teacher):
+        def __init__(self, model):
+            super().__init__(model)
+            self.teacher.body[0].bias += next(starts)
+
+    starts = iter(range(2))
+    scripts.fail(scripts.hugging_face, directory, Unseeded, 5)
+    scripts.hugging_face(directory, Unseeded)
+    assert "Keeps.keeper could not be given its earlier values" in capfd.readouterr().err
+
+
+@pytest.mark.long
+def test_a_flag_that_guards_an_open_file_is_left_to_the_script(directory, tmp_path):
+    class Writes(scripts.Average):
+        is_open, lines = False, 0
+
+        def stepped(self, model):
+            if not self.is_open:
+                self.file, self.is_open = (tmp_path / "log").open("a"), True
+                files.append(self.file)
+            self.lines += 1
+            print(self.lines, file=self.file)
+            self.average[0] = self.average[0] + torch.ones(())
+
+    files = []
+    scripts.fail(scripts.hugging_face, directory, Writes, 5)
+    assert scripts.hugging_face(directory, Writes) == scripts.hugging_face(None, Writes)
+    for file in files:
+        file.close()

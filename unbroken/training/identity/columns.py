@@ -1,0 +1,136 @@
+"""Read a data set's rows where they are stored. Its `__getitem__` is never called, because that may draw random numbers or open files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+from torch.utils.data import Dataset
+from xxhash import xxh3_64_intdigest
+
+from unbroken.state.tensors import host_bytes
+
+MIN_ROWS = 8
+MAX_DEPTH = 4
+MAX_FIELDS = 16
+_INTEGERS = {int, bool}
+_BATCH_ROWS = 1024
+
+
+class Column(NamedTuple):
+    """`row` returns one value, and `rows` all of them."""
+
+    name: str
+    length: int
+    row: Callable[[int], Any]
+    rows: Callable[[], Iterable[Any]]
+
+
+def columns_of(data: Any, name: str = "", depth: int = 0) -> Iterator[Column]:
+    """Yield the tensors, arrays, lists and tables that a data set consists of. The indices of a `Subset` or a shuffle are left out."""
+    if depth > MAX_DEPTH:
+        return
+    if is_table(data):
+        for field in sorted(data.data.column_names):
+            yield _arrow_column(f"{name}/{field}", data.data.column(field))
+    elif type(data).__name__ == "DataFrame" and hasattr(data, "iloc"):
+        for field, series in list(data.items())[:MAX_FIELDS]:
+            yield from columns_of(series.to_numpy(), f"{name}/{field}", depth + 1)
+    elif isinstance(data, np.ndarray) or type(data) is torch.Tensor:
+        if data.ndim and len(data) >= MIN_ROWS:
+            yield Column(name, len(data), data.__getitem__, lambda: map(data.__getitem__, range(len(data))))
+    elif type(data) in (list, tuple) and len(data) >= MIN_ROWS and not isinstance(data[0], Dataset):
+        yield from _fields(data, name)
+    else:
+        for key, child in _children(data, is_outermost=not depth):
+            yield from columns_of(child, f"{name}/{key}", depth + 1)
+
+
+def is_table(data: Any) -> bool:
+    """Return True for a `datasets.Dataset`."""
+    return any(kind.__module__ == "datasets.arrow_dataset" and kind.__name__ == "Dataset" for kind in type(data).__mro__)
+
+
+def row_hash(value: Any) -> tuple[int, bool]:
+    """Return a row's hash, and whether it has floats. Those are hashed coarsely, because other hardware may compute other last bits."""
+    parts: list[Any] = []
+    has_floats = _add(value, parts, 0)
+    return xxh3_64_intdigest(b"".join(parts)), has_floats
+
+
+def _children(data: Any, *, is_outermost: bool) -> list[tuple[Any, Any]]:
+    if isinstance(data, Mapping):
+        return sorted(data.items(), key=lambda entry: str(entry[0])) if len(data) <= MAX_FIELDS else []
+    if type(data) in (list, tuple):
+        return list(enumerate(data[:MAX_FIELDS]))
+    if (is_outermost or isinstance(data, Dataset)) and hasattr(data, "__dict__"):
+        return sorted((key, child) for key, child in vars(data).items() if key != "indices")
+    return []
+
+
+def _fields(rows: Any, name: str) -> Iterator[Column]:
+    first, keys = rows[0], [None]
+    if isinstance(first, Mapping):
+        keys = sorted(first, key=str)
+    elif type(first) is tuple and len(first) <= MAX_FIELDS:
+        keys = list(range(len(first)))  # type: ignore[arg-type]
+    for key in keys[:MAX_FIELDS]:
+        row = partial(_field, rows, key)
+        yield Column(name if key is None else f"{name}/{key}", len(rows), row, partial(map, row, range(len(rows))))
+
+
+def _field(rows: Any, key: Any, number: int) -> Any:
+    try:
+        return rows[number] if key is None else rows[number][key]
+    except (LookupError, TypeError):
+        return None
+
+
+def _arrow_column(name: str, array: Any) -> Column:
+    is_numbers = str(getattr(array.type, "value_type", "")).startswith(("int", "uint", "float", "double"))
+
+    def value(scalar: Any) -> Any:
+        return scalar.values.to_numpy(zero_copy_only=False) if is_numbers and scalar.is_valid else scalar.as_py()
+
+    return Column(name, len(array), lambda number: value(array[number]), lambda: map(value, array))
+
+
+def _add(value: Any, parts: list[Any], depth: int) -> bool:
+    """Append the bytes of a value. Returns True if it has floats."""
+    if isinstance(value, str):  # a job may stage its files in a folder of its own
+        is_path = os.sep in value and value == "".join(value.split())
+        parts.append((os.path.basename(value) if is_path else value).encode(errors="replace"))
+    elif isinstance(value, float) or (isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f"):
+        parts.append(_coarse(np.asarray(value).reshape(-1)))
+        return True
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biu":
+        parts.append(value.tobytes())
+    elif type(value) is torch.Tensor and value.layout is torch.strided and not value.is_meta:
+        if value.is_floating_point():
+            flat = value.detach().reshape(-1)
+            return _add(flat[:: len(flat) // 4 | 1][:4].float().cpu().numpy(), parts, depth)
+        parts.append(host_bytes(value))
+    elif isinstance(value, bytes | int):
+        parts.append(value if isinstance(value, bytes) else str(value).encode())
+    elif depth < MAX_DEPTH and isinstance(value, Mapping):
+        return _add([value[key] for key in sorted(value, key=str)], parts, depth + 1)
+    elif depth < MAX_DEPTH and type(value) in (list, tuple):
+        kinds = set(map(type, value))
+        if kinds == {float}:
+            return _add(np.array(value), parts, depth)
+        if not kinds <= _INTEGERS:
+            return sum(_add(child, parts, depth + 1) for child in value) > 0
+        parts.append(msgspec.json.encode(value))
+    return False
+
+
+def _coarse(values: np.ndarray[Any, Any]) -> bytes:
+    """Return the sign, the exponent and three more bits of a few elements."""
+    with np.errstate(all="ignore"):
+        bits = values[:: len(values) // 4 | 1][:4].astype(np.float32).view(np.uint32)
+    return ((bits + (1 << 19)) >> 20).tobytes()
