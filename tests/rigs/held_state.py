@@ -1,13 +1,18 @@
 """Things that a script keeps beside its model, and the same small training under each trainer with one of them.
 
 A *keeper* has `begin(model)`, `loss(model, x)` and `stepped(model)`. The trainers' callbacks hold it, and know nothing of unbroken.
+`python held_state.py DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
 """
 
 import copy
+import hashlib
 import os
 import random
+import sys
+import time
 import warnings
 from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -18,6 +23,7 @@ import unbroken
 from tests.rigs.noisy_loaders import EVERY_STEP, Failure, Plain, seed
 
 STEPS, WIDTH = 8, 72  # a weight then counts as large
+RANKS = int(os.environ.get("WORLD_SIZE", "1"))
 
 
 class Net(nn.Module):
@@ -148,10 +154,44 @@ class LateAverage(Keeper):
         self.average.update_parameters(model)
 
 
+class Several(Keeper):
+    """For kills from outside. Each forward pass lists the worker, and waits as if a device were computing."""
+
+    def __init__(self, model):
+        self.keepers, self.step = [kind(model) for kind in (Reference, Average, Queue)], 0
+
+    def begin(self, model):
+        for keeper in self.keepers:
+            keeper.begin(model)
+
+    def loss(self, model, x):
+        import sitecustomize
+
+        sitecustomize.show_worker(self.step + 1)
+        out = model(x)
+        time.sleep(float(os.environ.get("FORWARD_S", "0")))
+        return sum(keeper.loss(Computed(model, out), x) for keeper in self.keepers)
+
+    def stepped(self, model):
+        self.step += 1
+        for keeper in self.keepers:
+            keeper.stepped(model)
+
+
+class Computed:
+    """A model whose forward pass has run."""
+
+    def __init__(self, model, out):
+        self.parameters, self.out = model.parameters, out
+
+    def __call__(self, x):
+        return self.out
+
+
 SAVED = (Teacher, Reference, Average, LateCopy, Classifier, ValueHead, Queue)
 
 
-def rows(data_seed=0, num=32):
+def rows(data_seed=0, num=32 * RANKS):
     return [{"x": x} for x in torch.randn(num, WIDTH, generator=torch.Generator().manual_seed(data_seed))]
 
 
@@ -195,6 +235,7 @@ def hugging_face(directory, kind, fails_after=None, *, data=None, make_model=Net
     keeps = Keeps()
     model, keeps.keeper, optimizer = build(kind, make_model)
     quiet = {"report_to": "none", "use_cpu": True, "disable_tqdm": True, "save_strategy": "no", "lr_scheduler_type": "constant"}
+    quiet |= {"ddp_backend": "gloo"} if RANKS > 1 else {}
     args = TrainingArguments(os.environ.get("TMPDIR", "/tmp"), max_steps=steps, per_device_train_batch_size=6, **quiet)
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP | options)]
     Own(model, args, train_dataset=data or rows(), callbacks=[*ours, keeps], optimizers=(optimizer, None)).train()
@@ -225,6 +266,7 @@ def lightning(directory, kind, fails_after=None, *, data=None, make_model=Net, s
     module.net, module.keeper, optimizer = build(kind, make_model)
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP | options)]
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+    quiet |= {"devices": RANKS, "strategy": "ddp"} if RANKS > 1 else {}
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="lightning|torch")
         pl.Trainer(accelerator="cpu", max_steps=steps, callbacks=ours, **quiet).fit(module, DataLoader(data or rows(), 6, shuffle=True))
@@ -268,3 +310,14 @@ class Registered:
 
 
 DRIVERS = (hugging_face, lightning, accelerate)
+
+
+def main(driver, keeper, steps, directory=None):
+    options = {} if directory is None else {"lose_at_most": None}
+    result = globals()[driver](directory, globals()[keeper], steps=int(steps), **options)
+    Path(f"result-{os.environ['RANK']}").write_text(hashlib.sha256(result).hexdigest())
+    torch.distributed.barrier()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -30,7 +30,7 @@ from unbroken.state.restore import load_optimizer
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
 from unbroken.training.held.changes import Changes, form_of, hashes_of
 from unbroken.training.held.values import is_generator, joined
-from unbroken.training.held.walk import Found, Roots, Slot, walk
+from unbroken.training.held.walk import MODEL, TRAINER, Found, Roots, Slot, walk
 
 MAX_NAMED = 4
 
@@ -219,7 +219,7 @@ class HeldState:
         """Return the changed slots without tensors that are safe to restore, such as the counter beside an average.
 
         A flag may say that a file is open or that a cache is filled. So nothing is taken from an object that has gained something which
-        is not saved, and only counters and generators from one that holds no tensors.
+        is not saved.
         """
         before = self._at_entry
         assert before is not None
@@ -233,9 +233,7 @@ class HeldState:
             if (is_same and name not in self._record.saved and name not in self._changes) or not self._can_restore(name, slot, {}):
                 continue
             had_tensors = name in self._changes or name in self._entry_forms or isinstance(slot.value, Optimizer)
-            is_trainer = slot.owner == "trainer"
-            is_stateful = is_trainer or slot.owner in with_tensors or slot.owner.startswith("model") or _is_scheduler(slot, found)
-            is_safe = type(slot.value) is int or (is_stateful and not (is_trainer and type(slot.value) is bool))
+            is_safe = _is_training_state(slot, has_tensors=slot.owner in with_tensors or _is_scheduler(slot, found))
             if had_tensors or is_generator(slot.skeleton) or (is_safe and slot.owner not in incomplete):
                 changed[name] = slot
         return changed
@@ -383,6 +381,16 @@ def _has_place(slot: Slot) -> bool:
 
 def _is_covered(slot: Slot, covered: set[tensors.View | None]) -> bool:
     return all(tensors.view_key(tensor) in covered or not tensor.numel() for tensor in slot.tensors) and not slot.is_shard
+
+
+def _is_training_state(slot: Slot, *, has_tensors: bool) -> bool:
+    """Guess whether a value without tensors belongs to the training, and not to the process, as a start time or a log does."""
+    kind = type(slot.value)
+    if slot.owner == TRAINER:
+        return kind is not bool  # a trainer's flags say what it has prepared
+    if slot.owner == MODEL or (slot.owner.startswith(f"{MODEL}.") and not has_tensors):
+        return kind in (bool, int, float)
+    return has_tensors or kind is int
 
 
 def _is_scheduler(slot: Slot, found: Found) -> bool:

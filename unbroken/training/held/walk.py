@@ -28,6 +28,9 @@ MAX_DEPTH = 8
 
 MAX_OBJECTS = 10_000
 
+MODEL, TRAINER = "model", "trainer"
+"""The names of two roots."""
+
 _OPEN_CLASSES = (SimpleNamespace, LRScheduler)
 _DATA_CLASSES = (Dataset, DataLoader, Sampler, type)
 _SCALARS = frozenset({bool, int, float, str, type(None)})
@@ -126,7 +129,7 @@ class _Walker:
         self.found = Found()
         self._parts, self._ignored_names = parts, roots.ignored_names
         self._trained = {
-            ".".join(filter(None, ("model", key, name))): module
+            ".".join(filter(None, (MODEL, key, name))): module
             for key, model in parts.models.items()
             for name, module in names.modules(model)
         }

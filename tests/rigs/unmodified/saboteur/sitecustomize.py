@@ -3,6 +3,8 @@
 SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps and ranks. Each fires once. The action "hold" in a fourth
 field waits for a signal instead. Records go to the folder SABOTAGE_DIR.
 
+With SABOTAGE_WORKERS, each rank lists its pid and steps.
+
 For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume from its newest checkpoint.
 """
 
@@ -25,6 +27,8 @@ def reach(moment, step):
     if "SABOTAGE_DIR" not in os.environ:
         return
     rank = os.environ.get("RANK") or os.environ.get("LOCAL_RANK", "0")
+    if moment == "step" and "SABOTAGE_WORKERS" in os.environ:
+        show_worker(step)
     if moment == "step" and rank == "0":
         record("step", step)
     for plan in os.environ.get("SABOTAGE", "").split(","):
@@ -38,6 +42,12 @@ def reach(moment, step):
                 os.kill(os.getpid(), signal.SIGKILL)
     if moment == "step" and "SABOTAGE_STEP_S" in os.environ:
         time.sleep(float(os.environ["SABOTAGE_STEP_S"]))
+
+
+def show_worker(step):
+    """Tell a killer outside the job who this rank is, and where."""
+    with open(os.path.join(os.environ["SABOTAGE_DIR"], f"worker-{os.environ['RANK']}"), "a") as file:
+        file.write(f"{os.getpid()} {step}\n")
 
 
 def hold():

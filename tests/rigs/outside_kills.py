@@ -1,0 +1,87 @@
+"""Kill the workers of an attached job from outside, at seeded random moments, under each integration."""
+
+import os
+import random
+import signal
+import time
+from pathlib import Path
+
+from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.forked_ranks import engine
+from tests.rigs.rescues import restarts, results
+from tests.rigs.tiny_run import end_agent
+from tests.stacks import recipes
+
+RANKS = 3
+FORWARD_S = 0.2
+"""Each forward pass waits this long, in place of a device."""
+
+STEPS_PER_KILL = 5
+SCRIPT = Path(__file__).with_name("held_state.py")
+INTEGRATIONS = ("hugging_face", "lightning", "accelerate", "torchtitan")
+TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+
+
+def start(folder, integration, steps, *, is_plain, keeper="Several", env=None):
+    """Start the same script, plain or attached. An Accelerate loop opens its run itself."""
+    variables = {"FORWARD_S": "0" if is_plain else str(FORWARD_S), "UNBROKEN_LOSE_AT_MOST": "60s", "OMP_NUM_THREADS": "1"} | (env or {})
+    attach = None if is_plain else []
+    if integration != "torchtitan":
+        run = ["run"] if integration == "accelerate" and not is_plain else []
+        return Job(folder, [*TORCHRUN, SCRIPT, integration, keeper, steps, *run], attach=attach, env=variables)
+    inputs = folder.parent / "inputs"
+    if not inputs.exists():
+        recipes.make_inputs(inputs)
+    options = ["--module", "titan_on_cpu", "--config", "tiny", "--hf_assets_path", inputs / "model"]
+    options += ["--dataloader.dataset_path", inputs / "text", "--training.steps", steps, "--checkpoint.interval", steps]
+    variables |= {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": variables["FORWARD_S"], "HF_HUB_OFFLINE": "1"}
+    variables |= {"HF_DATASETS_CACHE": str(folder / "cache")}
+    return Job(
+        folder, [*TORCHRUN, "-m", "torchtitan.train", *options], attach=attach, env=variables, path=[UNMODIFIED, engine("torchtitan")]
+    )
+
+
+def position(job, rank):
+    """Return the pid of a rank, and the step that it has begun last."""
+    path = job.folder / f"worker-{rank}"
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return tuple(map(int, lines[-1].split())) if lines else (0, 0)
+
+
+def strike(job, kills, seed):
+    """Each kill waits for two steps that no earlier attempt has begun, and then for a random part of a step's time."""
+    dice, step = random.Random(seed), 1
+    for _ in range(kills):
+        moments = []
+        for wanted in (step + 1, step + 2):
+            job.wait_for(lambda wanted=wanted: position(job, 0)[1] >= wanted, f"step {wanted}")
+            moments.append(time.monotonic())
+        time.sleep(dice.random() * min(moments[1] - moments[0], 2 * FORWARD_S))
+        pid, _ = position(job, dice.randrange(RANKS))
+        first = position(job, 0)[0]
+        os.kill(pid, signal.SIGKILL)
+        step = position(job, 0)[1]
+        job.wait_for(lambda first=first: position(job, 0)[0] != first, "it has restarted")
+        step = max(step, position(job, 0)[1])
+
+
+def final_state(job, integration, steps):
+    if integration == "torchtitan":
+        return [recipes.Recipe("torchtitan", [], f"outputs/checkpoint/step-{steps}").final_weights(job)]
+    return results(job.folder)
+
+
+def campaign(folder, integration, kills, seed=0, **options):
+    """Return whether the killed job ends in the plain command's bits, and its restarts."""
+    steps = 4 * ((kills * STEPS_PER_KILL + 7) // 4)
+    plain = start(folder / "plain", integration, steps, is_plain=True, **options).finish()
+    killed = start(folder / "killed", integration, steps, is_plain=False, **options)
+    try:
+        strike(killed, kills, seed)
+        killed.finish()
+    finally:
+        killed.process.terminate()
+        killed.process.wait()
+        end_agent(killed.run)
+    expected = final_state(plain, integration, steps)
+    return bool(expected) and final_state(killed, integration, steps) == expected, restarts(killed.run)
