@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import warnings
 from collections.abc import Callable, Sequence
@@ -144,6 +145,7 @@ class AgentClient:
         self.fenced = ""
         self._wants_snapshot = False
         self._is_worker = True
+        self._is_handed_off = False
 
     @classmethod
     def open(
@@ -323,8 +325,16 @@ class AgentClient:
             more = f" and {len(failed) - MAX_STEPS_NAMED} more" if len(failed) > MAX_STEPS_NAMED else ""
             logger.warning(f"checkpoints that were not saved: steps {steps}{more} (first: {self.failures[0].text})")
 
+    def hand_off(self) -> AgentClient:
+        """Return a client that takes over the connection. This one then counts as closed."""
+        successor = copy.copy(self)
+        self._is_handed_off, self.lost = True, "the connection to the node agent is closed"
+        return successor
+
     def close(self) -> None:
         """Disconnect. Safe if the agent is gone."""
+        if self._is_handed_off:
+            return
         self.before_close()
         with contextlib.suppress(OSError):  # the agent may be gone
             self._channel.send(Bye(), ())

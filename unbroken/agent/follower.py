@@ -75,7 +75,7 @@ class Follower(NodeAgent):
             return
         for message in self._socket.receive():
             if isinstance(message, Directive):
-                self._directive = message
+                self._directive, self._memory.gate.cancelled = message, message.cancelled
                 self._watchdog.obey(message.alarm)
                 self._hold(message.hold)
             elif isinstance(message, Task):

@@ -163,11 +163,12 @@ class Followers:
     def _direct(self, judge: HangJudge) -> None:
         registry, known, now_s = self._registry, self._inventories.by_agent, self._clock.monotonic()
         hold, phase = registry.table.to_hold, registry.phase
-        state = (hold, phase, registry.generation, judge.alarm)
+        cancelled = registry.table.memory.gate.cancelled
+        state = (hold, cancelled, phase, registry.generation, judge.alarm)
         receivers: Iterable[str] = self._newcomers
         if state != self._published or now_s - self._published_s >= self.heartbeat_s:
             self._published, self._published_s, receivers = state, now_s, known
-        directive = Directive(hold=hold, alarm=judge.alarm, phase=phase, facts=registry.facts() | judge.facts())
+        directive = Directive(hold=hold, cancelled=cancelled, alarm=judge.alarm, phase=phase, facts=registry.facts() | judge.facts())
         for agent in receivers:
             self._send(agent, directive)
         self._newcomers.clear()

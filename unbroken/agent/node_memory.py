@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from unbroken.agent.peer_copy import copy_part
 from unbroken.agent.peer_messages import CopyPart
+from unbroken.agent.write_gate import WriteGate
 from unbroken.core.errors import Damaged, UnbrokenError, describe
 from unbroken.core.hosts import address_towards
 from unbroken.core.messages import Join, SnapshotPart
@@ -58,6 +59,7 @@ class NodeMemory:
     """
 
     def __init__(self, clock: Clock, wake: Callable[[], None] = lambda: None) -> None:
+        self.gate = WriteGate(clock)
         self._clock = clock
         self._wake = wake
         self._domain = environment("UNBROKEN_FAILURE_DOMAIN") or hostname()

@@ -39,10 +39,12 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
 class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     """The coordinator's state, sent when it changes and as a heartbeat.
 
-    `hold` names the snapshots to protect. `alarm` is for the watchdogs. `phase` and `facts` answer the workers' `Status`.
+    `hold` names the snapshots to protect, and `cancelled` one that must not be written any further. `alarm` is for the watchdogs.
+    `phase` and `facts` answer the workers' `Status`.
     """
 
     hold: frozenset[SnapshotId] = frozenset()
+    cancelled: SnapshotId | None = None
     alarm: Alarm | None = None
     phase: str = "idle"
     facts: dict[str, Any] = msgspec.field(default_factory=dict)

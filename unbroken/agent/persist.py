@@ -139,7 +139,8 @@ class Persister:
             if not isinstance(error, (OSError, UnbrokenError)):
                 traceback.print_exc()
             text, is_poisoned = describe(error), isinstance(error, Poisoned)
-            _note(job, "poisoned" if is_poisoned else "save_failed", text)
+            if is_poisoned or job.memory.gate.cancelled != SnapshotId.of(job.cut):
+                _note(job, "poisoned" if is_poisoned else "save_failed", text)
             try_sync(job.journal)
             return Outcome(
                 job.cut,

@@ -44,6 +44,7 @@ def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
             fetch=lambda node, regions: peers[position[node]].read_many([Key(*region) for region in regions]),
             look=None if request.allow_nonfinite else poison,
             is_intact=source.is_intact,
+            pace=lambda: memory.gate.wait(task.id),
         )
     require_intact(source)
     if writer.altered is None:

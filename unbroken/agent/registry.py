@@ -27,6 +27,7 @@ from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.records import EventRecord, Record
 from unbroken.core.unprotected import Unprotected
+from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.tiers.choose import is_object
 
 Stamp = tuple[int, int, bool]
@@ -71,6 +72,7 @@ class SnapshotRegistry:
         self._unprotected: Unprotected | None = None
         self._unprotected_in = -1  # the generation that reported it
         self._has_lost_rank = False
+        self._has_closed = False
         self._unsynced = 0
         self._sync_due_s = math.inf
 
@@ -122,7 +124,7 @@ class SnapshotRegistry:
         self.table.discard_after(journal.generation.base_step)
         if self._current is not None:
             self.persister.sync(self._current)
-        self._current, self._has_lost_rank = journal, False
+        self._current, self._has_lost_rank, self._has_closed = journal, False, False
         self._bases &= {stamp[:2] for stamp in self._held}
         self._bases.add((journal.generation.base_step, journal.generation.parent))
         self._journals[journal.generation.number] = journal
@@ -168,8 +170,10 @@ class SnapshotRegistry:
         except StoreError as error:
             self._tell(Failed(step=self._current.last_applied, generation=self.generation, text=f"journal: {describe(error)}"))
         self._unsynced += len(records)
+        events = {record.name for record in records if isinstance(record, EventRecord)}
+        self._has_closed |= "closed" in events
         # without "continued" on disk, the steps that it takes over from the previous journal would count as lost
-        is_urgent = any(isinstance(record, EventRecord) and record.name in ("closed", "continued") for record in records)
+        is_urgent = bool(events & {"closed", "continued"})
         if self._unsynced >= SYNC_LINES or is_urgent:
             self._unsynced = 0
             self.persister.sync(self._current)
@@ -222,6 +226,8 @@ class SnapshotRegistry:
             self._draining, self._submitted_in = waiting, self.generation
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
             self.persister.submit(PersistJob(waiting, self._folder.repository, journal, self.table.memory, parts, self.receipts))
+        elif self._draining is not None and waiting is not None and self._is_stale(self._draining, waiting):
+            self.table.memory.gate.cancelled = SnapshotId.of(self._draining)
 
     def copy_orders(self, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
         """Return the new orders for peer copies of the newest cut, each with its agent. `avoided` names the nodes that should hold none."""
@@ -234,7 +240,9 @@ class SnapshotRegistry:
         left_behind = outcome.cut is self._forgotten or (generation < self.generation and step > self._base_step)
         # a save that spanned a restart may have failed with a lost node, whose share can now be written from its copy
         is_retried = self._submitted_in < self.generation and self._is_base(_stamp(outcome.cut)) and not outcome.is_poisoned
-        self._draining = self._forgotten = None
+        gate = self.table.memory.gate
+        left_behind |= gate.cancelled == SnapshotId.of(outcome.cut) and not outcome.is_poisoned
+        self._draining = self._forgotten = gate.cancelled = None
         if not outcome.error:
             self._set_fate(_stamp(outcome.cut), "committed")
             self._last_committed = step
@@ -331,6 +339,11 @@ class SnapshotRegistry:
         if not self._folder.rules.persists_all and not self._has_lost_rank:
             waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
         return max(waiting, key=_stamp, default=None)
+
+    def _is_stale(self, writing: MemoryCut, waiting: MemoryCut) -> bool:
+        """Return True if a write only delays the last checkpoint of a run that has ended. During training, every write is finished."""
+        stamp = _stamp(writing)
+        return self._has_closed and stamp < _stamp(waiting) and not self._must_persist(stamp)
 
     def _must_persist(self, stamp: Stamp) -> bool:
         """Return True if a newer snapshot cannot replace this one. With `keep_best`, any checkpoint may turn out to be the best."""

@@ -25,6 +25,7 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.rescue.node_rescue import NodeRescue
 from unbroken.agent.server import Client, Server
 from unbroken.agent.watchdog import EventSink, Watchdog
+from unbroken.agent.write_gate import lock_path
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, Refused, UnbrokenError
 from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, LINGER_S
@@ -107,6 +108,7 @@ class NodeAgent(ABC):
 
     def serve(self) -> int:
         """Serve until the last client is gone and all READY snapshots are durable, or until `stop`. Returns the exit code."""
+        self._memory.gate.path = lock_path(self._directory, self._folder.lineage, self._first_rank)
         while not self._is_over():
             self._server.turn(self._patience_s())
             self._keep_place()
@@ -114,6 +116,7 @@ class NodeAgent(ABC):
             self._rescue.turn()
             self._turn()
         self._rescue.close()
+        self._memory.gate.close()
         return self._close()
 
     def stop(self) -> None:

@@ -72,6 +72,7 @@ class NodeWriter:
         look: Look | None = None,
         is_intact: Callable[[], bool] | None = None,
         announce: Callable[[ManifestRef], None] | None = None,
+        pace: Callable[[], None] | None = None,
     ) -> Receipt:
         """Write this node's share durably. It becomes visible only through `Committer.commit`.
 
@@ -83,6 +84,7 @@ class NodeWriter:
             look: Inspects the logical bytes while they are hashed.
             is_intact: Reports whether `state` is still unchanged in memory. While it is, it is the base of the next delta.
             announce: Called when the manifest is durable, before anything is fetched.
+            pace: Called before each chunk is written. It may wait, or raise to end the write.
 
         Raises:
             CheckFailed: The state does not match the plan, or lacks shards.
@@ -107,6 +109,7 @@ class NodeWriter:
             remembered=base,
             partial=placement is not None,
             fine=ticket.tiled,
+            pace=pace,
         )
         self.altered = (base.key[0], sorted(base.altered)) if base is not None and base.altered else None
         self._remembered = None

@@ -1,4 +1,4 @@
-"""The decision behind `lose_at_most="auto"`."""
+"""The decision behind `lose_at_most="auto"`, and behind the default interval."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from unbroken.planner.scenario import PRESETS
 MAX_INTERVAL_S = 600.0
 HYSTERESIS = 1.5
 """The interval changes only by at least this factor. The optimum is flat: being off by 1.5 adds 8 % to the loss."""
+
+MAX_WRITING_SHARE, MIN_WRITING_SHARE = 0.25, 0.1
+"""The bounds on the share of the time in which slow storage is busy with checkpoints at the default interval."""
 
 
 class AutoInterval(Interval):
@@ -46,10 +49,27 @@ def published_rate(nodes: int) -> float:
     return nodes * PRESETS["meta-rsc1"] / 1000 / DAY_S
 
 
+def _rate(seen: Observed) -> float:
+    return max(published_rate(seen.nodes), seen.restarts / max(1.0, seen.trained_s))
+
+
+def forecast_loss(interval_s: float, seen: Observed) -> float:
+    """Return the share of the time that is expected to go to stalls and recomputed steps."""
+    return 1 - expected_ettr(_rate(seen), interval_s, seen.stall_s, 0)
+
+
+def paced_interval_s(default_s: float, seen: Observed) -> float:
+    """Return the interval for a run without `lose_at_most`. It is `default_s` unless the storage is slow.
+
+    Writing takes a quarter of the time if failures are frequent, and down to a tenth if they are rare.
+    """
+    relaxed_s = min(best_interval_s(_rate(seen), seen.stall_s), seen.write_s / MIN_WRITING_SHARE, MAX_INTERVAL_S)
+    return max(default_s, seen.write_s / MAX_WRITING_SHARE, relaxed_s)
+
+
 def retune(current_s: float, seen: Observed) -> Retuned | None:
     """Return a better snapshot interval, or None to keep the current one."""
-    published = published_rate(seen.nodes)
-    rate = max(published, seen.restarts / max(1.0, seen.trained_s))
+    published, rate = published_rate(seen.nodes), _rate(seen)
     interval_s = max(min(best_interval_s(rate, seen.stall_s), MAX_INTERVAL_S), seen.step_s, 2 * seen.write_s)
     if 1 / HYSTERESIS < interval_s / current_s < HYSTERESIS:
         return None
@@ -57,6 +77,6 @@ def retune(current_s: float, seen: Observed) -> Retuned | None:
     return Retuned(
         interval_s=interval_s,
         previous_s=current_s,
-        forecast_loss=1 - expected_ettr(rate, interval_s, seen.stall_s, 0),
+        forecast_loss=forecast_loss(interval_s, seen),
         reason=f"stall {duration(seen.stall_s)}, write {duration(seen.write_s)}, one failure per {duration(1 / rate)} ({source})",
     )

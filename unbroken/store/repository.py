@@ -192,12 +192,13 @@ class Repository:
         remembered: Remembered | None = None,
         partial: bool = False,
         fine: bool = False,
+        pace: Callable[[], None] | None = None,
     ) -> tuple[Manifest, ManifestRef]:
         """Durably write one node's new chunks and its manifest, without making them visible. A failed write removes its files.
 
         Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored as deltas from the previous checkpoint,
         whose bytes come from `remembered` where possible. `partial` means that `logical` is only this node's part of the state. `fine`
-        selects small chunks and derives no pieces.
+        selects small chunks and derives no pieces. For `pace`, see `Hold.pace`.
 
         Raises:
             StoreError: Writing failed. The OS error is its cause.
@@ -208,7 +209,7 @@ class Repository:
             is_first, self._last = whose != self._last, whose
             later = is_first and self._opened is None and traits_of(self.tier).listed_sizes  # the committer checks the packs
             index = self._catalog.index(self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later)
-            hold = Hold(step, generation, borrowed=set(index.commits))
+            hold = Hold(step, generation, borrowed=set(index.commits), pace=pace)
             base = next((c for c in reversed(self.visible()) if c.step < step), None) if encoding is not None else None
             hold.borrowed |= {key_of(base)} if base is not None else set()
             self.holds.begin(hold)

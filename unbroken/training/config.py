@@ -210,7 +210,8 @@ class RunConfig:
     interval: Interval = option(
         "60s",
         _lose_at_most,
-        'How much work a failure may lose. Sets the interval between snapshots; "auto" tunes it while training.',
+        'How much work a failure may lose. Sets the interval between snapshots; "auto" tunes it while training. If unset, slow storage '
+        "lengthens the default.",
         name="lose_at_most",
     )
     resume: Resume = option(
@@ -363,6 +364,8 @@ class RunConfig:
     )
 
     # These are no options.
+    is_paced: bool = field(default=False, compare=False)
+    """`lose_at_most` is unset, so the speed of the storage sets the interval, and training never waits for a write."""
     replay: Replay | None = None
     trial: Trial | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
@@ -397,6 +400,8 @@ def configure(lose_at_most: str | timedelta | None, resume: str | None, options:
     explicit = {name: value for name, value in (("lose_at_most", lose_at_most), ("resume", resume)) if value is not None}
     found = gather(RUN, explicit | dict(options), read_file(find_file()))
     values = {name: one.value for name, one in found.items()} | _of_replay(replay_in_force()) | _of_trial(trial_in_force())
+    is_special = "replay" in values or "trial" in values
+    values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
     return _config(values, tuple(_told(one) for one in found.values() if one.is_foreign))
 
 

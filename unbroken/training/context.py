@@ -24,6 +24,7 @@ from unbroken.state import environment as facts
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item, flatten
+from unbroken.store.tiers.choose import identity_of
 from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import RunConfig
 from unbroken.training.differences.comparison import Differences
@@ -113,6 +114,11 @@ class RunContext:
     def is_followed(self) -> bool:
         """True if an external loop divides the work and reduces the gradients."""
         return isinstance(self.source, OwnLoopData)
+
+    @property
+    def run_key(self) -> str:
+        """Identifies the run within this process."""
+        return f"{identity_of(self.directory)}@{self.config.lineage}"
 
     @property
     def compares_replicas(self) -> bool:

@@ -88,7 +88,7 @@ class Timings:
         if len(stalls_s) < min_stalls or len(ends_s) < 2:
             return None
         step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s))
-        stall_s, write_s = statistics.median_low(stalls_s), statistics.median(writes_s or [0.0])
+        stall_s, write_s = statistics.median_low(stalls_s or [0.0]), statistics.median(writes_s or [0.0])
         return Observed(stall_s=stall_s, write_s=write_s, step_s=step_s, restarts=restarts, trained_s=step * step_s, nodes=_nodes())
 
 

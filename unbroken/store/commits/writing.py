@@ -142,6 +142,7 @@ class ShareWriter:
     ) -> tuple[Located, ...]:
         """Write the chunks that `index` lacks, and return the locations of all. A pack that fails is written again under a new name."""
         chunks = _ChunkWriter(self._tier, layout, index, encoder, origin=origin, new_pack=lambda: self._new_pack(hold, origin))
+        chunks.pace = hold.pace
         failures = 0
         while True:
             num_before = len(chunks.packs)
@@ -185,6 +186,7 @@ class _ChunkWriter:
         packs: The completed packs.
         borrowed: The commits whose chunks are reused, or are bases of deltas.
         is_repeatable: False if the encoder must see each chunk once and in order.
+        pace: See `Hold.pace`.
     """
 
     def __init__(
@@ -200,6 +202,7 @@ class _ChunkWriter:
         self._encoder = encoder
         self._origin = origin
         self._new_pack = new_pack
+        self.pace: Callable[[], None] | None = None
         self._bases: dict[int, Located | None] = {}
         self._format = SQUEEZED_FORMAT if layout.is_fine else PLAIN_FORMAT if encoder is None else encoder.format
 
@@ -235,8 +238,13 @@ class _ChunkWriter:
             self.borrowed.add(self._encoder.key)
         return encoded
 
+    def _paced(self, chunk: Chunk) -> Chunk:
+        if self.pace is not None:
+            self.pace()
+        return chunk
+
     def _write_pack(self, path: str, chunks: Iterator[Chunk]) -> None:
-        for number, ref in write_pack(self._tier, path, chunks, self._origin, self._format).items():
+        for number, ref in write_pack(self._tier, path, map(self._paced, chunks), self._origin, self._format).items():
             self.found[number] = Located(ref, self._bases.get(number))
         self.packs.add(path)
 

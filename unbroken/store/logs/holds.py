@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -18,6 +18,8 @@ class Hold:
     generation: int
     borrowed: set[Key] = field(default_factory=set)
     own: set[str] = field(default_factory=set)
+    pace: Callable[[], None] | None = None
+    """Called before each chunk is written. It may wait, or raise to end the write."""
 
 
 class Holds:

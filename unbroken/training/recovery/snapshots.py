@@ -129,6 +129,10 @@ class Snapshots:
         is_copying = self._background is not None and not self._background.result.done()
         return not is_copying and self._has_slot(self._is_needed)
 
+    def is_writing(self) -> bool:
+        """Return True while the agent persists one of this rank's snapshots, or is about to."""
+        return any(map(self._is_being_written, self._slots))
+
     def take_hidden_cost(self) -> HiddenCost:
         """Return the costs that have become known since the last call."""
         hidden, self._hidden = self._hidden, HiddenCost()
@@ -305,7 +309,7 @@ class Snapshots:
             return True
         if self._newest is None or self._slots[self._newest.slot] is not slot:
             return False
-        return not (self._newest.memory_only and any(map(self._is_being_written, self._slots)))
+        return not (self._newest.memory_only and self.is_writing())
 
     def _is_being_written(self, slot: Slot) -> bool:
         is_for_storage = slot in self._awaited_until or slot.step == self.unwritten_step

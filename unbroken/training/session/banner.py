@@ -29,6 +29,8 @@ GRADES = {
 }
 """The explanation of each data grade."""
 
+PACED = "Slow storage lengthens the interval, so that writing takes at most a quarter of the time."
+
 
 def announce(context: RunContext, generation: Generation, memory: MemoryPlan) -> None:
     """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
@@ -93,6 +95,8 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.info(_summary(context, memory))
     else:
         _log_details(context, plan, memory, disk)
+    if config.is_paced:
+        logger.info(f"Losing the memory snapshots costs up to {config.interval.seconds:g} s of work, plus one write. {PACED}")
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:

@@ -10,10 +10,13 @@ import contextlib
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
+from unbroken.agent.client import AgentClient
+from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, REMOVAL_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
@@ -40,7 +43,8 @@ from unbroken.training.replay import ReplayChecker
 from unbroken.training.reporter import Reporter
 from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.grace import GraceCheck
-from unbroken.training.session.interval_tuner import IntervalTuner
+from unbroken.training.session.interval_tuner import SLOW_WRITE_S, IntervalTuner
+from unbroken.training.session.last_write import wait_later
 from unbroken.training.session.memory_schedule import MemorySchedule, idle_cores
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.step.exchange import ExchangeFailed
@@ -55,6 +59,9 @@ class SaveRequest(NamedTuple):
     milestone: bool
     wait: bool
     explicit: bool
+
+
+_AFTER_OWN_SAVE = SaveRequest(milestone=False, wait=False, explicit=False)
 
 
 class Checkpointer:
@@ -134,6 +141,7 @@ class Checkpointer:
         """Divide the staging among the ranks of this node, plan its memory, and get the slots. Call on all ranks."""
         context, snapshots, items = self._context, self._snapshots, self._pieces()
         node_ranks = context.nodes.own_ranks
+        announce_saves_to(lock_path(context.directory, context.config.lineage, context.nodes.first_rank))
         layouts = context.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
         parts = context.stack.parts
@@ -162,8 +170,11 @@ class Checkpointer:
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._context.link
-        due = link.take_snapshot_request() or self._schedule.due_after(boundary) or self.evaluations.expected_after(boundary)
-        due |= self._tuner.steer()
+        is_writing = self._snapshots.is_writing()
+        is_slow = self._tuner.is_slow(is_writing=is_writing)
+        due = self._schedule.due_after(boundary) or (self.evaluations.expected_after(boundary) and not is_slow)
+        due = due and not self._tuner.must_wait(is_writing=is_writing)
+        due |= link.take_snapshot_request() | self._tuner.steer()
         if self._schedule.is_behind:
             due = self._schedule.catch_up(due, self._snapshots.has_room())
         began_s = self._clock.monotonic()
@@ -181,6 +192,7 @@ class Checkpointer:
             verify_ppm=steering.verify_ppm if steering else 0,
             distrusted=steering.distrusted if steering else 0,
             memory_deferred=not (self.memory_schedule.can_afford() and self._snapshots.has_spare_slot()),
+            storage_slow=self._rank == 0 and is_slow,
         )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
@@ -205,6 +217,8 @@ class Checkpointer:
         `told` holds the ranks' flags for the step just applied. `put_off` postpones a periodic snapshot to the next boundary. Raises
         Refused as `stepped` does.
         """
+        if self._wanted == _AFTER_OWN_SAVE and any(rank.storage_slow for rank in told):
+            self._wanted = None  # the trainer has just used the storage, and has a checkpoint of this step
         is_needed = last or self.must_wait or any(rank.stop for rank in told)
         if self._context.config.is_milestone(self._counters.step) or (self._wanted is not None and self._wanted.milestone):
             self._milestone_step = self._counters.step
@@ -229,6 +243,7 @@ class Checkpointer:
         self.reporter.committed(self._context.link.committed)
         if self._rank == 0:
             self._grace.review(self._context.link.committed, self._tuner.timings)
+        self._tuner.pace(self._grace.growth, self.generation)
         first, stop = self._counters.step == 0, any(rank.stop for rank in told)
         milestone = self._context.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
@@ -248,7 +263,7 @@ class Checkpointer:
         elif is_memory_due and not (put_off or is_lost):
             self._snapshot_in_memory()
         if (stop or last) and not is_lost:
-            self._look_again(milestone, wait=not stop)
+            self._look_again(milestone, wait=not stop, may_defer=True)
         if not first:
             self._schedule.due = told[0].snapshot_next or (self._schedule.due and put_off)
         self._was_asked = stop
@@ -408,7 +423,7 @@ class Checkpointer:
         """Save the state if it is consistent (`whole`), wait until it is durable, and report failed saves.
 
         A dead agent is replaced only at world size 1, because other ranks may not be closing. Also waits briefly for `copy_to`, except
-        after a stop request, when time is short.
+        after a stop request, when time is short. On slow storage, a followed loop without `lose_at_most` leaves these waits to its exit.
         """
         if self._context.policy.continues:  # it is too late to regroup, so any loss must end the waits below
             self._context.launcher.on_notice = lambda notice: self._context.exchange.interrupt()
@@ -424,20 +439,49 @@ class Checkpointer:
                 self._replaces_agent()
             if whole:
                 self._snapshot(milestone=False, wait_s=timeout_s)
-            if is_alone and not self._is_durable(timeout_s) and self._replaces_agent():
+            if is_alone and not self._is_durable(self._patience_s(timeout_s)) and self._replaces_agent():
                 self._snapshot(milestone=False, wait_s=timeout_s)
+            if whole and self._leaves_write_to_exit(timeout_s):
+                self._journal_end()  # the agent then cancels an older write
+                self._context.watchdog.stop()
+                wait_later(self._context.run_key, partial(self._wait_at_exit, self._context.link.hand_off()))
+                return
             self._context.link.settle(self._unconfirmed, timeout_s, aloud=self._rank == 0)
             if whole:
                 self.protection.review(self._counters.step, last=True)
-            if whole and not self._was_asked and self._rank == 0:
-                wait_for_removal(self._context.link, self._clock, min(timeout_s, REMOVAL_WAIT_S))
-            if whole and self._rank == 0 and self._context.config.copies_to and not self._was_asked:
-                wait_for_copy(self._context.link, self._clock, min(timeout_s, COPY_WAIT_S))
-            if whole:
+                self._wait_for_upkeep(self._context.link, timeout_s)
                 self._journal_end()
         finally:
             self._snapshots.close()
             self.reporter.end()
+
+    def _patience_s(self, timeout_s: float) -> float:
+        """Return how long the end of the loop may still wait for the last write. A script with its own loop has more to do after it."""
+        if not (self._context.is_followed and self._context.config.is_paced) or self._was_asked:
+            return timeout_s
+        if self._tuner.write_s > SLOW_WRITE_S:
+            return 0.0
+        return min(timeout_s, max(0.0, self._schedule.saved_s + SLOW_WRITE_S - self._clock.monotonic()))
+
+    def _leaves_write_to_exit(self, timeout_s: float) -> bool:
+        """Return True if the last snapshot is still being written when the script's patience is over."""
+        link, patience_s = self._context.link, self._patience_s(timeout_s)
+        if self._unconfirmed is None or patience_s >= timeout_s or self._is_durable(patience_s):
+            return False
+        return link.lost is None and not link.knows_outcome(*self._unconfirmed)
+
+    def _wait_at_exit(self, link: AgentClient) -> None:
+        with contextlib.closing(link):
+            link.settle(self._unconfirmed, DRAIN_TIMEOUT_S, aloud=False)
+            self._wait_for_upkeep(link, DRAIN_TIMEOUT_S)
+
+    def _wait_for_upkeep(self, link: AgentClient, timeout_s: float) -> None:
+        """Wait briefly until old checkpoints are deleted and the last one is copied, except after a stop request."""
+        if self._rank != 0 or self._was_asked:
+            return
+        wait_for_removal(link, self._clock, min(timeout_s, REMOVAL_WAIT_S))
+        if self._context.config.copies_to:
+            wait_for_copy(link, self._clock, min(timeout_s, COPY_WAIT_S))
 
     def _journal_end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
@@ -532,7 +576,7 @@ class Checkpointer:
             self.memory_schedule.took(taken.step, stall_s - taken.setup_s)
         return stall_s
 
-    def _look_again(self, milestone: bool, *, wait: bool) -> bool:
+    def _look_again(self, milestone: bool, *, wait: bool, may_defer: bool = False) -> bool:
         """Check for an agent failure at the final boundary, which no later step would reveal. Returns True if a new agent took over.
 
         `wait` first waits for the snapshot, as `close` would. Pass False if a stop has yet to be journalled. Costs two small gathers.
@@ -541,9 +585,10 @@ class Checkpointer:
         link.poll()
         if wait:
             self._drops_incomplete_snapshot()
-        if wait and self._unconfirmed is not None:
+        wait_s = self._patience_s(DRAIN_TIMEOUT_S) if wait and may_defer else DRAIN_TIMEOUT_S
+        if wait and wait_s and self._unconfirmed is not None:
             with contextlib.suppress(SaveFailed):  # `close` reports it
-                link.wait_for_step(self._unconfirmed[0], DRAIN_TIMEOUT_S, milestone=self._unconfirmed[1])
+                link.wait_for_step(self._unconfirmed[0], wait_s, milestone=self._unconfirmed[1])
         if not self._replaces_agent():
             return False
         self._snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S)

@@ -1,21 +1,29 @@
-"""Adapt the checkpoint interval while training, for `lose_at_most="auto"` and for steering. Only rank 0 does."""
+"""Adapt the checkpoint interval while training, to slow storage, for `lose_at_most="auto"` and for steering. Only rank 0 does."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from unbroken.core.intervals import Interval
+from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
+from unbroken.core.messages import Committed, Plan
 from unbroken.core.records import EventRecord
 from unbroken.planner.quantities import duration
-from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval, retune
+from unbroken.planner.tuning import HYSTERESIS, MAX_INTERVAL_S, AutoInterval, Retuned, forecast_loss, paced_interval_s, retune
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.session.snapshot_schedule import SnapshotSchedule
 from unbroken.training.steering import Steering
 from unbroken.training.timing import Timings
+
+SLOW_WRITE_S = 10.0
+"""Storage is slow if a checkpoint takes longer. Without `lose_at_most`, the script never waits longer for one."""
+
+INTERVAL_STEP_S = 10
+"""The default interval is rounded up to a multiple of this, so that noise does not change it."""
 
 
 class IntervalTuner:
@@ -24,6 +32,7 @@ class IntervalTuner:
     Attributes:
         timings: The measurements that it decides from.
         steering: The source of decisions if the run is steered.
+        write_s: How long the next checkpoint is expected to take, or 0 while that is unknown. Kept on all ranks.
     """
 
     def __init__(
@@ -35,6 +44,43 @@ class IntervalTuner:
         steers = config.steer and is_first and config.replay is None and config.trial is None
         self.steering = Steering(context, plan, counters, self.timings) if steers else None
         self._is_tuning = isinstance(config.interval, AutoInterval) and is_first and not steers
+        self._is_pacing = config.is_paced and is_first
+        self.write_s = 0.0
+        self._measured: Committed | None = None
+        self._paced: Committed | None = None
+
+    def is_slow(self, *, is_writing: bool) -> bool:
+        """Return True if the default interval applies and the storage is slow, judging also by the write in progress."""
+        writing_s = self._context.clock.monotonic() - self._schedule.saved_s if is_writing else 0.0
+        return self._context.config.is_paced and max(self.write_s, writing_s) > SLOW_WRITE_S
+
+    def must_wait(self, *, is_writing: bool) -> bool:
+        """Return True to put off a periodic checkpoint until the one before is written, so that none waits in a queue."""
+        is_overdue = self._context.clock.monotonic() - self._schedule.saved_s > DRAIN_TIMEOUT_S  # its outcome may have been lost
+        return self._is_pacing and is_writing and not is_overdue
+
+    def pace(self, growth: float, generation: int) -> None:
+        """Fit the default interval to the newest write. `growth` is the size of later checkpoints relative to that of step 0."""
+        committed = self._context.link.committed
+        if committed is not None and committed is not self._measured:
+            self._measured, self.write_s = committed, committed.seconds * (growth if committed.step == 0 else 1.0)
+        if not self._is_pacing or self.steering is not None or committed is self._paced:
+            return
+        if (seen := self.timings.observed(self._counters.step, generation, min_stalls=0)) is None:
+            return
+        self._paced = committed
+        default_s, current_s = self._context.config.interval.seconds or 0.0, self._schedule.interval.seconds or 0.0
+        interval_s = INTERVAL_STEP_S * math.ceil(paced_interval_s(default_s, replace(seen, write_s=self.write_s)) / INTERVAL_STEP_S)
+        if current_s / HYSTERESIS < interval_s <= current_s:
+            return
+        self._schedule.interval = Interval(seconds=float(interval_s))
+        reason = f"the storage takes about {duration(self.write_s)} for a checkpoint"
+        change = Retuned(interval_s=interval_s, previous_s=current_s, forecast_loss=forecast_loss(interval_s, seen), reason=reason)
+        self._journal(EventRecord(name="retuned", step=self._counters.step, facts=asdict(change)))
+        logger.info(
+            f"Writing a checkpoint every {duration(interval_s)} from now on, because {reason}. "
+            f"If the job loses its memory snapshots, up to {duration(interval_s + self.write_s)} of work is at risk."
+        )
 
     def saved(self, stall_s: float, generation: int) -> None:
         """Record the snapshot of a checkpoint, and choose the interval anew."""

@@ -27,7 +27,6 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
-from unbroken.store.tiers.choose import identity_of
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.recovery.memory import mismatched
@@ -36,6 +35,7 @@ from unbroken.training.session.banner import announce
 from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.generation import Generation
+from unbroken.training.session.last_write import wait_now
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
 from unbroken.training.step.exchange import Exchange
@@ -161,7 +161,8 @@ class Session:
 
         A process that enters a running job passes `join`, which calls `regroup` instead.
         """
-        key = f"{identity_of(self.context.directory)}@{self.context.config.lineage}"
+        key = self.context.run_key
+        wait_now(key)
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:

@@ -45,6 +45,7 @@ class Flags(Struct, frozen=True, array_like=True):
         regroup: Replacements are ready to join before the next step.
         shadow_sum: A term that cancels if shadows agree with the ranks that they mirror.
         memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary, or has no slot for it.
+        storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set by rank 0.
     """
 
     stop: bool = False
@@ -59,6 +60,7 @@ class Flags(Struct, frozen=True, array_like=True):
     regroup: bool = False
     shadow_sum: int = 0
     memory_deferred: bool = False
+    storage_slow: bool = False
 
 
 class RankFacts(Struct, frozen=True):

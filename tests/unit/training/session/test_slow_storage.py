@@ -1,0 +1,145 @@
+"""Without `lose_at_most`, the speed of the storage sets the interval, and the script never waits for a write."""
+
+import logging
+import threading
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+import unbroken
+from unbroken.agent import persist, write_gate
+from unbroken.agent.write_gate import WriteGate
+from unbroken.planner.tuning import Observed, paced_interval_s
+from unbroken.training.session import checkpointer, last_write
+
+SEEN = Observed(stall_s=1.0, write_s=1.0, step_s=1.0, restarts=0, trained_s=3600.0, nodes=4)
+
+
+@pytest.mark.parametrize(
+    ("write_s", "restarts", "interval_s"), [(1, 0, 60), (1, 30, 60), (30, 0, 300), (30, 30, 120), (224, 0, 896), (224, 30, 896)]
+)
+def test_the_interval_follows_the_write_time_and_the_failure_rate(write_s, restarts, interval_s):
+    assert paced_interval_s(60, replace(SEEN, write_s=write_s, restarts=restarts)) == pytest.approx(interval_s)
+
+
+class Job:
+    """A followed loop whose checkpoints are reported to take `write_s`. Writes of the steps in `held` wait at the gate."""
+
+    def __init__(self, folder, monkeypatch, write_s, held=(), **options):
+        self.folder, self.held, self.is_waiting = folder, set(held), threading.Event()
+        persist_job, wait = persist.Persister._persist, WriteGate.wait
+
+        def held_wait(gate, snapshot):
+            while snapshot.step in self.held and gate.cancelled != snapshot:
+                self.is_waiting.set()
+                threading.Event().wait(0.005)
+            wait(gate, snapshot)
+
+        monkeypatch.setattr(persist.Persister, "_persist", lambda *args: _taking(persist_job(*args), write_s))
+        monkeypatch.setattr(WriteGate, "wait", held_wait)
+        self.model = torch.nn.Linear(2, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
+        self.run = unbroken.follow(folder, model=self.model, optimizer=self.optimizer, **options)
+        self.session = self.run._loop._session
+
+    def train(self, num_steps, after_step=lambda step: None):
+        for step, _ in enumerate(self.run.steps(num_steps), 1):
+            if step == 1 and 0 not in self.held:
+                self.session.context.link.wait_for_step(0, 30)
+            self.model(torch.ones(2)).backward()
+            self.optimizer.step()
+            self.run.step()
+            after_step(step)
+
+    def exit(self):
+        self.held.clear()
+        last_write.wait_now(self.session.context.run_key)
+        return self.stored()
+
+    def stored(self):
+        return sorted(one.step for one in unbroken.open(self.folder).steps())
+
+
+def _taking(outcome, seconds):
+    return persist.Outcome(**vars(outcome) | {"seconds": seconds})
+
+
+def test_a_slow_first_write_lengthens_the_interval_and_the_user_is_told(tmp_path, monkeypatch, caplog):
+    caplog.set_level(logging.INFO, "unbroken")
+    job = Job(tmp_path / "run", monkeypatch, write_s=200)
+    job.train(4)
+    job.exit()
+    assert job.session.checkpointer._schedule.interval.seconds >= 4 * job.session.checkpointer._tuner.write_s > 400
+    assert "Losing the memory snapshots costs up to 60 s" in caplog.text
+    assert caplog.text.count("of work is at risk") == 1
+
+
+def test_an_explicit_interval_is_kept_and_its_last_write_is_awaited(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, lose_at_most="60s")
+    job.train(4)
+    assert job.session.checkpointer._schedule.interval.seconds == 60
+    assert job.stored() == [0, 4]
+
+
+def test_the_script_continues_during_the_last_write_and_its_exit_waits(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[4])
+    job.train(4)
+    assert job.stored() == [0]
+    assert job.exit() == [0, 4]
+
+
+def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpointer, "SLOW_WRITE_S", 0.0)
+    job = Job(tmp_path / "run", monkeypatch, write_s=0.1, held=[0])
+    saved = []
+
+    def let_time_pass(step):
+        job.session.checkpointer._schedule.saved_s -= 100
+        saved.append(job.session.checkpointer._saved_step)
+
+    job.train(6, lambda step: job.is_waiting.wait(30) and let_time_pass(step))
+    last_write.wait_now(job.session.context.run_key)
+    assert (saved, job.exit()) == ([0] * 6, [6])
+
+
+def test_the_last_checkpoint_cancels_an_older_write(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[2])
+    job.train(4, lambda step: job.run._loop.request_save(milestone=False, wait=False) if step == 2 else step < 3 or job.is_waiting.wait(30))
+    last_write.wait_now(job.session.context.run_key)
+    assert job.exit() == [0, 4]
+    assert not any(b"save_failed" in path.read_bytes() for path in job.folder.rglob("journal*/*") if path.is_file())
+
+
+@pytest.mark.parametrize(("write_s", "steps"), [(0.1, [0, 3, 5]), (200, [0, 5])])
+def test_the_trainers_own_save_starts_no_checkpoint_on_slow_storage(tmp_path, monkeypatch, write_s, steps):
+    job = Job(tmp_path / "run", monkeypatch, write_s)
+
+    def save_at_3(step):
+        if step == 3:
+            job.run._loop.save()
+        elif step == 4 and 3 in steps:
+            job.session.context.link.wait_for_step(3, 30)
+
+    job.train(5, save_at_3)
+    assert job.exit() == steps
+
+
+def test_a_write_pauses_while_the_script_saves_but_not_for_ever(tmp_path, monkeypatch):
+    class Clock:
+        now_s = 0.0
+
+        def monotonic(self):
+            return self.now_s
+
+        def sleep(self, _):
+            self.now_s += 100
+
+    monkeypatch.setattr(write_gate, "_lock_paths", {str(tmp_path / "saving")})
+    gate = WriteGate(clock := Clock())
+    gate.path = str(tmp_path / "saving")
+    with write_gate.own_save():
+        gate.wait("a snapshot")
+    assert clock.now_s == write_gate.MAX_PAUSE_S
+    gate.wait("the next snapshot")
+    assert clock.now_s == write_gate.MAX_PAUSE_S
