@@ -30,7 +30,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
         origin: The checkpoint that the run was created from, if any.
     """
     ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
-    facts = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None), **job_facts()}
+    facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None), **job_facts()}
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, OwnLoopData) and context.source.max_steps and not is_imported:

@@ -89,7 +89,8 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
         subprocess.run([program("promtool"), "check", "metrics"], input=get(f"{url}/metrics").content, check=True)
         for panel in json.loads(RULES.with_name("grafana.json").read_text())["panels"]:
             for target in panel["targets"]:
-                assert query(target["expr"].replace("$instance", url.removeprefix("http://"))) or panel["title"] == "Spent", panel
+                expression = target["expr"].replace("$instance", url.removeprefix("http://")).replace("$run", "any")
+                assert query(expression) or panel["title"] == "Spent", panel
         assert browser.console() == []
 
         assert "unbroken_step 21.0" in get(f"{wait_until(own_dashboards, 'the dashboard of the launcher')[0]}metrics").text
