@@ -16,28 +16,32 @@ from msgspec import Struct, structs
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.flags.command import Command, parse
 from unbroken.cluster.health.launcher import supervise_health
+from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.loop import Launcher, Surroundings
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.launcher.task_vote import OneJob, TaskOfItsOwn, TaskVote, process_state, voting
+from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
-from unbroken.cluster.pool.command import CommandPool, Delegated
+from unbroken.cluster.pool.command import SCRATCH_PREFIX, CommandPool, Delegated
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.links import WorkerLinks
+from unbroken.cluster.pool.tasks import TaskPool
 from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
-from unbroken.core.attachment import ATTACHMENT
+from unbroken.core.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock, environment
 from unbroken.core.restart_policy import Failure, describe
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.launches import LaunchRecorder
-from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE
+from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE, Launching, tell
 
 FAILURES_FILE = "failures.json"
 """The list of failures in the log folder. It is written even if the workers' output is not kept there."""
@@ -78,20 +82,25 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
 
 
 def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool) -> tuple[Outcome, bool]:
-    scratch = tempfile.mkdtemp(prefix="unbroken-run-")
+    scratch = tempfile.mkdtemp(prefix=SCRATCH_PREFIX)
     keep = False
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
+        if _attach_one_folder(command, argv, say):
+            raise OneJob
         tasks = LocalTasks(command.slurm_step, argv)
         if not tasks.is_launcher:
             raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
         tasks.gather()
         links = WorkerLinks(os.path.join(scratch, "launch"), keeps_survivors=_keeps_survivors(command, say))
+        _report_to_supervisor(command, links)
         try:
             with contextlib.closing(links), voting(command.slurm_step, argv, links, command.endpoint.rules.timeouts, say) as vote:
                 outcome = _run(command, links, say, vote)
         except Delegated as ended:
-            return _delegated_outcome(links, ended.code), command.wants_json
+            outcome = _delegated_outcome(links, ended.code)
+            restarts, failures = len(ended.failures) + outcome.restarts, ended.failures + outcome.failures
+            return structs.replace(outcome, restarts=restarts, failures=failures), command.wants_json
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
@@ -102,6 +111,22 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
     finally:
         if not keep:
             shutil.rmtree(scratch, ignore_errors=True)
+
+
+def _attach_one_folder(command: Command, argv: Sequence[str], say: Callable[[str], None]) -> bool:
+    if command.attached_step is None or command.attachment is None:
+        return False
+    timeouts = command.endpoint.rules.timeouts
+    return AttachedTasks(command.attached_step, argv, command.attachment.directory, timeouts, SystemClock()).are_one_job(say)
+
+
+def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
+    """If this launcher runs inside an attached command, tell its supervisor what that needs to recover from its death."""
+    attachment = attachment_in_force()
+    if attachment is None or not attachment.is_rank or tell(Launching(links.path), attachment.link) is None:
+        return
+    links.supervisor = attachment.link
+    links.launch.is_supervised = command.config.max_nodes == 1  # on several nodes, the others rescue the step
 
 
 def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote: TaskVote | None) -> Outcome:
@@ -127,9 +152,14 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     gave_up: Surrender | None = None
     try:
         job = launcher.run()
+        if reports_unfinished(command.config) and not job.exit_code and job.round in links.stops:  # only the workers may have got it
+            launcher.end_signal = launcher.end_signal or signal.Signals[links.stops[job.round]]
         gave_up = _surrender(command, launcher, job, around)
     except Interrupted as error:
         launcher.end_signal = error.signal
+    except Delegated as ended:
+        ended.failures = tuple(launcher.history)
+        raise
     finally:
         close_helpers()
         pool.clear_standbys()
@@ -142,6 +172,8 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     has_failed = job is not None and job.exit_code != 0 and bool(launcher.history)
     pool.record_end(code, reason)
     around.launches.ended(code, end_signal, gave_up)
+    if command.requeues and end_signal and environment("SLURM_JOB_ID") and not _is_spare(launcher):
+        say(requeue())
     return Outcome(
         exit_code=code,
         reason=reason if committed is None else f"{reason}; committed step {committed}",
@@ -156,6 +188,12 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
         gave_up=gave_up,
         evicted=tuple(str(failure.place) for failure in launcher.history if failure.evicted),
     )
+
+
+def _is_spare(launcher: Launcher) -> bool:
+    """A spare exits while the other nodes still commit."""
+    job = launcher.meeting.peek()
+    return job is not None and bool(job.members) and job.index_of(launcher.meeting.node.id) is None
 
 
 def _surrender(command: Command, launcher: Launcher, job: JobState, around: Surroundings) -> Surrender | None:
@@ -187,9 +225,11 @@ def _exit_status(command: Command, job: JobState | None, end_signal: signal.Sign
         assert end_signal is not None
         while_what = "waiting for other nodes" if command.config.max_nodes > 1 else "no worker ran yet"
         return 128 + end_signal, f"{end_signal.name} came while {while_what}"
-    if end_signal is not None and not job.exit_code and not command.has_rendezvous:
-        return 128 + end_signal if command.leaves_on_signal else 0, f"{end_signal.name}: {job.reason}"
-    return job.exit_code, job.reason
+    if end_signal is None or job.exit_code:
+        return job.exit_code, job.reason
+    is_unfinished = reports_unfinished(command.config) or (command.leaves_on_signal and not command.has_rendezvous)
+    reason = job.reason if command.has_rendezvous else f"{end_signal.name}: {job.reason}"
+    return 128 + end_signal if is_unfinished else 0, reason
 
 
 def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], None]) -> Surroundings:
@@ -232,7 +272,10 @@ def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerP
         holds_context=command.standby == "context",
     )
     if command.attachment is not None and not command.attachment.is_rank:
-        return CommandPool(setup, around.clock, around.say)
+        return CommandPool(setup, around.clock, around.say, command.grace_s)
+    step = command.slurm_step
+    if command.attachment is not None and step is not None and not step.is_undecided and step.launchers != step.tasks:
+        return TaskPool(setup, around.clock, around.say)
     return WorkerPool(setup, around.clock, around.say)
 
 

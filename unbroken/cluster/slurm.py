@@ -1,6 +1,7 @@
 """Derive the launcher's flags from the Slurm job step that it runs in.
 
-With `--nnodes`, the step's tasks form one job. Without it they start as independent jobs, until `cluster.task_vote` finds otherwise.
+With `--nnodes`, or if they attach the same folder, the step's tasks form one job. Otherwise they start as independent jobs, until
+`launcher/task_vote.py` finds that they open the same run.
 
 In one job, a node normally has one launcher. If srun starts several tasks there, the first one launches all workers and the others wait
 for it, so that the workers share one agent and its memory. Where Slurm binds GPUs to tasks, no task can use the others' GPUs, and each is a
@@ -173,11 +174,10 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], 
         ValueError: The flags do not fit the step.
     """
     least, most = parse_min_max_nnodes(args.nnodes)
-    is_placed = any(name in given for name in ("rdzv_endpoint", "master_addr", "node_rank")) or args.rdzv_backend not in ("static", "c10d")
-    if args.standalone or is_placed or ("nnodes" in given and most == 1):
+    if is_placed(args, given) or ("nnodes" in given and most == 1):
         return None
     if "nnodes" not in given and not is_one_job:
-        return _undecided_step(env)
+        return undecided_step(env)
     if (step := current_step(env)) is None:
         return None
     if not 1 <= least <= most:
@@ -201,7 +201,14 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], 
     return step
 
 
-def _undecided_step(env: Mapping[str, str]) -> Step | None:
+def is_placed(args: Namespace, given: Collection[str]) -> bool:
+    """Return True if the flags say where the nodes meet, so that the step is ignored."""
+    has_address = any(name in given for name in ("rdzv_endpoint", "master_addr", "node_rank"))
+    return bool(args.standalone or has_address or args.rdzv_backend not in ("static", "c10d"))
+
+
+def undecided_step(env: Mapping[str, str]) -> Step | None:
+    """Return the step if it has several tasks, which may be independent jobs."""
     with contextlib.suppress(ValueError):  # independent jobs need none of Slurm's variables
         if (step := current_step(env)) is not None and sum(step.tasks) > 1:
             return replace(step, is_undecided=True)

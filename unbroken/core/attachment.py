@@ -27,6 +27,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
         flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside the command.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part of the command.
         trainings_before: How many trainings the command had finished when that launcher started.
+        slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A launcher for one node joins them.
         link, supervisor: The socket and the pid of the `unbroken run` that supervises the command. They exist only on its host.
     """
 
@@ -34,6 +35,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
     flags: dict[str, str] = {}
     is_rank: bool = False
     trainings_before: int = 0
+    slurm_nodes: int = 0
     link: str = ""
     supervisor: int = 0
 

@@ -78,6 +78,25 @@ class Trained(Struct, frozen=True, tag=True):
     number: int
 
 
+class Launching(Struct, frozen=True, tag=True):
+    """A launcher inside an attached command has its socket at this path, which marks its processes."""
+
+    path: str
+
+
+class OpenedInside(Struct, frozen=True, tag=True):
+    """That launcher's workers have opened a run. The supervisor keeps its agent alive if the launcher dies."""
+
+    run: Opened
+
+
+class Stopped(Struct, frozen=True, tag=True):
+    """A worker exits with 0 after a stop signal, which its launcher may not have got."""
+
+    signal: str
+    attempt: int
+
+
 class Ended(Struct, frozen=True, tag=True):
     """A launcher inside an attached command has ended with this `Outcome`, as JSON."""
 
@@ -95,7 +114,7 @@ class Report(Struct, frozen=True, tag=True):
     attempt: int
 
 
-Request = Ask | Subscribe | Opening | Opened | Fault | Parked | Joined | Trained | Ended | Report
+Request = Ask | Subscribe | Opening | Opened | Fault | Parked | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Report
 
 
 class Launch(Struct, kw_only=True):
@@ -104,6 +123,7 @@ class Launch(Struct, kw_only=True):
     Attributes:
         runs: The runs that its workers have opened, in order.
         is_stopping: It has passed on a stop signal, which a script's own handler may have consumed.
+        is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit their step.
         restart: Why it signals its workers in order to restart them, or "".
         is_undecided: It is not known yet whether this Slurm task is a job of its own.
         refused: A run that another Slurm task has asked for first.
@@ -112,6 +132,7 @@ class Launch(Struct, kw_only=True):
     keeps_survivors: bool = False
     runs: list[Opened] = []
     is_stopping: bool = False
+    is_supervised: bool = False
     restart: str = ""
     is_undecided: bool = False
     refused: bytes = b""

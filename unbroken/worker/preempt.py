@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, NoReturn
 
-from unbroken.core.ports import Clock, stop_signals
-from unbroken.worker.link import Ask, tell
+from unbroken.core.os import die_with_parent
+from unbroken.core.ports import Clock, environment, stop_signals
+from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, Launch, Stopped, tell
 from unbroken.worker.restarting import Restarting
 
 EVALUATION_S = 2.0
@@ -46,6 +47,7 @@ class StopRequest:
         self.name = ""
         self._at_s = 0.0
         self._is_underway = False
+        self._outlives_launcher = False
         self._listening = False
         self._is_passing_on = False
         self._previous: dict[int, Any] = {}
@@ -65,18 +67,25 @@ class StopRequest:
     def underway(self) -> None:
         """Note that training has begun, so that a signal must wait for the step. Chains any handlers set since `install`."""
         self._is_underway = True
-        self._ask_launcher()
+        launch = self._ask_launcher()
         if threading.current_thread() is not threading.main_thread():
             return
+        is_its_child = str(os.getppid()) == environment("UNBROKEN_LAUNCHER_PID")
+        if launch is not None and launch.is_supervised and is_its_child and self._listening:
+            # The launcher's death then costs no step. The supervisor kills a worker that does not stop in time.
+            self._outlives_launcher = True
+            die_with_parent(signal.SIGTERM)
         for number in self._previous:
             handler = signal.getsignal(number)
             if callable(handler) and not isinstance(getattr(handler, "__self__", None), StopRequest):
                 self._later[number] = signal.signal(number, self._arrive)
 
-    def _ask_launcher(self) -> None:
+    def _ask_launcher(self) -> Launch | None:
         """Ask the launcher whether the job stops, in case the script's own handler consumed the forwarded signal."""
-        if not self.requested and (launch := tell(Ask())) is not None and launch.is_stopping:
+        launch = None if self.requested else tell(Ask())
+        if launch is not None and launch.is_stopping:
             self._note(signal.SIGTERM)
+        return launch
 
     def obeyed(self) -> None:
         """Ignore further signals. Everything is committed, and the exit code must stay 0 even during interpreter shutdown."""
@@ -88,11 +97,18 @@ class StopRequest:
     @property
     def facts(self) -> dict[str, str]:
         """What the journal's `stopped` event records: the signal, and the reason if the launcher sent it to restart the workers."""
-        return {"signal": self.name} | ({"restart": reason} if (reason := restart_reason()) else {})
+        reason = "the launcher has died" if self._is_orphan else restart_reason()
+        return {"signal": self.name} | ({"restart": reason} if reason else {})
+
+    @property
+    def _is_orphan(self) -> bool:
+        return self._outlives_launcher and str(os.getppid()) != environment("UNBROKEN_LAUNCHER_PID")
 
     def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
         """Raise SystemExit(0). `report`, if given, is told that `step` is committed and what follows."""
-        is_restart = bool(restart_reason())
+        is_restart = bool(restart_reason()) or self._is_orphan
+        if not is_restart:
+            tell(Stopped(self.name or "SIGTERM", int(environment(ATTEMPT_VARIABLE) or 0)))
         if report is not None and is_restart:
             report(f"step {step} is committed, and the workers restart from it")
         elif report is not None:
@@ -104,6 +120,8 @@ class StopRequest:
         if threading.current_thread() is not threading.main_thread():
             return
         self._listening = False
+        if self._outlives_launcher:
+            die_with_parent()
         if self._wake >= 0:
             os.close(self._wake)
             self._wake = -1

@@ -1,8 +1,12 @@
 """`unbroken run --attach` with real trainers and launchers, on scripts that know nothing of unbroken."""
 
+import contextlib
 import json
+import os
+import random
 import signal
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -127,6 +131,83 @@ def test_the_command_dies_with_the_supervisor_and_a_final_error_is_not_retried(t
     (tmp_path / "wrong.py").write_text("open('starts', 'a').write('x'); raise SystemExit(4)")
     job = Job(tmp_path, shell(tmp_path, "torchrun wrong.py || exit 1"), attach=["--preload", ""]).finish(4)
     assert (tmp_path / "starts").read_text() == "x" and "a restart cannot fix that" in job.outcome["reason"]
+
+
+def launcher_of(job, rank=0):
+    """Return the parent of a worker, which its title names, or None while there is none."""
+    with contextlib.suppress(psutil.Error):
+        for process in psutil.Process(job.process.pid).children(recursive=True):
+            if f"(rank {rank})" in " ".join(process.cmdline()):
+                return process.parent()
+
+
+@pytest.mark.parametrize("launcher", ["torchrun", "deepspeed", "shell"])
+def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, reference, launcher):
+    commands = {name: command for name, (_, command) in launchers(0).items()}
+    commands["shell"] = shell(tmp_path, f"torchrun --nproc-per-node 3 {TRAINER} out | cat\nsleep 1; echo merged >> merged\n")
+    (tmp_path / "hosts").write_text("localhost slots=3\n")
+    env = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "100 steps", "UNBROKEN_HANG_TIMEOUT": "10m"}
+    job = Job(tmp_path, commands[launcher], attach=[], kills="forward:7:0:hold", env=env, path=[ENGINES] * (launcher == "deepspeed"))
+    job.wait_until_held()
+    launcher_of(job).kill()
+    job.wait_for(lambda: "has died" in job.errors, "the supervisor notices")
+    job.release()
+    assert weights(job.finish()) == reference
+    assert job.steps() == list(range(1, 13)) and unbroken.open(job.run).certify().certified
+    assert job.outcome["restarts"] == 1 and "had not opened an unbroken run" not in job.errors
+    assert launcher != "shell" or (tmp_path / "merged").read_text() == "merged\n"
+
+
+def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, reference):
+    port, env = reserve_port(), {"SABOTAGE_STEP_S": "0.5"}
+    torchrun = ["torchrun", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={port}"]
+    jobs = [Job(tmp_path, [*torchrun, f"--node-rank={n}", TRAINER, "out"], attach=[], env=env, name=f"node{n}") for n in range(3)]
+    try:
+        for node, step in ((2, 3), (0, 8)):
+            jobs[0].wait_for(lambda step=step: step in jobs[0].steps(), f"step {step}")
+            time.sleep(random.Random(node).random() / 2)
+            launcher_of(jobs[node], node).kill()
+        assert [job.finish(timeout_s=240).outcome["restarts"] > 0 for job in jobs] == [True] * 3
+    finally:
+        for job in jobs:
+            job.process.kill()
+    assert weights(jobs[0]) == reference and len(jobs[0].steps()) <= 12 + 2 * 2
+
+
+def test_a_launcher_that_dies_at_random_moments_is_started_again(tmp_path):
+    job = Job(tmp_path, ["torchrun", "--nproc-per-node=3", UNMODIFIED / "light_trainer.py"], attach=[], env={"SABOTAGE_STEP_S": "0.5"})
+    chance, killed = random.Random(0), []
+
+    def command():
+        with contextlib.suppress(psutil.Error):
+            children = psutil.Process(job.process.pid).children()
+            return next((one for one in children if "bin/torchrun" in " ".join(one.cmdline()) and one not in killed), None)
+
+    for is_training in (False, True, False, True):
+        num_steps = len(job.steps())
+        victim = wait_until(command, "the command runs", 120)
+        if is_training:
+            job.wait_for(lambda num_steps=num_steps: len(job.steps()) > num_steps, "a step")
+        time.sleep(chance.uniform(0, 1 if is_training else 4))
+        victim.kill()
+        killed.append(victim)
+    assert job.finish().outcome["restarts"] == 4 and job.steps() == list(range(1, 13))
+    assert unbroken.open(job.run).certify().certified
+
+
+def test_a_launcher_that_keeps_dying_uses_up_the_restart_budget(tmp_path):
+    (tmp_path / "kill.py").write_text("import os, signal; open('starts', 'a').write('x'); os.kill(os.getppid(), 9); signal.pause()")
+    job = Job(tmp_path, shell(tmp_path, "torchrun kill.py; true"), attach=["--preload=", "--max-restarts=1"]).finish(5)
+    assert (tmp_path / "starts").read_text() == "xx" and job.outcome["restarts"] == 1
+
+
+@pytest.mark.parametrize("start", ["python", "torchrun"])
+def test_under_slurm_a_signal_to_the_worker_alone_is_no_success(tmp_path, start):
+    job = Job(tmp_path, [start, UNMODIFIED / "light_trainer.py"], attach=[], kills="step:3:0:hold", env={"SLURM_JOB_ID": "7"})
+    job.wait_until_held()
+    os.kill(job.events()[-1][3], signal.SIGUSR1)
+    job.release()
+    assert job.finish(128 + signal.SIGUSR1).outcome["committed"] == job.steps()[-1] < 12
 
 
 PROBE = """

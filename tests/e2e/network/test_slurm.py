@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 
 import pytest
 
@@ -26,6 +27,7 @@ def slurm():
 
 
 def test_I13_the_example_survives_a_dead_node_a_requeue_and_the_time_limit(slurm, tmp_path, whole):  # noqa: F811
+    """Users have copies of the released file, so it must keep working as it is."""
     run, log = tmp_path / "run", tmp_path / "faults"
     faults = [fault("stop", 0, 5, 0), fault("stop", 0, 11, 1), fault("stop", 0, 17, 2)]
     env = {"UNBROKEN_FAULTS": json.dumps(faults), "UNBROKEN_FAULT_LOG": log, "UNBROKEN_HANG_TIMEOUT": "1h", "TORTURE_SLEEP": 0.2}
@@ -114,6 +116,83 @@ def test_an_attached_command_trains_as_one_job_and_resumes(slurm, tmp_path):
     slurm.run("srun", "--nodes=2", *saboteur, *attach, "--", "torchrun", UNMODIFIED / "light_trainer.py")
     assert starts(tmp_path) == [("fresh", 2), ("memory", 2)]
     assert unbroken.open(tmp_path / "run").certify().final_step == 12
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_lightnings_task_for_each_gpu_has_the_plain_bits_when_attached(tmp_path, nodes):
+    srun = ["srun", f"--nodes={nodes}", "--ntasks-per-node=2", "--gpus-per-node=2", f"--chdir={tmp_path}", "env", "OMP_NUM_THREADS=1"]
+    saboteur = [f"PYTHONPATH={UNMODIFIED}/saboteur:{ROOT}", "SABOTAGE=step:7:1", f"SABOTAGE_DIR={tmp_path}"]
+    script = ["python", UNMODIFIED / "lightning_script.py"]
+    with slurm_cluster(nodes) as slurm:
+        slurm.run(*srun, "GLOO_SOCKET_IFNAME=eth0", *script, "plain", "2", str(nodes))
+        slurm.run(*srun, *saboteur, "unbroken", "run", "--attach", "run", "--", *script, "out", "2", str(nodes))
+    assert (tmp_path / "out/model.safetensors").read_bytes() == (tmp_path / "plain/model.safetensors").read_bytes()
+    assert starts(tmp_path) == [("fresh", 2 * nodes), ("memory", 2 * nodes)]
+
+
+TASK = r"import os; os.write(1, os.path.expandvars('$RANK $WORLD_SIZE $SLURM_PROCID $SLURM_LOCALID\n').encode())"
+
+
+@pytest.mark.parametrize(
+    ("tasks", "command", "shown"),
+    [
+        ("-N1 -n2", "--attach run --nnodes $SLURM_NNODES -- python", ["0 2 0 0", "1 2 1 1"]),
+        ("-N2 -n2", "--attach run -- torchrun --standalone", ["0 2 0 0", "1 2 1 0"]),
+        ("-N1 -n2", "--attach run$SLURM_PROCID -- python", ["0 1 0 0", "0 1 1 1"]),
+        ("-N2 -n2", "--attach /run/own-disk -- python", ["0 1 0 0", "0 1 1 0"]),
+    ],
+    ids=["one node", "a launcher for one node", "other folders", "other disks"],
+)
+def test_only_tasks_that_attach_the_same_folder_are_one_job(tmp_path, tasks, command, shown):
+    (tmp_path / "task.py").write_text(TASK)
+    with slurm_cluster(2) as slurm:
+        output = slurm.run("srun", *tasks.split(), f"--chdir={tmp_path}", "sh", "-c", f"unbroken run --preload= {command} task.py; true")
+    assert sorted(output.splitlines()) == shown
+
+
+def submit_attached(slurm, tmp_path, flags, *sbatch):
+    """Submit a job of two nodes, and return it when it trains."""
+    env = {"PYTHONPATH": f"{UNMODIFIED}/saboteur:{ROOT}", "SABOTAGE_DIR": tmp_path}
+    shutil.copy(UNMODIFIED / "light_trainer.py", tmp_path / "train.py")
+    (tmp_path / "job.sh").write_text(
+        "#!/bin/sh\n#SBATCH --nodes=2 --time=60 --open-mode=append\n"
+        + "".join(f"#SBATCH {flag}\n" for flag in sbatch)
+        + '[ "$SLURM_RESTART_COUNT" ] || export SABOTAGE_STEP_S=8\n'
+        + f"srun unbroken run --attach run {flags} train.py\n"
+    )
+    job = slurm.submit(f"--chdir={tmp_path}", tmp_path / "job.sh", env=env)
+    slurm.until((tmp_path / "events").exists, "the first step", job)
+    return job
+
+
+def test_a_job_that_stops_before_its_time_limit_is_not_completed(tmp_path):
+    with slurm_cluster(2) as slurm:
+        job = submit_attached(slurm, tmp_path, "-- torchrun", "--signal=USR1@120")
+        slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=2")
+        ended = slurm.wait(job)
+    assert (ended["JobState"], ended["ExitCode"], ended["Restarts"]) == ("FAILED", "138:0", "0")
+
+
+@pytest.mark.parametrize(("sbatch", "limit"), [(["--signal=USR1@120"], 2), ([], 1)], ids=["warned", "not warned"])
+def test_a_job_is_requeued_at_its_time_limit(tmp_path, sbatch, limit):
+    with slurm_cluster(2) as slurm:
+        job = submit_attached(slurm, tmp_path, "--requeue -- python", *sbatch)
+        slurm.run("scontrol", "update", f"JobId={job}", f"TimeLimit={limit}")
+        slurm.until(lambda: slurm.show("job", job)["Restarts"] == "1", "the requeue", job)
+        slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+        ended = slurm.wait(job)
+    assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "1")
+    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(range(1, 13))
+
+
+@pytest.mark.parametrize(("flags", "state"), [([], "CANCELLED"), (["--signal=USR1"], "FAILED")], ids=["cancelled", "signalled"])
+def test_a_job_is_not_requeued_after_scancel(tmp_path, flags, state):
+    with slurm_cluster(2) as slurm:
+        job = submit_attached(slurm, tmp_path, "--requeue -- torchrun", "--signal=USR1@120")
+        slurm.run("scancel", *flags, job)
+        ended = slurm.wait(job)
+        assert (ended["JobState"], ended["Restarts"]) == (state, "0")
+        assert "is not requeued" in slurm.output(job)
 
 
 SWEEP = """

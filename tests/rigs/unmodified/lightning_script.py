@@ -1,4 +1,4 @@
-"""A Lightning script that knows nothing of unbroken: `lightning_script.py OUTPUT_DIR DEVICES`."""
+"""A Lightning script that knows nothing of unbroken: `lightning_script.py OUTPUT_DIR DEVICES [NODES]`."""
 
 import sys
 
@@ -25,7 +25,8 @@ class Model(L.LightningModule):
 L.seed_everything(0)
 data = [(x, x.sum(0, keepdim=True).sin()) for x in torch.randn(16, 4)]
 model = Model()
-trainer = L.Trainer(accelerator="cpu", devices=int(sys.argv[2]), max_steps=12, default_root_dir=sys.argv[1], enable_progress_bar=False)
+size = {"devices": int(sys.argv[2]), "num_nodes": int(sys.argv[3]) if sys.argv[3:] else 1}
+trainer = L.Trainer(accelerator="cpu", **size, max_steps=12, default_root_dir=sys.argv[1], enable_progress_bar=False)
 trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=2, shuffle=True), torch.utils.data.DataLoader(data[:8], batch_size=2))
 if trainer.is_global_zero:
     save_file(model.state_dict(), f"{sys.argv[1]}/model.safetensors")

@@ -9,7 +9,9 @@ import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Collection, Mapping
 
-from unbroken.cluster.slurm import current_step
+from msgspec import structs
+
+from unbroken.cluster.slurm import Step, current_step, is_placed, undecided_step
 from unbroken.core.attachment import Attachment
 from unbroken.core.ports import whole_environment
 from unbroken.store.tiers.choose import absolute
@@ -47,6 +49,25 @@ def attach(made: ArgumentParser, args: Namespace, given: Collection[str]) -> Att
     return Attachment(directory=directory, flags=flags)
 
 
+def tasks_to_compare(args: Namespace, given: Collection[str]) -> Step | None:
+    """Return the Slurm step if only the tasks' run folders can tell whether they are one job. Call before `attach`."""
+    step = None if args.attach is None or is_placed(args, given) else undecided_step(whole_environment())
+    if step is None or "nnodes" not in given:
+        return step
+    return step if args.nnodes == "1" and len(step.tasks) == 1 else None  # as from --nnodes $SLURM_NNODES
+
+
+def as_one_job(attachment: Attachment, step: Step, args: Namespace, given: set[str]) -> Attachment:
+    """Rewrite `args` and `given` for tasks that attach the same folder, and return the attachment."""
+    if not attachment.is_rank:
+        return structs.replace(attachment, slurm_nodes=len(step.tasks))
+    given.discard("nnodes")
+    if "nproc_per_node" not in given and max(step.tasks) > 1:  # the plain command has a rank for each task, whatever the number of GPUs
+        args.nproc_per_node = str(step.tasks[step.node])
+        given.add("nproc_per_node")
+    return attachment
+
+
 def flags_of(made: ArgumentParser, args: Namespace, names: Collection[str] | None = None) -> dict[str, str]:
     """Turn parsed flags back into text, by name: those in `names`, or else those that differ from their defaults."""
     flags = {}
@@ -61,11 +82,14 @@ def flags_of(made: ArgumentParser, args: Namespace, names: Collection[str] | Non
     return flags
 
 
-def combined(theirs: Mapping[str, str], ours: Mapping[str, str]) -> list[str]:
+def combined(theirs: Mapping[str, str], ours: Mapping[str, str], slurm_nodes: int = 0) -> list[str]:
     """Return the flags of a launcher inside the command, overridden by those of `unbroken run`.
 
     If ours place the nodes, they do so alone. Stacks pass a loopback address and a random port, which the nodes could not agree on.
     """
+    is_for_one_node = theirs.get("nnodes", "=1").endswith(("=1", "=1:1"))
+    if slurm_nodes and is_for_one_node:
+        ours = {**ours, "nnodes": f"--nnodes={slurm_nodes}"}
     has_address = "rdzv_endpoint" in ours or "master_addr" in ours
     if "nnodes" in ours and (has_address or current_step(whole_environment()) is not None):
         theirs = {name: flag for name, flag in theirs.items() if name not in MEETING}

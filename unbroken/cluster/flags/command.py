@@ -16,7 +16,7 @@ from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
 from unbroken.cluster.dashboard import require_dashboard
-from unbroken.cluster.flags.attach import attach
+from unbroken.cluster.flags.attach import as_one_job, attach, tasks_to_compare
 from unbroken.cluster.flags.settings import LAUNCH, modules
 from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.signals import named
@@ -36,13 +36,20 @@ _LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "sha
 
 
 class Command(Struct, frozen=True, kw_only=True):
-    """A parsed command line. Without `has_rendezvous`, this launcher is its own leader."""
+    """A parsed command line.
+
+    Attributes:
+        has_rendezvous: Without it, this launcher is its own leader.
+        attached_step: The Slurm step, if its tasks are one job provided that they attach the same folder.
+    """
 
     config: LaunchConfig
     endpoint: Endpoint
     has_rendezvous: bool
     node_name: str
     slurm_step: Step | None
+    attached_step: Step | None
+    requeues: bool
     leaves_on_signal: bool
     program: tuple[str, ...]
     options: Options
@@ -76,6 +83,11 @@ def parser() -> ArgumentParser:
         metavar="DIR",
         help="Protect an unchanged job that is built on the Hugging Face Trainer, Lightning or torchtitan, and keep its run in DIR. "
         "The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
+    )
+    made.add_argument(
+        "--requeue",
+        action="store_true",
+        help="Under Slurm, requeue the job when it has stopped for its time limit or a preemption, but not after scancel.",
     )
     made.add_argument(
         "--preload",
@@ -142,8 +154,13 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     args = made.parse_args(list(argv))
     given, log_dir = _given_flags(made, argv), args.log_dir
     try:
+        attached_step = tasks_to_compare(args, given)
         attachment = None if args.attach is None else attach(made, args, given)
         is_command = attachment is not None and not attachment.is_rank
+        if is_command and attached_step is not None and max(attached_step.tasks) > 1:  # each task would start all of its node's ranks
+            attached_step = None
+        if is_one_job and attachment is not None and attached_step is not None:
+            attachment = as_one_job(attachment, attached_step, args, given)
         args.log_dir = log_dir or os.path.join(scratch, "logs")
         program, settings = _program(args), _settings(args, is_command=is_command)
         policy, timeouts = policy_options(settings), Timeouts(settings["node_timeout_s"].value)
@@ -169,6 +186,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         has_rendezvous=endpoint is not None,
         node_name=endpoint.node.host if endpoint else name or "",
         slurm_step=step,
+        attached_step=None if is_one_job else attached_step,
+        requeues=args.requeue,
         leaves_on_signal=leaves,
         program=program,
         options=options,

@@ -121,7 +121,7 @@ class TaskVote:
                     elif turn == 2 and store.get("run").decode() != text_digest(run):
                         return propose(_APART)
                     elif turn == 2:
-                        store.set("proof", stack.enter_context(_proof_of_sharing(run.partition("\0")[0])))
+                        store.set("proof", stack.enter_context(proof_of_sharing(run.partition("\0")[0])))
                 if turn == 1 and store.check(["proof"]) and not store.check(["shared"]):
                     if not os.path.exists(store.get("proof") or b"/"):
                         return propose(_APART)
@@ -177,7 +177,7 @@ def voting(
 
 
 @contextlib.contextmanager
-def _proof_of_sharing(location: str) -> Iterator[str]:
+def proof_of_sharing(location: str) -> Iterator[str]:
     """Yield a temporary file near a run folder, or "" for a bucket. On each node's own disk, equal paths are different folders."""
     if not os.path.isabs(location):
         yield ""

@@ -137,6 +137,11 @@ def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
     return on_signal == "leave"
 
 
+def reports_unfinished(config: LaunchConfig) -> bool:
+    """Return True if a stopped job must not exit with 0, which Slurm would record as COMPLETED. A given `on_signal=stop` still does."""
+    return bool(environment("SLURM_JOB_ID")) and config.rdzv_configs.get("on_signal") != "stop"
+
+
 def lease_at(location: str, job: str, timeouts: Timeouts) -> Register:
     """Return the register for a job's lease in a folder, a bucket or etcd. Sends no request. Raises ValueError for a bad location."""
     key = f"{LEASES}/{text_digest(job)[:16]}"

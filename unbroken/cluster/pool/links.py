@@ -26,6 +26,9 @@ class WorkerLinks:
         wanted: The runs that workers have asked for while the launch was undecided.
         members: The pids and roles of an attached command's launchers and trainers.
         outcomes: How those launchers have ended.
+        inner_paths: The sockets of those launchers.
+        stops: The signals after which workers have stopped, by attempt.
+        supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns of each run.
     """
 
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
@@ -35,7 +38,11 @@ class WorkerLinks:
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
         self.outcomes: list[str] = []
+        self.inner_paths: list[str] = []
+        self.stops: dict[int, str] = {}
+        self.supervisor = ""
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._inner_runs: list[link.Opened] = []
         self._subscribers: dict[int, socket.socket] = {}
         self._lock = threading.Lock()
         self._is_closed = False
@@ -48,7 +55,7 @@ class WorkerLinks:
     @property
     def run(self) -> tuple[str, str, int] | None:
         """The folder and the lineage of the run that was opened last, and this node's first rank in it."""
-        runs = self.launch.runs
+        runs = self._inner_runs or self.launch.runs
         return (runs[-1].directory, runs[-1].lineage, runs[-1].first_rank) if runs else None
 
     def poll(self) -> None:
@@ -98,8 +105,15 @@ class WorkerLinks:
                 self.members.append((pid, role))
             case link.Trained(number):
                 self.launch.num_trained = max(number, self.launch.num_trained)
+            case link.Launching(path):
+                self.inner_paths.append(path)
+            case link.OpenedInside(opened):
+                self._inner_runs = [opened]
+            case link.Stopped(signal, attempt):
+                self.stops[attempt] = signal
             case link.Ended(outcome):
                 self.outcomes.append(outcome)
+                self._inner_runs = []
 
     def _accept(self) -> None:
         with self._listener:
@@ -127,4 +141,6 @@ class WorkerLinks:
                     connection.sendall(answer)
                     self._subscribers[pid] = connection.dup()
                     return
+            if isinstance(request, link.Opened) and self.supervisor:
+                link.tell(link.OpenedInside(request), self.supervisor)
             connection.sendall(answer)

@@ -103,10 +103,12 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     remove_bootstrap()
     os.environ[ATTACHMENT] = structs.replace(attachment, is_rank=True, trainings_before=num_trained).encoded()
     try:
-        outcome, _ = launch([*combined(flags, attachment.flags), "--", *program], logger.info)
+        outcome, _ = launch([*combined(flags, attachment.flags, attachment.slurm_nodes), "--", *program], logger.info)
     except (UnbrokenError, ValueError) as error:
         code = error.exit_code if isinstance(error, UnbrokenError) else 2
         outcome = Outcome(exit_code=code, reason=f"{type(error).__name__}: {error}")
+    except SystemExit as end:  # the launcher of another Slurm task has run this node's workers
+        outcome = Outcome(exit_code=int(end.code or 0), reason="the launcher of this node's first Slurm task has ended")
     finally:
         signal.set_wakeup_fd(-1)
         restore()

@@ -353,7 +353,8 @@ def _take_streams(order: Order) -> None:
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | how | os.O_CLOEXEC | os.O_NOCTTY, 0o666)
             os.dup2(fd, number)
             os.close(fd)
-    setproctitle(" ".join([sys.executable, *order.argv]))  # so that ps and pgrep find the script
+    rank = [f"(rank {order.env['RANK']})"] if "RANK" in order.env else []
+    setproctitle(" ".join([sys.executable, *order.argv, *rank]))  # so that ps and pgrep find the script
 
 
 def _become_worker(order: Order, on_interrupt: Any, before_script: Callable[[], object] = bool) -> None:

@@ -126,6 +126,23 @@ def test_a_launcher_knows_whether_it_is_the_task_itself(parsed, task, is_wrapped
     assert parsed(step(TASK_PID=task()), is_one_job=False).slurm_step.is_wrapped == is_wrapped
 
 
+@pytest.mark.parametrize(
+    ("env", "flags", "is_compared", "size"),
+    [
+        (step("2", on_node=8, gpus="0,1,2,3,4,5,6,7"), "", True, (1, 2)),
+        (step("2"), "--nnodes 1", True, (1, 2)),
+        (step("2(x4)"), "", True, (4, 2)),
+        (step("1(x4)"), "", True, (4, 2)),
+        (step("2(x4)"), "--nnodes 1", False, (1, 1)),
+        (step("2(x4)"), "--standalone", False, (1, 1)),
+    ],
+)
+def test_tasks_that_attach_one_folder_have_a_rank_each(parsed, env, flags, is_compared, size):
+    assert (parsed(env, f"--attach run {flags}", is_one_job=False).attached_step is not None) == is_compared
+    config = parsed(env, f"--attach run {flags}").config
+    assert (config.max_nodes, config.nproc_per_node) == size
+
+
 def test_the_tasks_of_one_job_on_a_node_must_have_the_same_command(runtime, parsed, monkeypatch):
     first, second = (LocalTasks(current_step(step("2", local=local)), [word]) for local, word in enumerate("ab"))
     with ThreadPoolExecutor(1) as pool:

@@ -64,7 +64,7 @@ def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_com
     argv = ("train.py", "--a=${local_rank}", "--b=$local_rank", "$$5", "${other}")
     setup = Setup(config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=None)
     assert WorkerPool(setup, SystemClock(), print)._argv(3) == ("train.py", "--a=3", "--b=3", "$5", "${other}")
-    assert CommandPool(setup, SystemClock(), print)._argv(0) == argv
+    assert CommandPool(setup, SystemClock(), print, grace_s=1)._argv(0) == argv
 
 
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
