@@ -352,7 +352,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if rollback := before.events.get("rollback"):
         return "rollback", str(rollback.facts.get("reason", ""))
     if stopped := before.events.get("stopped"):
-        return "stop", str(stopped.facts.get("restart") or stopped.facts.get("signal", ""))
+        return "failure" if "failure" in stopped.facts else "stop", str(stopped.facts.get("restart") or stopped.facts.get("signal", ""))
     if (gave_up := _surrender_of(before)) and gave_up.cause:
         return "failure", gave_up.cause.text
     if recovery := after.events.get("recovery"):

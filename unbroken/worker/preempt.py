@@ -97,8 +97,9 @@ class StopRequest:
     @property
     def facts(self) -> dict[str, str]:
         """What the journal's `stopped` event records: the signal, and the reason if the launcher sent it to restart the workers."""
-        reason = "the launcher has died" if self._is_orphan else restart_reason()
-        return {"signal": self.name} | ({"restart": reason} if reason else {})
+        if self._is_orphan:
+            return {"signal": self.name, "restart": "the launcher has died", "failure": "launcher"}
+        return {"signal": self.name} | ({"restart": reason} if (reason := restart_reason()) else {})
 
     @property
     def _is_orphan(self) -> bool:

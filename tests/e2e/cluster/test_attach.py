@@ -155,6 +155,7 @@ def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, re
     assert weights(job.finish()) == reference
     assert job.steps() == list(range(1, 13)) and unbroken.open(job.run).certify().certified
     assert job.outcome["restarts"] == 1 and "had not opened an unbroken run" not in job.errors
+    assert "1 failure" in job.errors.splitlines()[-1]
     assert launcher != "shell" or (tmp_path / "merged").read_text() == "merged\n"
 
 
