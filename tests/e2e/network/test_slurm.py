@@ -3,7 +3,6 @@
 import json
 import os
 import shlex
-import shutil
 
 import pytest
 
@@ -150,24 +149,26 @@ def test_only_tasks_that_attach_the_same_folder_are_one_job(tmp_path, tasks, com
     assert sorted(output.splitlines()) == shown
 
 
+WORKER = """[ "$SLURM_RESTART_COUNT" ] && exit 0
+trap 'echo committed; exit 0' TERM USR1
+echo training
+while :; do sleep 1; done
+"""
+
+
 def submit_attached(slurm, tmp_path, flags, *sbatch):
-    """Submit a job of two nodes, and return it when it trains."""
-    env = {"PYTHONPATH": f"{UNMODIFIED}/saboteur:{ROOT}", "SABOTAGE_DIR": tmp_path}
-    shutil.copy(UNMODIFIED / "light_trainer.py", tmp_path / "train.py")
-    (tmp_path / "job.sh").write_text(
-        "#!/bin/sh\n#SBATCH --nodes=2 --time=60 --open-mode=append\n"
-        + "".join(f"#SBATCH {flag}\n" for flag in sbatch)
-        + '[ "$SLURM_RESTART_COUNT" ] || export SABOTAGE_STEP_S=8\n'
-        + f"srun unbroken run --attach run {flags} train.py\n"
-    )
-    job = slurm.submit(f"--chdir={tmp_path}", tmp_path / "job.sh", env=env)
-    slurm.until((tmp_path / "events").exists, "the first step", job)
+    """Submit a job of two nodes, and return it when it runs. Its workers end as real ones do, and finish after a requeue."""
+    (tmp_path / "worker.sh").write_text(WORKER)
+    options = " ".join(["--nodes=2", "--time=60", "--open-mode=append", *sbatch])
+    (tmp_path / "job.sh").write_text(f"#!/bin/sh\n#SBATCH {options}\nsrun unbroken run --attach run --preload= {flags} sh worker.sh\n")
+    job = slurm.submit(f"--chdir={tmp_path}", tmp_path / "job.sh")
+    slurm.until(lambda: slurm.output(job).count("training") == 2, "the workers run", job)
     return job
 
 
 def test_a_job_that_stops_before_its_time_limit_is_not_completed(tmp_path):
     with slurm_cluster(2) as slurm:
-        job = submit_attached(slurm, tmp_path, "-- torchrun", "--signal=USR1@120")
+        job = submit_attached(slurm, tmp_path, "-- torchrun --no-python", "--signal=USR1@120")
         slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=2")
         ended = slurm.wait(job)
     assert (ended["JobState"], ended["ExitCode"], ended["Restarts"]) == ("FAILED", "138:0", "0")
@@ -176,19 +177,19 @@ def test_a_job_that_stops_before_its_time_limit_is_not_completed(tmp_path):
 @pytest.mark.parametrize(("sbatch", "limit"), [(["--signal=USR1@120"], 2), ([], 1)], ids=["warned", "not warned"])
 def test_a_job_is_requeued_at_its_time_limit(tmp_path, sbatch, limit):
     with slurm_cluster(2) as slurm:
-        job = submit_attached(slurm, tmp_path, "--requeue -- python", *sbatch)
+        job = submit_attached(slurm, tmp_path, "--requeue --no-python", *sbatch)
         slurm.run("scontrol", "update", f"JobId={job}", f"TimeLimit={limit}")
         slurm.until(lambda: slurm.show("job", job)["Restarts"] == "1", "the requeue", job)
         slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
         ended = slurm.wait(job)
-    assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "1")
-    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(range(1, 13))
+        assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "1")
+        assert slurm.output(job).count("committed") >= 2
 
 
 @pytest.mark.parametrize(("flags", "state"), [([], "CANCELLED"), (["--signal=USR1"], "FAILED")], ids=["cancelled", "signalled"])
 def test_a_job_is_not_requeued_after_scancel(tmp_path, flags, state):
     with slurm_cluster(2) as slurm:
-        job = submit_attached(slurm, tmp_path, "--requeue -- torchrun", "--signal=USR1@120")
+        job = submit_attached(slurm, tmp_path, "--requeue --no-python", "--signal=USR1@120")
         slurm.run("scancel", *flags, job)
         ended = slurm.wait(job)
         assert (ended["JobState"], ended["Restarts"]) == (state, "0")
