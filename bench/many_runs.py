@@ -1,6 +1,6 @@
 """`status`, `report` and the dashboard on a folder of 200 synthetic runs. One is damaged, and a fifth keep training.
 
-python -m bench.many_runs [--steps 5000] [--picture FILE] > bench/results/many_runs.json
+python -m bench.many_runs [--steps 10000] [--picture FILE] > bench/results/many_runs.json
 
 Exits with 1 if `status` takes more than 5 s, or the page more than 2 s.
 """
@@ -71,7 +71,7 @@ def measure(folder: Path, steps: int, picture: Path | None) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=5000, help="The steps of each run.")
+    parser.add_argument("--steps", type=int, default=10_000, help="The steps of each run.")
     parser.add_argument("--picture", type=Path, help="Also write a screenshot.")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="runs-") as folder:

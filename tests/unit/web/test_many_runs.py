@@ -9,11 +9,14 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from tests.rigs.many_runs import MARKUP, write_run
+from tests.rigs.synthetic_run import uninterrupted
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli import many_runs
 from unbroken.cli.app import app
 from unbroken.core.ports import SystemClock
 from unbroken.planner.run_folders import find_runs
+from unbroken.store.logs.journal import read_outline
+from unbroken.store.tiers.choose import tier_at
 from unbroken.web.fleet import key_of
 from unbroken.web.server import make_app
 from unbroken.web.watcher import Options
@@ -114,6 +117,26 @@ def test_links_count_once_and_a_run_is_not_a_folder_of_runs(team, tmp_path):
     shutil.copytree(team / "stopped", tmp_path / "headless", ignore=shutil.ignore_patterns("run.json"))
     assert list(find_runs(str(tmp_path))) == ["headless", "one"]
     assert find_runs(str(team / "live")) == find_runs(str(tmp_path / "headless")) == find_runs(str(tmp_path / "absent")) == {}
+
+
+def test_a_prefix_of_a_bucket():
+    url = "memory://many-runs/team"
+    for name in ("a", "sweep/b"):
+        uninterrupted(tier_at(f"{url}/{name}"))
+    assert [(run["name"], run["step"]) for run in json.loads(output("status", url, "--json"))["runs"]] == [("a", 12), ("sweep/b", 12)]
+    assert json.loads(output("status", f"{url}/a", "--json"))["step"] == 12
+
+
+@pytest.mark.parametrize("steps", [50, 3000])
+def test_an_outline_has_the_start_the_last_steps_and_the_last_event_of_each_name(tmp_path, steps):
+    run = TimedRun(tmp_path)
+    run.start()
+    for _ in range(2):
+        run.train(steps // 2)
+        run.event("captured")
+    begin, start, *last, captured = read_outline(run.repository.tier, "main", 0, 10)
+    assert (begin.base_step, start.name, captured.step) == (0, "start", steps)
+    assert [record.step for record in last] == list(range(steps - 9, steps + 1))
 
 
 def test_options_of_one_run_are_refused(team):

@@ -138,7 +138,8 @@ class ObjectTier:
         return {path: size for path, size in self._bucket.list(prefix) if is_inside(path) and not _is_part(path)}
 
     def folders(self, prefix: str) -> builtins.list[str]:
-        self._check(prefix)
+        if prefix:
+            self._check(prefix)
         return sorted(name for name in self._bucket.folders(prefix) if is_inside(name) and not _is_part(name))
 
     def delete(self, path: str) -> None:
