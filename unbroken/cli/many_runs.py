@@ -19,9 +19,9 @@ from unbroken.web.fleet import IDLE_POLL_S, Fleet
 from unbroken.web.overview import Overview, overview_of
 from unbroken.web.watcher import Options
 
-STATUS_HISTORY_S = 2.0
+STATUS_HISTORY_S = 1.5
 """`status` spends about this long on whole journals, which only the lost time needs."""
-STEPS_PER_S = 100_000
+STEPS_PER_S = 70_000
 """About how fast a journal is read."""
 STATUS_NODES = 10
 POINTS_PER_RUN = 100_000

@@ -9,14 +9,14 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from tests.rigs.many_runs import MARKUP, write_run
-from tests.rigs.synthetic_run import uninterrupted
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli import many_runs
 from unbroken.cli.app import app
 from unbroken.core.ports import SystemClock
+from unbroken.planner import run_folders
 from unbroken.planner.run_folders import find_runs
 from unbroken.store.logs.journal import read_outline
-from unbroken.store.tiers.choose import tier_at
+from unbroken.store.tiers.object import ObjectTier
 from unbroken.web.fleet import key_of
 from unbroken.web.server import make_app
 from unbroken.web.watcher import Options
@@ -119,12 +119,11 @@ def test_links_count_once_and_a_run_is_not_a_folder_of_runs(team, tmp_path):
     assert find_runs(str(team / "live")) == find_runs(str(tmp_path / "headless")) == find_runs(str(tmp_path / "absent")) == {}
 
 
-def test_a_prefix_of_a_bucket():
-    url = "memory://many-runs/team"
-    for name in ("a", "sweep/b"):
-        uninterrupted(tier_at(f"{url}/{name}"))
-    assert [(run["name"], run["step"]) for run in json.loads(output("status", url, "--json"))["runs"]] == [("a", 12), ("sweep/b", 12)]
-    assert json.loads(output("status", f"{url}/a", "--json"))["step"] == 12
+def test_a_prefix_of_a_bucket(team, monkeypatch):
+    monkeypatch.setattr(run_folders, "tier_at", ObjectTier)
+    monkeypatch.setattr(run_folders, "is_object", lambda root: True)
+    assert list(find_runs((team / "a").as_uri())) == ["b/done"]
+    assert find_runs((team / "live").as_uri()) == {}
 
 
 @pytest.mark.parametrize("steps", [50, 3000])

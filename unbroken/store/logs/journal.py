@@ -9,7 +9,7 @@ in a power failure read as zeros. Any other break in the chain is damage. Readin
 
 from __future__ import annotations
 
-import math
+import itertools
 import re
 import threading
 from collections.abc import Iterator
@@ -23,14 +23,14 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Permanent, StoreError
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.ports import Tier, failpoint
-from unbroken.core.records import Digest, JournalLine, Record, StepRecord
+from unbroken.core.records import Digest, JournalLine, Record
 from unbroken.store import paths
 from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, check_format
 
 _MAGIC = "unbroken/journal"
 _BLOCK_BYTES = 1 << 20
 _MAX_WAITING_BYTES = 64 << 20
-_KIND = re.compile(rb'"record":\{"type":("event","name":"[^"]*"|"(?!event")[^"]*")')
+_EVENT_NAME = re.compile(rb'"type":"event","name":"([^"]*)"')
 
 
 class _Header(Struct, frozen=True, kw_only=True):
@@ -172,29 +172,34 @@ def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], 
 
 
 def read_outline(tier: Tier, lineage: str, generation: int, num_steps: int) -> list[Record]:
-    """Return, of the records of `read_ends`, only the last `num_steps` steps and the last one of each other kind, in their order."""
+    """Return, of the records of `read_ends`, the beginning, the last `num_steps` steps and the last event of each name, in order."""
     path = paths.journal(lineage, generation)
     try:
-        offsets = {0, max(0, tier.size(path) - _BLOCK_BYTES)}
-        lines = [line for offset in sorted(offsets) for line in tier.read(path, offset, _BLOCK_BYTES).split(b"\n")[1:-1]]
+        offset = max(0, tier.size(path) - _BLOCK_BYTES)
+        blocks = {at: tier.read(path, at, _BLOCK_BYTES) for at in sorted({0, offset}, reverse=True)}
     except FileNotFoundError:
         return []
-    records: list[Record] = []
-    seen, oldest_step = set(), math.inf
-    for raw in reversed(lines):
-        kind = match[1] if (match := _KIND.search(raw)) else raw  # far cheaper than decoding the line
-        if kind in seen:
-            continue
+    lines = dict(itertools.islice(_lines_of("step", blocks[offset], offset), num_steps))
+    lines.update(itertools.islice(_lines_of("begin", blocks[0], 0), 1))
+    names = set()
+    for at, block in blocks.items():
+        for position, raw in _lines_of("event", block, at):
+            name = match[1] if (match := _EVENT_NAME.search(raw)) else raw
+            if name not in names:
+                names.add(name)
+                lines[position] = raw
+    records = []
+    for _, raw in sorted(lines.items()):
         with suppress(*BROKEN_INPUT):
-            record = _decode_record(_decode_line(raw).record)
-            if isinstance(record, StepRecord):
-                if record.step >= oldest_step:  # the two ends overlap
-                    continue
-                oldest_step, num_steps = record.step, num_steps - 1
-            if not isinstance(record, StepRecord) or num_steps <= 0:
-                seen.add(kind)
-            records.append(record)
-    return records[::-1]
+            records.append(_decode_record(_decode_line(raw).record))
+    return records
+
+
+def _lines_of(kind: str, block: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the position and the text of each whole line of one kind, last first. This is far cheaper than decoding all lines."""
+    marker, end = b'"record":{"type":"%s"' % kind.encode(), max(0, block.rfind(b"\n"))
+    while (found := block.rfind(marker, 0, end)) >= 0 and (end := block.rfind(b"\n", 0, found)) >= 0:
+        yield offset + end, block[end + 1 : block.index(b"\n", found)]
 
 
 def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
