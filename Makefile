@@ -36,7 +36,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-rescue bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-rescue campaign-integrations bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -104,7 +104,7 @@ test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
 	$(REPORT)
 
-STACKS ?= trl llamafactory swift axolotl torchtitan
+STACKS ?= trl llamafactory swift axolotl torchtitan sentence-transformers
 stacks: $(STAMP)
 	$(INSTALL) -c constraints.txt uv
 	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(STACKS)
@@ -146,6 +146,10 @@ campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots
 campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the plain script; about 20 minutes.
 	$(BIN)/python -W ignore -m bench.rescue_campaign > bench/results/rescue_campaign.json.new || (cat bench/results/rescue_campaign.json.new; exit 1)
 	mv bench/results/rescue_campaign.json.new bench/results/rescue_campaign.json
+
+campaign-integrations: $(STAMP) ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks; about 15 minutes.
+	$(BIN)/python -W ignore -m bench.integration_kills > bench/results/integration_kills.json.new || (cat bench/results/integration_kills.json.new; exit 1)
+	mv bench/results/integration_kills.json.new bench/results/integration_kills.json
 
 campaign-diagnosis: $(STAMP) ## 132 hangs, mismatches and errors, the hangs again on a simulated device, and 20 healthy jobs.
 	$(BIN)/python -W ignore -m bench.diagnosis faults

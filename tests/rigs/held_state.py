@@ -89,6 +89,16 @@ class Average(Keeper):
         self.average = {i: self.average[i].lerp(p.detach(), 1 - self.decay) for i, p in enumerate(model.parameters())}
 
 
+class Anchor(Teacher):
+    """Is built as a copy, and a start-up hook copies the model into it once more."""
+
+    def __init__(self, model):
+        self.teacher = copy.deepcopy(model).requires_grad_(False).eval()
+
+    def begin(self, model):
+        self.teacher.load_state_dict(model.state_dict())
+
+
 class LateCopy(Keeper):
     teacher = None
 
@@ -188,7 +198,7 @@ class Computed:
         return self.out
 
 
-SAVED = (Teacher, Reference, Average, LateCopy, Classifier, ValueHead, Queue)
+SAVED = (Teacher, Reference, Average, Anchor, LateCopy, Classifier, ValueHead, Queue)
 
 
 def rows(data_seed=0, num=32 * RANKS):

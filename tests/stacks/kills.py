@@ -62,6 +62,12 @@ def test_llamafactory_ignores_its_own_torn_checkpoint(tmp_path, inputs):
     survive(recipes.llamafactory(inputs, overwrite_output_dir=False), tmp_path, "save:8:0")
 
 
+def test_sentence_transformers_with_a_loss_that_has_a_classifier(tmp_path):
+    python = recipes.ENVIRONMENTS / "sentence-transformers/bin/python"
+    subprocess.run([python, "-m", "tests.rigs.every_trainer", tmp_path, "SoftmaxLoss"], check=True)
+    assert json.loads((tmp_path / "results.json").read_text())["SoftmaxLoss"]["is_exact"]
+
+
 def test_axolotl_on_one_rank(tmp_path, inputs):
     survive(recipes.axolotl(inputs), tmp_path, recipes.KILLS.replace(":1", ":0"))
 

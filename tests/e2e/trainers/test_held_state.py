@@ -8,6 +8,7 @@ from tests.rigs import held_state as scripts
 from tests.rigs.noisy_loaders import SLOW_DISK
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
+from unbroken.training.held.changes import Changes
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
 
@@ -92,3 +93,21 @@ def test_a_flag_that_guards_an_open_file_is_left_to_the_script(directory, tmp_pa
     assert scripts.hugging_face(directory, Writes) == scripts.hugging_face(None, Writes)
     for file in files:
         file.close()
+
+
+@pytest.mark.long
+def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(directory, capfd):
+    class Hidden(scripts.Anchor):
+        def begin(self, model):
+            self.teacher.body[0].weight.data.copy_(model.body[0].weight)
+
+    scripts.fail(scripts.lightning, directory, Hidden, 5)
+    scripts.lightning(directory, Hidden)
+    assert "model.keeper could not be given its earlier values" in capfd.readouterr().err
+
+
+@pytest.mark.long
+def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(directory, capfd, monkeypatch):
+    monkeypatch.setattr(Changes, "among", lambda *_, **__: 1 / 0)
+    assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(None, scripts.Reference)
+    assert capfd.readouterr().err.count("the state beside the model is no longer saved") == 1

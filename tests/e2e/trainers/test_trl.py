@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import unbroken
 from tests.e2e.trainers.test_huggingface import logged
+from tests.rigs.every_trainer import TRL
 from tests.rigs.forked_ranks import engine
 from tests.rigs.struck import launch
 
@@ -35,3 +39,17 @@ def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: s
     assert certificate.generations > 1
     hit, whole = (logged(json.loads((folder / kind / f"{name}.json").read_text())) for name in ("hit", "whole"))
     assert hit == whole
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("every trainer")
+    command = [sys.executable, "-m", "tests.rigs.every_trainer", folder, *TRL]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": os.pathsep.join([os.getcwd(), engine("trl")])}, check=True)
+    return json.loads((folder / "results.json").read_text())
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", TRL)
+def test_I24_every_trainer_ends_in_the_plain_scripts_bits_after_two_kills(results, kind):
+    assert results[kind]["is_exact"], results[kind]

@@ -44,6 +44,11 @@ class Changes:
         """Return a digest of the initial values of these slots."""
         return xxh3_64_hexdigest(b"".join(self._marks[name].hashes for name in names))
 
+    def written(self, slots: Mapping[str, Slot]) -> set[str]:
+        """Return the names of the remembered slots that an in-place operation has written since the last call of `among`."""
+        pairs = ((name, zip(_versions(slot), self._versions[name], strict=False)) for name, slot in slots.items() if name in self._marks)
+        return {name for name, versions in pairs if any(now > before for now, before in versions)}
+
     def among(self, slots: Mapping[str, Slot], *, is_thorough: bool = False) -> set[str]:
         """Return the names of those that are new or have changed. Waits for the device."""
         changed = {name for name, slot in slots.items() if name not in self._marks or form_of(slot.tensors) != self._marks[name].form}
@@ -51,11 +56,10 @@ class Changes:
         changed |= {name for name, sample in _samples(others).items() if sample != self._marks[name].sample}
         began_s = self._clock.monotonic()
         is_audit = is_thorough or began_s >= self._audit_due_s
-        for name, slot in others.items():
-            versions, self._versions[name] = self._versions[name], _versions(slot)
-            is_written = any(now > before for now, before in zip(self._versions[name], versions, strict=True))
-            if name not in changed and (is_audit or is_written) and hashes_of(slot.tensors) != self._marks[name].hashes:
-                changed.add(name)
+        written = self.written(others)
+        suspects = (others.keys() if is_audit else written) - changed
+        changed |= {name for name in suspects if hashes_of(others[name].tensors) != self._marks[name].hashes}
+        self._versions |= {name: _versions(others[name]) for name in written}
         if is_audit:
             self._schedule_audit(began_s)
         return changed

@@ -10,9 +10,9 @@ the others in host memory. `settle` follows the hooks, and puts everything in it
 
 from __future__ import annotations
 
-import copy
+import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -20,16 +20,17 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.errors import Damaged
+from unbroken.core.errors import Damaged, describe
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.state import names, pointers, sharded, tensors, wrappers
+from unbroken.state import names, pointers, sharded, tensors
 from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Builder, Pieces
-from unbroken.state.restore import load_optimizer
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
 from unbroken.training.held.changes import Changes, form_of, hashes_of
-from unbroken.training.held.values import is_generator, joined
+from unbroken.training.held.placing import can_fill, copy_of, put, source_of
+from unbroken.training.held.record import Copy, Record, Saved, decode_record, saved_of
+from unbroken.training.held.values import is_generator
 from unbroken.training.held.walk import MODEL, TRAINER, Found, Roots, Slot, walk
 
 MAX_NAMED = 4
@@ -38,38 +39,6 @@ MAX_GROWTHS = 64
 """A list of tensors that has grown so often collects outputs. Saving it would cost more with every step."""
 
 REMEDY = "Create it before training begins, or pass it in extras="
-
-
-class Saved(msgspec.Struct, array_like=True):
-    """A slot's place and skeleton. `parent` is None if its tensors are filled in place."""
-
-    parent: str | None = None
-    key: str | int | None = None
-    skeleton: Any = None
-
-
-class Copy(msgspec.Struct, array_like=True):
-    """A module that was copied from the trained module `source` during training."""
-
-    parent: str
-    key: str | int
-    source: str
-    modes: list[bool]
-    requires_grad: list[bool]
-
-
-class Record(msgspec.Struct, omit_defaults=True):
-    """A rank's part, stored as MessagePack.
-
-    Attributes:
-        constants: A digest of each object's unchanged tensors, which a restart relies on the script to build again.
-        lost: What has changed and is not saved.
-    """
-
-    saved: dict[str, Saved] = {}
-    copies: dict[str, Copy] = {}
-    constants: dict[str, str] = {}
-    lost: list[str] = []
 
 
 class HeldState:
@@ -83,11 +52,17 @@ class HeldState:
 
     def __init__(self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock) -> None:
         self._parts, self._roots, self._device = parts, roots, device
+        self._outputs: set[str] = set()
+        """The lists that keep growing. Later walks leave them out."""
         self.optimized = _outside_models(parts)
         self.mismatch, self.is_thorough = "", False
         found = self._walk()
         self._changes = Changes(found.slots, clock)
         self._placed = {name for name, slot in found.slots.items() if _has_place(slot)} if sharded.is_sharded(parts.models) else set()
+        self._objects: dict[str, list[str]] = defaultdict(list)
+        for name in filter(self._changes.__contains__, found.slots):
+            self._objects[_object_of(name)].append(name)
+        self._digests = {name: self._changes.digest(slots) for name, slots in self._objects.items()}
         self._changed: set[str] = set()
         self._tensors = {name: self._stored_tensors(name, found.slots[name]) for name in self.optimized}
         self._own = {name for name in self.optimized if self._is_own(name, found.slots[name])}
@@ -108,6 +83,7 @@ class HeldState:
             _warn(f"{self.mismatch}, so the result may differ from that of an uninterrupted run. Seed it, or pass it in extras=")
         self._at_entry = found = self._walk()
         self._entry_forms = {name: form_of(slot.tensors) for name, slot in found.slots.items() if slot.tensors}
+        self._changed |= self._with_other_shards(self._changes.written(found.slots), found.slots)  # even if with the same values
         for slot in found.slots.values():  # the script may replace them to free their memory
             slot.value, slot.tensors = None, []
         found.modules.clear()
@@ -120,9 +96,19 @@ class HeldState:
         """
         if self._at_entry is None:
             return
+        try:
+            self._look(rank_state)
+        except Exception as error:  # noqa: BLE001  the objects are arbitrary, and the job would run without us (I23)
+            self._at_entry, self._tensors = None, {name: self._tensors[name] for name in self.optimized if name in self._tensors}
+            self._record = Record({name: Saved() for name in self._tensors}, lost=["the state beside the model"])
+            logger.warning(f"WARNING: the state beside the model is no longer saved, so a restart may change the result: {describe(error)}")
+
+    def _look(self, rank_state: Mapping[str, Any]) -> None:
         found = self._walk()
         with_tensors = {name: slot for name, slot in found.slots.items() if slot.tensors}
-        elsewhere = flatten([self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True) if with_tensors else []
+        elsewhere: list[Item] = []
+        with contextlib.suppress(TypeError):  # the snapshot reports what cannot be stored
+            elsewhere = flatten([self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True) if with_tensors else []
         covered = {tensors.view_key(item.data) for item in elsewhere if isinstance(item.data, torch.Tensor)}
         caches = {name for name, slot in with_tensors.items() if self._is_cache(name, slot, found)}
         own = {name: slot for name, slot in with_tensors.items() if name not in caches and not _is_covered(slot, covered)}
@@ -138,8 +124,9 @@ class HeldState:
         saved |= self._changed_values(found, {found.slots[name].owner for name in caches | lost})
 
         lost_objects = sorted({self._outermost_new(name, found) for name in lost} | set(self._record.lost))
-        constants = self._constants(name for name in unchanged if name not in self._changed)
-        self._record = Record({name: _saved(slot) for name, slot in saved.items()}, copies, constants, lost_objects)
+        constant = unchanged.keys() - self._changed
+        constants = {name: self._digests[name] for name, slots in self._objects.items() if constant.issuperset(slots)}
+        self._record = Record({name: saved_of(slot) for name, slot in saved.items()}, copies, constants, lost_objects)
         self._warn_of(lost_objects)
         if self._is_from_older and (names_now := sorted(set(map(_object_of, self._tensors)))):
             self._is_from_older = False
@@ -165,7 +152,7 @@ class HeldState:
         return {name: (str(form_of(slot.tensors)), hashes_of(slot.tensors).hex()) for name, slot in slots.items() if slot.tensors}
 
     def _walk(self) -> Found:
-        return walk(self._parts, self._roots(), self.optimized)
+        return walk(self._parts, self._roots(), self.optimized, self._outputs)
 
     def _is_cache(self, name: str, slot: Slot, found: Found) -> bool:
         """Return True for a tensor that a layer of the trained model has created or resized, such as a mask or a kept activation."""
@@ -196,7 +183,9 @@ class HeldState:
     def _keeps_growing(self, name: str, slot: Slot) -> bool:
         self._growths[name] += len(slot.tensors) > self._lengths.get(name, 0)
         self._lengths[name] = len(slot.tensors)
-        return self._growths[name] > MAX_GROWTHS and len(slot.tensors) > MAX_GROWTHS and not isinstance(slot.value, Optimizer)
+        if self._growths[name] > MAX_GROWTHS and len(slot.tensors) > MAX_GROWTHS and not isinstance(slot.value, Optimizer):
+            self._outputs.add(name)
+        return name in self._outputs
 
     def _late_copies(self, found: Found) -> dict[str, Copy]:
         """Find the modules that were created during training, and that a copy of a trained module can stand for."""
@@ -206,7 +195,7 @@ class HeldState:
             is_late = name not in self._at_entry.holders or name in self._record.copies
             if not is_late or parent not in self._at_entry.holders or type(key) is not str:
                 continue
-            source = self._record.copies[name].source if name in self._record.copies else _source_of(module, self._trained_modules())
+            source = self._record.copies[name].source if name in self._record.copies else source_of(module, self._trained_modules())
             if source is not None:
                 modes = [one.training for one in module.modules()]
                 copies[name] = Copy(parent, key, source, modes, [parameter.requires_grad for parameter in module.parameters()])
@@ -244,14 +233,6 @@ class HeldState:
         new = (prefix for prefix in _prefixes(name) if prefix in found.holders and prefix not in self._at_entry.holders)
         return next(new, name)
 
-    def _constants(self, unchanged: Iterable[str]) -> dict[str, str]:
-        """Return a digest for each object of which no tensor has changed."""
-        objects = defaultdict(list)
-        for name in unchanged:
-            objects[_object_of(name)].append(name)
-        changed = set(map(_object_of, self._changed))
-        return {name: self._changes.digest(slots) for name, slots in objects.items() if name not in changed}
-
     def _warn_of(self, lost: Sequence[str]) -> None:
         new = [name for name in lost if name not in self._told]
         self._told.update(new)
@@ -277,7 +258,7 @@ class HeldState:
                     raise Damaged(f"{top}/{pointers.token(name)}", "is not a list of tensors")
                 forms = [(tensors.DTYPES[piece.dtype], piece.shape) for _, piece, _ in stored]
                 live = earlier.get(name) or (self._stored_tensors(name, slots[name]) if name in slots else [])
-                is_in_place = _can_fill(list(map(sharded.local, live)), forms, used)
+                is_in_place = can_fill(list(map(sharded.local, live)), forms, used)
                 for number, (pointer, piece, data) in enumerate(stored):
                     if is_in_place:
                         tensors.fill(sharded.local(live[number]), piece.dtype, piece.shape, data)
@@ -294,7 +275,7 @@ class HeldState:
             is_resharded: The number of ranks has changed.
             is_from_older: A version that did not save held state has trained up to here.
         """
-        self._record, self._is_resharded, self._is_from_older = _decode(stored), is_resharded, is_from_older
+        self._record, self._is_resharded, self._is_from_older = decode_record(stored), is_resharded, is_from_older
         self._told = set(self._record.lost)
 
     def settle(self) -> None:
@@ -306,52 +287,24 @@ class HeldState:
         found = self._walk()
         for name, late in record.copies.items():
             if name not in found.modules and late.parent in found.holders and late.source in (trained := self._trained_modules()):
-                found.holders[late.parent][late.key] = _copied(trained[late.source], late)
+                found.holders[late.parent][late.key] = copy_of(trained[late.source], late)
         found = self._walk() if record.copies else found
 
         missing = list(record.lost)
         used: set[int] = set()
         for name, saved in record.saved.items():
             is_other_shard = is_resharded and (name in self._own or (saved.parent is None and name not in self._tensors))
-            if is_other_shard or not self._put(name, saved, found, used):
-                missing += [name] if name in self._tensors or is_other_shard else []
+            values, holder = list(map(sharded.local, self._tensors.get(name, []))), found.holders.get(saved.parent or "")
+            if is_other_shard or (not put(saved, found.slots.get(name), values, holder, used=used, device=self._device) and values):
+                missing.append(name)
         self._changed |= self._tensors.keys()
         if not is_resharded:
-            now = self._constants(name for name, slot in found.slots.items() if name in self._changes and name not in self._changed)
-            missing += [name for name, digest in record.constants.items() if now.get(name, digest) != digest]
+            missing += [name for name, digest in record.constants.items() if self._digests.get(name, digest) != digest]
+        # A start-up hook may have derived a constant from the model, which has been trained since.
+        constants = {name: slot for name, slot in found.slots.items() if name in self._changes and _object_of(name) in record.constants}
+        missing += self._changes.among(constants)
         if missing:
             self.mismatch = f"{_listed(sorted(set(map(_object_of, missing))))} could not be given its earlier values"
-
-    def _put(self, name: str, saved: Saved, found: Found, used: set[int]) -> bool:
-        """Restore one slot. Returns False if it has no place."""
-        slot, values = found.slots.get(name), list(map(sharded.local, self._tensors.get(name, [])))
-        is_optimizer = slot is not None and isinstance(slot.value, Optimizer)
-        if slot is not None and not is_optimizer and _can_fill(slot.tensors, form_of(values), used):
-            for target, value in zip(slot.tensors, values, strict=True):
-                if tensors.view_key(target) != tensors.view_key(value):
-                    target.detach().copy_(value)
-            values = slot.tensors
-            if saved.parent is None:
-                wrappers.drop_caches(sharded.local(slot.value))
-                return True
-        if saved.parent not in found.holders:
-            return False
-        holder, key = found.holders[saved.parent], saved.key if slot is None else slot.key
-        try:
-            value = joined(saved.skeleton, values, None if slot is None or is_optimizer else slot.value, self._device)
-        except IndexError:  # the tensors were another rank's own
-            return False
-        if isinstance(holder, Optimizer):
-            return _load_optimizer(holder, value)
-        if isinstance(holder, torch.Tensor):
-            holder.grad = value
-            return True
-        if slot is not None and value is slot.value:
-            return True
-        is_settable = isinstance(holder, dict) or (isinstance(holder, list) and slot is not None)
-        if is_settable:
-            holder[key] = value
-        return is_settable
 
 
 def _warn(text: str) -> None:
@@ -396,55 +349,6 @@ def _is_training_state(slot: Slot, *, has_tensors: bool) -> bool:
 def _is_scheduler(slot: Slot, found: Found) -> bool:
     attributes = found.holders.get(slot.owner)
     return isinstance(attributes, dict) and "last_epoch" in attributes
-
-
-def _can_fill(live: Sequence[torch.Tensor], forms: Sequence[Any], used: set[int]) -> bool:
-    """Return True if the tensors have these forms, and no memory in common with each other or with `used`, which then includes them."""
-    addresses = [tensor.data_ptr() for tensor in live if tensor.numel()]
-    is_shared = len(set(addresses)) < len(addresses) or not used.isdisjoint(addresses)
-    if is_shared or form_of(live) != list(forms) or any(map(tensors.unwritable, live)):
-        return False
-    used.update(addresses)
-    return True
-
-
-def _saved(slot: Slot) -> Saved:
-    return Saved() if slot.is_fixed else Saved(slot.parent, slot.key if type(slot.key) in (str, int) else None, slot.skeleton)
-
-
-def _decode(stored: bytes) -> Record:
-    try:
-        return msgspec.msgpack.decode(stored, type=Record) if stored else Record()
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Damaged("/loader/held", f"is not valid: {error}") from error
-
-
-def _load_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> bool:
-    groups = optimizer.state_dict()["param_groups"]
-    if len(groups) != len(saved["options"]):
-        return False
-    groups = [group | options for group, options in zip(groups, saved["options"], strict=True)]
-    load_optimizer(optimizer, optimizer.state_dict() | {"state": saved["state"], "param_groups": groups})
-    return True
-
-
-def _source_of(module: nn.Module, trained: Mapping[str, nn.Module]) -> str | None:
-    """Return the name of a trained module of the same class and with the same layers."""
-
-    def layout(one: nn.Module) -> list[Any]:
-        return [repr(one), *((name, type(p), p.shape, p.dtype, p.device) for name, p in one.named_parameters())]
-
-    alike = (name for name, other in trained.items() if type(other) is type(module) and layout(other) == layout(module))
-    return next(alike, None) if all(map(tensors.is_plain, module.parameters())) else None
-
-
-def _copied(source: nn.Module, late: Copy) -> nn.Module:
-    module = copy.deepcopy(source)
-    for one, is_training in zip(module.modules(), late.modes, strict=False):
-        one.training = is_training
-    for parameter, requires_grad in zip(module.parameters(), late.requires_grad, strict=False):
-        parameter.requires_grad_(requires_grad)
-    return module
 
 
 def _prefixes(name: str) -> list[str]:

@@ -95,9 +95,9 @@ class Found:
     with_caches: set[str] = field(default_factory=set)
 
 
-def walk(parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor]) -> Found:
+def walk(parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor], skipped: Set[str] = frozenset()) -> Found:
     """Return what is reachable and not part of `parts`. `optimized` are the parameters that are in an optimizer but in no model."""
-    walker = _Walker(parts, roots)
+    walker = _Walker(parts, roots, skipped)
     for name, parameter in optimized.items():
         walker.add_optimized(name, parameter)
     walker.visit_trained()
@@ -125,8 +125,8 @@ class _Place(NamedTuple):
 
 
 class _Walker:
-    def __init__(self, parts: Parts, roots: Roots) -> None:
-        self.found = Found()
+    def __init__(self, parts: Parts, roots: Roots, skipped: Set[str]) -> None:
+        self.found, self._skipped = Found(), skipped
         self._parts, self._ignored_names = parts, roots.ignored_names
         self._trained = {
             ".".join(filter(None, (MODEL, key, name))): module
@@ -224,7 +224,10 @@ class _Walker:
             if (is_module and key in _OF_MODULE) or (not depth and key in self._ignored_names):
                 continue
             if key not in theirs or issubclass(type(value), nn.Module):
-                self._visit(_Place(f"{name}.{key}", name, key, name), value, depth)
+                try:
+                    self._visit(_Place(f"{name}.{key}", name, key, name), value, depth)
+                except (AttributeError, RuntimeError, TypeError, ValueError):  # such as a proxy, or a tensor without memory
+                    self.found.opaque[f"{name}.{key}"] = name
 
     def _visit(self, place: _Place, value: Any, depth: int) -> None:
         name, parent, key, owner = place
@@ -232,7 +235,7 @@ class _Walker:
         if kind in _SCALARS and (kind is not int or value.bit_length() < 64):
             self.found.slots[name] = Slot(parent, key, owner, value, [], value)
             return
-        if id(value) in self._seen:
+        if id(value) in self._seen or name in self._skipped:
             return
         if issubclass(kind, torch.Tensor):
             if not value.is_leaf:  # an activation

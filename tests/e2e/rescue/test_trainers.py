@@ -1,0 +1,14 @@
+"""Workers of unchanged trainer scripts are killed from outside, at moments that the job does not choose."""
+
+import pytest
+
+from tests.rigs.outside_kills import campaign
+
+pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(600), pytest.mark.usefixtures("runtime")]
+
+
+@pytest.mark.parametrize("integration", ["hugging_face", "lightning", "accelerate"])
+def test_I18_replicas_stand_in_for_a_rank_that_is_killed_from_outside(tmp_path, integration):
+    is_equal, found = campaign(tmp_path, integration, 5, env={"UNBROKEN_SNAPSHOT_EVERY": "off"})
+    assert is_equal and len(found) == 5
+    assert any(one.stood_in_for and one.resumed == one.finished for one in found), [one.reasons for one in found]

@@ -1,0 +1,66 @@
+"""The stored forms of a trainer's further state and of a job's identity. `python -m tests.golden.test_held` wrote held.json."""
+
+import json
+import random
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import torch
+from torch import nn
+
+from unbroken.core.ports import SystemClock
+from unbroken.core.records import Piece
+from unbroken.state.flatten import flatten, view
+from unbroken.state.training_state import Parts
+from unbroken.training.held.held_state import HeldState
+from unbroken.training.held.walk import Roots
+from unbroken.training.identity.job import Job, JobCheck
+
+GOLDEN = Path(__file__).with_name("held.json")
+
+
+def script():
+    model, teacher = nn.Linear(2, 1), nn.Linear(2, 1)
+    callback = SimpleNamespace(teacher=teacher, mask=torch.ones(2), averages=None, count=0, dice=random.Random(0))
+    parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
+    return callback, HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+
+
+def identity():
+    rows = [{"ids": [i, i + 1], "text": f"row {i}", "file": f"/data/{i}.jpg", "x": torch.full((5,), i / 4)} for i in range(8)]
+    weights = flatten({"weight": torch.arange(6.0).reshape(2, 3)}, "/model/parameters", kind="parameter")
+    return JobCheck(Job(rows, "c4", "org/model"), "run", lambda: weights, SystemClock(), continues=False, has_loaded=False).stored
+
+
+def write():
+    callback, held = script()
+    held.begin()
+    callback.teacher.weight.data.fill_(3)
+    callback.averages, callback.count = {"a": (torch.tensor([1.5]), 2)}, 7
+    held.look({})
+    pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
+    GOLDEN.write_text(json.dumps({"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()}, indent=1) + "\n")
+
+
+def stored(name):
+    return bytes.fromhex(json.loads(GOLDEN.read_text())[name])
+
+
+def test_held_state_that_a_release_has_stored_is_restored():
+    callback, held = script()
+    pieces = msgspec.msgpack.decode(stored("pieces"), type=list[tuple[Piece, bytes]])
+    held.restore({piece.pointer: (piece, data) for piece, data in pieces})
+    held.resume(stored("record"), is_resharded=False, is_from_older=False)
+    held.settle()
+    assert (callback.teacher.weight.tolist(), callback.averages, callback.count) == ([[3, 3]], {"a": (1.5, 2)}, 7)
+    assert not held.mismatch
+
+
+def test_the_same_job_has_the_identity_that_a_release_has_stored():
+    """Another hash would stop every existing run as another job."""
+    assert identity() == stored("job")
+
+
+if __name__ == "__main__":
+    write()
