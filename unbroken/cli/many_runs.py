@@ -19,8 +19,9 @@ from unbroken.web.fleet import IDLE_POLL_S, Fleet
 from unbroken.web.overview import Overview, overview_of
 from unbroken.web.watcher import Options
 
-STATUS_HISTORY_S = 1.5
-"""`status` spends about this long on whole journals, which only the lost time needs."""
+STATUS_READING_S = 2.5
+"""`status` reads whole journals, which only the lost time needs, in what the runs' states leave of this time."""
+MIN_HISTORY_SHARE = 0.2
 STEPS_PER_S = 70_000
 """About how fast a journal is read."""
 STATUS_NODES = 10
@@ -45,7 +46,8 @@ def status(fleet: Fleet, *, watch: bool, as_json: bool) -> None:
     """Print the runs, with the lost time of as many as can be read at once."""
     clock = SystemClock()
     while True:
-        deadline_s, views = clock.monotonic() + STATUS_HISTORY_S, fleet.views()
+        deadline_s = max(fleet.opened_s + STATUS_READING_S, clock.monotonic() + MIN_HISTORY_SHARE * STATUS_READING_S)
+        views = fleet.views()
         for name in fleet.unloaded():
             if clock.monotonic() + views[name].step / STEPS_PER_S < deadline_s:
                 fleet.load(name)

@@ -39,6 +39,7 @@ class Fleet:
 
     def __init__(self, directory: str, runs: dict[str, str], options: Options, clock: Clock) -> None:
         self.directory, self.options, self._clock = directory, options, clock
+        self.opened_s = clock.monotonic()
         self._members: dict[str, _Member] = {}
         self._adopt(runs)
 

@@ -12,6 +12,7 @@ from prometheus_client.samples import Sample
 
 from unbroken.core.log import terminal_safe
 from unbroken.health.network.links import LinkState
+from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.ledger import Kind
 from unbroken.planner.status import State, Status
 from unbroken.web.concerns import KINDS, concerns_of
@@ -59,10 +60,11 @@ class FleetCollector(Collector):
                     merged[family.name] = Metric(family.name, family.documentation, family.type)
                 merged[family.name].samples += [Sample(one.name, one.labels | run, one.value) for one in family.samples]
         totals = overview_of(self._views, self._now_s).totals
-        by_node = {terminal_safe(one.node): one.gpu_hours for one in totals.by_node[:MAX_NODE_SERIES]}
+        by_node = {terminal_safe(one.node): one.gpu_hours * HOUR_S for one in totals.by_node[:MAX_NODE_SERIES]}
+        by_cause = {cause: hours * HOUR_S for cause, hours in totals.by_cause.items()}
         sums = [
-            _labelled("lost_gpu_hours", "The GPU-hours that all runs have lost, by cause.", "cause", totals.by_cause),
-            _labelled("node_lost_gpu_hours", "The GPU-hours that all runs have lost to the failures of a node.", "node", by_node),
+            _labelled("lost_gpu_seconds", "The GPU time that all runs have lost, by cause.", "cause", by_cause),
+            _labelled("node_lost_gpu_seconds", "The GPU time that all runs have lost to the failures of a node.", "node", by_node),
         ]
         return [*merged.values(), *(family for family in sums if family.samples)]
 

@@ -49,7 +49,7 @@ def loaded(folder):
 
 @pytest.mark.parametrize("seconds_for_histories", [0, 3600])
 def test_runs_that_need_action_come_first(team, monkeypatch, seconds_for_histories):
-    monkeypatch.setattr(many_runs, "STATUS_HISTORY_S", seconds_for_histories)
+    monkeypatch.setattr(many_runs, "STATUS_READING_S", seconds_for_histories)
     answer = json.loads(output("status", team, "--json"))
     assert [run["name"] for run in answer["runs"]] == list(STATES)
     assert [run["state"] for run in answer["runs"]] == ["unreadable", "dead", "stalled", "stopped", "running", "finished"]
