@@ -20,9 +20,10 @@ from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeStat
 from unbroken.cluster.leader.mailbox import VERSION, FollowerMailbox
 from unbroken.cluster.leader.membership import Membership, Rules
 from unbroken.cluster.leader.roles import LeaderRole, poll_interval_s, serve
+from unbroken.core.failures import Failure
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import SystemClock
-from unbroken.core.restart_policy import Failure, Options
+from unbroken.core.restart_policy import Options
 
 CONFIG = {"unbroken version": "0.1.0", "--rdzv-id": "job", "script": "train.py", "torch version": "2.11.0", "node_timeout_s": "30"}
 ERROR = "DistBackendError: NCCL communicator was aborted".ljust(300, ".")

@@ -9,7 +9,8 @@ from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
 from unbroken.cluster.leader.membership import Membership, Rules
 from unbroken.core.errors import Transient
-from unbroken.core.restart_policy import Failure, Options
+from unbroken.core.failures import Failure
+from unbroken.core.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.memory import MemoryTier
 

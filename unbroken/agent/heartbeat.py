@@ -75,6 +75,8 @@ class Heartbeat:
         self._phase_s = [0.0] * len(Phase)
         self._units: set[int] = set()
         self._is_timed = False
+        self.phase, self.num_units = Phase.OUTSIDE, 0
+        """For other threads of this process: the newest mark, and the units of the last step."""
         self.spent_s = [0.0] * len(Phase)
         """Total time inside `within`, by phase."""
 
@@ -110,7 +112,7 @@ class Heartbeat:
             self._units.add(unit)
         if phase in (Phase.UNIT, Phase.DATA):
             batch.current.unit = unit
-        page[_PHASE] = phase
+        page[_PHASE] = self.phase = phase
         page[_UNIT] = unit
         page[_MARKS] += 1
 
@@ -133,6 +135,7 @@ class Heartbeat:
                 page[index] = value
             page[_TIMES + int(page[_NOTED]) % NUM_TIMES] = self.step_s
             page[_NOTED] += 1
+            self.num_units = len(self._units)
         self._is_timed = False
         page[_STEPS] += 1
 

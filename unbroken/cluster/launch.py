@@ -17,7 +17,9 @@ from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.flags.command import Command, parse
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
+from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.loop import Launcher, Surroundings
+from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.launcher.task_vote import OneJob, TaskOfItsOwn, TaskVote, process_state, voting
@@ -35,9 +37,9 @@ from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
+from unbroken.core.failures import Failure, describe
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock, environment
-from unbroken.core.restart_policy import Failure, describe
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.launches import LaunchRecorder
@@ -53,7 +55,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     """How a launch ended. `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by global rank.
 
     `log_dir` is where the workers' output and error files and the list of failures are, or None if nothing failed. `end_signal` is
-    the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the devices left out.
+    the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the devices and nodes left out.
     """
 
     exit_code: int
@@ -167,6 +169,8 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
         committed = around.monitor.committed() if launcher.end_signal is not None else None
         unprotected = around.monitor.progress().unprotected
         around.monitor.close()
+        if around.bulletin is not None:
+            around.bulletin.close()
     code, reason = _exit_status(command, job, launcher.end_signal)
     end_signal = launcher.end_signal.name if launcher.end_signal is not None else None
     has_failed = job is not None and job.exit_code != 0 and bool(launcher.history)
@@ -177,7 +181,7 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     return Outcome(
         exit_code=code,
         reason=reason if committed is None else f"{reason}; committed step {committed}",
-        restarts=launcher.num_restarts,
+        restarts=launcher.announcer.num_restarts,
         seconds=round(around.clock.monotonic() - started_s, 3),
         worker_exit_codes=dict(launcher.history[-1].codes) if has_failed else {},
         failures=tuple(launcher.history),
@@ -186,7 +190,7 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
         committed=committed,
         unprotected=unprotected,
         gave_up=gave_up,
-        evicted=tuple(str(failure.place) for failure in launcher.history if failure.evicted),
+        evicted=tuple(str(move.part) for move in launcher.announcer.excluded),
     )
 
 
@@ -223,7 +227,7 @@ def _exit_status(command: Command, job: JobState | None, end_signal: signal.Sign
     """Return the launcher's exit code and its reason. `job` is None if a signal interrupted the launcher."""
     if job is None:
         assert end_signal is not None
-        while_what = "waiting for other nodes" if command.config.max_nodes > 1 else "no worker ran yet"
+        while_what = "waiting for other nodes" if command.config.max_nodes > 1 else "no worker was running"
         return 128 + end_signal, f"{end_signal.name} came while {while_what}"
     if end_signal is None or job.exit_code:
         return job.exit_code, job.reason
@@ -243,8 +247,11 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     os.environ.update(command.policy.environment())
     if command.attachment is not None:
         os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
+    monitor, attached = ProgressMonitor(links), command.attachment.directory if command.attachment is not None else ""
     return Surroundings(
-        monitor=ProgressMonitor(links),
+        monitor=monitor,
+        bulletin=Bulletin(lambda: monitor.directory or attached, command.health.notify if command.health else None, clock),
+        tester=NodeTester,
         launches=LaunchRecorder(clock, command.log_dir),
         inbox=SignalInbox(end_signals),
         clock=clock,

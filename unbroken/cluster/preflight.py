@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,8 +11,8 @@ import torch
 from msgspec.structs import replace
 from torch.distributed.rendezvous import rendezvous
 
+from unbroken.cluster.device_check import check_device
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core.errors import describe
 from unbroken.core.hosts import node_name
 from unbroken.core.many_keys import get_many
 from unbroken.core.ports import environment
@@ -26,41 +25,8 @@ from unbroken.health.network.links import WINDOW
 from unbroken.health.network.prober import Prober, neighbours
 
 TIMEOUT = timedelta(seconds=180)
-REPEATS = 5
 
 T = TypeVar("T")
-
-
-def check_device(node: str, rank: int, device: torch.device) -> DeviceResult:
-    """Run a matrix product and a memory test. An error of the device is a result too."""
-    result, is_cpu = DeviceResult(node, rank, str(device)), device.type == "cpu"
-    try:
-        _check_memory(device, 32 << 20 if is_cpu else 1 << 30)
-        return replace(result, flops=_check_product(device, 512 if is_cpu else 4096))
-    except (ArithmeticError, RuntimeError) as error:
-        return replace(result, error=describe(error))
-
-
-def _check_memory(device: torch.device, size_bytes: int) -> None:
-    words = torch.empty(size_bytes // 8, dtype=torch.int64, device=device)
-    for pattern in (0x5555555555555555, ~0x5555555555555555):
-        if wrong := int(torch.count_nonzero(words.fill_(pattern) != pattern)):
-            raise ArithmeticError(f"{wrong} words of memory did not keep their value")
-
-
-def _check_product(device: torch.device, size: int) -> float:
-    """Return the best rate. Products of small integers are exact in any order, so the row sums can be verified on the host."""
-    left, right = torch.randint(-4, 5, (2, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.float32)
-    expected = left.double() @ right.double().sum(1)
-    left, right, seconds = left.to(device), right.to(device), []
-    clock = time.thread_time if device.type == "cpu" else time.monotonic  # CPU time does not depend on other processes
-    for _ in range(REPEATS):
-        began_s = clock()
-        sums = torch.matmul(left, right).sum(1).cpu()
-        seconds.append(clock() - began_s)
-        if not torch.equal(sums.double(), expected):
-            raise ArithmeticError("a matrix product gave a wrong result")
-    return 2 * size**3 / max(min(seconds), 1e-6)
 
 
 def _gather(store: Any, name: str, count: int, kind: type[T]) -> list[T]:

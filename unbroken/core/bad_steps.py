@@ -7,7 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from unbroken.core.restart_policy import fingerprint
+from unbroken.core.failures import CauseKind, fingerprint
+
+SKIPPABLE: tuple[CauseKind, ...] = ("script", "data", "host_memory", "device_memory")
+"""The kinds of error that a step's data can cause."""
 
 MAX_IN_A_ROW = 3
 """After so many consecutive steps, the fault is taken to be the script's and not the data's."""

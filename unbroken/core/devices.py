@@ -1,14 +1,16 @@
-"""Map local ranks to devices, and exclude a faulty device.
+"""Map local ranks to devices, and move a rank to another device.
 
-By torchrun's convention, the worker with LOCAL_RANK i uses the i-th visible device. A device is excluded by hiding it from the next
-workers, which shifts the later devices down. Visible devices that no rank uses are spares.
+By torchrun's convention, the worker with LOCAL_RANK i uses the i-th visible device. A rank is moved by changing that list, so a script
+needs to know nothing of it. Visible devices that no rank uses are spares.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
+
+from unbroken.core.failures import Move
 
 VARIABLES = {
     "CUDA_VISIBLE_DEVICES": "cuda",
@@ -23,22 +25,39 @@ VARIABLES = {
 
 
 class Devices(Struct, frozen=True):
-    """The visible devices, in order of local rank. Empty if ranks have no device of their own, as on a CPU or when they share one."""
+    """The visible devices, in order of local rank. Empty if ranks have no device of their own, as on a CPU or when they share one.
+
+    Attributes:
+        foreign: Further devices, which stay visible but get no rank.
+    """
 
     variable: str = ""
     names: tuple[str, ...] = ()
+    foreign: tuple[str, ...] = ()
 
     def of(self, local_rank: int) -> str | None:
         """The device of a worker."""
         return self.names[local_rank] if local_rank < len(self.names) else None
 
-    def without(self, name: str) -> Devices:
-        """Return the other devices, in the same order."""
-        return Devices(self.variable, tuple(other for other in self.names if other != name))
-
     def environment(self) -> dict[str, str]:
         """Return the variables that make exactly these devices visible to a worker."""
-        return {self.variable: ",".join(self.names)}
+        return {self.variable: ",".join((*self.names, *self.foreign))}
+
+
+def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str) -> tuple[str, ...]:
+    """Return a node's devices as the moves leave them. A spare takes the position of the device that it replaces, so no other rank moves."""
+    order = list(names)
+    for move in moves:
+        old, new = move.part.device, move.to.device if move.to is not None else ""
+        if move.part.launcher != launcher or old not in order:
+            continue
+        if move.kind == "exchange":
+            order = [{old: new, new: old}.get(name, name) for name in order] if new in order else order
+        elif new in names:
+            order = [new if name == old else name for name in order if name != new]
+        else:
+            order.remove(old)
+    return tuple(order)
 
 
 def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: int, kind: str = "") -> Devices:
@@ -54,7 +73,8 @@ def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: 
     hiding = [variable for variable, hidden in VARIABLES.items() if hidden == kind]
     if num_accelerators < num_workers or not hiding:
         return Devices()
-    return Devices(hiding[0], tuple(map(str, range(num_workers))))
+    names = tuple(map(str, range(num_accelerators)))
+    return Devices(hiding[0], names[:num_workers], names[num_workers:])
 
 
 def _listed(value: str) -> tuple[str, ...]:

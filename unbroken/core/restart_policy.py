@@ -1,142 +1,108 @@
-"""Decide whether to restart failed workers and whether to evict a device: a pure function of the failure history."""
+"""Decide what follows a failure: a restart, a move of its rank, a wait or the end. A pure function of the failure history."""
 
 from __future__ import annotations
 
-import re
-import signal
 from collections.abc import Sequence
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-Decision = Literal["restart", "evict", "stop", "done"]
+from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure, Move, Place
+from unbroken.core.isolation import Finding, Room, excluded, investigate, streaks
 
-CauseKind = Literal[
-    "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device", "node", "refused", "unknown",
-    "hang", "device_hang", "mismatch", "slow_rank", "storage", "service",
-]  # fmt: skip
+OUTAGE_S = 1800.0
+NODE_START_S = 300.0
+"""A node's driver or fabric manager may still be starting. One that is not up after this long will not come."""
 
-Part = Literal["", "device", "node"]
-
-FINAL_EXIT_CODES = (3, 4, 5)
-"""The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
-
-MAX_STEPS_NAMED = 4
-"""Limit on the recent steps listed when a device is blamed."""
-
-
-class Place(Struct, frozen=True):
-    """The host and device on which a rank ran. The device is named as in the host's list of visible devices."""
-
-    node: str
-    device: str
-
-    def __str__(self) -> str:
-        return f"device {self.device} of {self.node}"
-
-
-class Failure(Struct, frozen=True, kw_only=True):
-    """A failed attempt.
-
-    Attributes:
-        codes: (global rank, exit code) of the workers that failed by themselves. Signals are negative.
-        rank: The rank of the root cause, or -1 if the evidence singles out none.
-        error: A one-line description of the root cause.
-        run: The run that `step` and `committed` refer to.
-        step: The step in progress, or None if it is unknown or none was reached.
-        committed: The newest committed step at the time.
-        asked_to_end: The job had already received a stop signal.
-        is_mistake: This launch has completed no step, and every rank raised an error that would recur, such as a wrong name or argument or
-            a missing module or file.
-        place: The device of `rank`. None if it has no device of its own, or if the failure says nothing against that device (I20).
-        evicted: The device was excluded after this failure.
-        message: The full error, if `error` is only its first line.
-        node: The name of the node of `rank`, in a job with several nodes.
-        broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error does. Most errors prove nothing.
-        kind, summary, line, batch: See `diagnosis.causes.Cause`, whose `error` is `summary` here.
-    """
-
-    at_s: float
-    codes: tuple[tuple[int, int], ...]
-    rank: int
-    error: str
-    run: str = ""
-    step: int | None = None
-    committed: int | None = None
-    asked_to_end: bool = False
-    is_mistake: bool = False
-    place: Place | None = None
-    evicted: bool = False
-    message: str = ""
-    node: str = ""
-    kind: CauseKind = "unknown"
-    summary: str = ""
-    line: str = ""
-    batch: str = ""
-    broken: Part = ""
-
-    @property
-    def what(self) -> str:
-        """The failure, as a clause."""
-        who = f"rank {self.rank}" if self.rank >= 0 else "the workers"
-        return f"{who} ended with {self.error}"
+MAX_PAUSE_S = 60.0
+PAUSE_SHARE = 0.25
+"""Each pause is this share of the outage so far, which is then the most that the job loses after the outage's end."""
 
 
 class Options(Struct, frozen=True, kw_only=True):
     """Limits of the restart policy.
 
     Attributes:
-        max_restarts: Restarts allowed without a new committed step.
+        max_restarts: Restarts allowed without a new committed step. All those of one outage count as one.
         same_step: Stop after this many identical errors at one step.
         same_start: Stop after this many identical errors before any step. None if the user set `max_restarts`.
-        same_place: Evict a device after this many consecutive failures on it at different steps.
-        same_place_s: The time window for `same_place`. Failures more than a day apart say little: over a month, one of eight devices sees
-            two by chance.
-        devices: The number of devices before any eviction.
-        min_workers, max_workers: The allowed range of the worker count.
+        outage_s: How long an outage is waited for.
+        min_workers, max_workers: The allowed range of a node's worker count.
     """
 
     max_restarts: int = 100
     same_step: int = 3
     same_start: int | None = 3
-    same_place: int = 2
-    same_place_s: float = 86400.0
-    devices: int = 0
+    outage_s: float = OUTAGE_S
     min_workers: int = 1
     max_workers: int = 1
 
 
+class Outage(Struct, frozen=True):
+    """An outage has lasted for `lasted_s` of at most `limit_s`. The next attempt starts after `pause_s`."""
+
+    lasted_s: float
+    limit_s: float
+    pause_s: float
+
+
+class Verdict(Struct, frozen=True):
+    """What the leader does next, and why.
+
+    Attributes:
+        move: Changes where ranks run, after the moves in `undone` have been taken back.
+        culprit: The part that the failure is known to follow.
+        skips: The failure follows the data, so the workers may leave its step out.
+    """
+
+    decision: Literal["restart", "stop", "done"]
+    reason: str
+    move: Move | None = None
+    undone: tuple[Move, ...] = ()
+    culprit: Place | None = None
+    skips: bool = False
+    outage: Outage | None = None
+
+    def applied_to(self, failure: Failure) -> Failure:
+        """Return the failure as the history must have it."""
+        is_eviction = self.move is not None and self.move.kind != "exchange"
+        return replace(failure, move=self.move, evicted=is_eviction, culprit=self.culprit, skips=self.skips)
+
+
 DEFAULT_OPTIONS = Options()
+NO_ROOM = Room()
 
 
-def decide(now_s: float, history: Sequence[Failure], options: Options) -> tuple[Decision, str]:
-    """Decide what to do after the last failure in `history`, and return the reason. `now_s` uses the clock of `Failure.at_s`."""
+def decide(now_s: float, history: Sequence[Failure], options: Options, room: Room = NO_ROOM) -> Verdict:
+    """Decide what to do after the last failure in `history`. `now_s` uses the clock of `Failure.at_s`."""
     if not history:
-        return "done", "all workers ended by themselves"
-    last = history[-1]
-    what = last.what
-    if last.asked_to_end:
-        return "stop", f"asked to end, and {what}"
-    if any(code in FINAL_EXIT_CODES for _, code in last.codes):
-        return "stop", f"{what}; a restart cannot fix that"
-    if _is_hopeless(last, options):
-        if not last.run:
-            return "stop", f"{what}; no run was opened, and a restart cannot fix that"
-        return "stop", f"{what}; no step was done yet, and a restart cannot fix that"
-    alike = _alike(history)
-    if last.step is not None and alike >= options.same_step:
-        return "stop", f"step {last.step} failed {alike} times with the same error{_on_devices(history)}: {what}"
-    if last.step is None and options.same_start is not None and alike >= options.same_start and _is_programs_own(last):
-        return "stop", f"failed {alike} times before any step with the same error: {what}"
-    followed = _at_one_place(history, options)
-    if followed and workers_without(history, options) >= options.min_workers:
-        return "evict", f"{what}; {followed} while others did not, and is left out"
-    used, since_s = _spent(history)
+        return Verdict("done", "all workers ended by themselves")
+    last, what = history[-1], history[-1].what
+    if reason := _final_reason(last, options):
+        return Verdict("stop", reason)
+
+    used, _ = _spent(history, room.moves)
+    found = investigate(history, room, may_exchange=used <= options.max_restarts)
+    if found.move is not None and options.max_restarts:
+        reason = f"{what}; {found.move.outcome}"
+        return Verdict("restart", reason, found.move, found.undone, found.culprit)
+
+    moves = [move for move in room.moves if move not in found.undone]
+    verdict = _wait(history, options) or _judge_repeats(history, options, found, moves) or Verdict("restart", "")
+    verdict = replace(verdict, undone=found.undone, culprit=found.culprit)
+    if verdict.decision == "stop":
+        return verdict
+    used, since_s = _spent(history, moves)
     if used > options.max_restarts:
         restarts = "1 restart" if options.max_restarts == 1 else f"{options.max_restarts} restarts"
-        return "stop", f"{restarts} in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
-    hint = f"; {followed} while others did not, and nothing can take its place" if followed else ""
-    return "restart", f"{what}; restart {used} of at most {options.max_restarts} without a new checkpoint{hint}"
+        reason = f"{restarts} in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
+        return Verdict("stop", reason, undone=found.undone, culprit=found.culprit)
+    remarks = [verdict.reason or f"restart {used} of at most {options.max_restarts} without a new checkpoint"]
+    if found.culprit is not None:
+        remarks.append(f"{found.culprit} is at fault, and nothing can take its place")
+    remarks += [f"{move.part} was not the cause" for move in found.undone if move.kind != "exchange"]
+    return replace(verdict, reason="; ".join([what, *remarks]))
 
 
 def exit_code(history: Sequence[Failure], end_signal: int | None, options: Options = DEFAULT_OPTIONS) -> int:
@@ -147,62 +113,81 @@ def exit_code(history: Sequence[Failure], end_signal: int | None, options: Optio
     return 128 + end_signal if end_signal is not None else 5
 
 
-def describe(code: int) -> str:
-    """Describe an exit code."""
-    if code >= 0:
-        return f"exit code {code}"
-    try:
-        return signal.Signals(-code).name
-    except ValueError:
-        return f"signal {-code}"
-
-
-def _alike(history: Sequence[Failure]) -> int:
-    """Count the failures with the same run, step and error as the last one, including it."""
-    last = history[-1]
-    return sum(1 for f in history if (f.run, f.step) == (last.run, last.step) and fingerprint(f.error) == fingerprint(last.error))
-
-
-def workers_without(history: Sequence[Failure], options: Options) -> int:
-    """Count the workers that remain without the device of the last failure and those evicted earlier."""
-    return min(options.max_workers, options.devices - len(_evicted(history) | {history[-1].place}))
-
-
-def _evicted(history: Sequence[Failure]) -> set[Place | None]:
-    return {failure.place for failure in history if failure.evicted}
-
-
-def _at_one_place(history: Sequence[Failure], options: Options) -> str:
-    """Describe the repeated recent failures on the last failure's device, or return "" if they do not implicate it.
-
-    Evicted devices are ignored. With a single worker, a device fault cannot be distinguished from a bug.
-    """
-    last, gone = history[-1], _evicted(history)
-    row: list[Failure] = []
-    for failure in reversed(history):
-        if failure.place in gone and failure.place is not None:
-            continue
-        if failure.place != last.place or last.at_s - failure.at_s > options.same_place_s:
-            break
-        row.append(failure)
-    follows_step = last.step is not None and len({(failure.run, failure.step) for failure in row}) == 1
-    if last.place is None or options.max_workers < 2 or len(row) < options.same_place or follows_step:
+def _final_reason(last: Failure, options: Options) -> str:
+    if last.asked_to_end:
+        return f"asked to end, and {last.what}"
+    if any(code in FINAL_EXIT_CODES for _, code in last.codes):
+        return f"{last.what}; a restart cannot fix that"
+    if not _is_hopeless(last, options):
         return ""
-    named = ", ".join("before any" if failure.step is None else str(failure.step) for failure in reversed(row[:MAX_STEPS_NAMED]))
-    return f"{last.place} failed {len(row)} times (steps: {named})"
+    known = "no step was done yet" if last.run else "no run was opened"
+    return f"{last.what}; {known}, and a restart cannot fix that"
 
 
-def _on_devices(history: Sequence[Failure]) -> str:
-    """Return a remark that the step failed on every device that computed it, if that is known."""
+def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
+    """Wait out an outage with growing pauses. The first retry is immediate, because most last only a moment."""
+    last, outage = history[-1], _outage(streaks(history)[-1])
+    if not options.outage_s or not outage or outage[-1] is not last:
+        return None
+    lasted_s = last.at_s - outage[0].at_s
+    limit_s = min(options.outage_s, NODE_START_S) if last.kind == "node" else options.outage_s
+    if lasted_s >= limit_s:
+        return Verdict("stop", f"the outage has lasted for {lasted_s:.0f} s, which is the limit (outage_timeout_s): {last.what}")
+    pause_s = min(max(1.0, PAUSE_SHARE * lasted_s), MAX_PAUSE_S, limit_s - lasted_s) if len(outage) > 1 else 0.0
+    when = f"in {pause_s:.0f} s" if pause_s else "now"
+    reason = f"this may be an outage, so it is tried again {when}, and for up to {limit_s - lasted_s:.0f} s"
+    return Verdict("restart", reason, outage=Outage(lasted_s, limit_s, pause_s))
+
+
+def _outage(streak: Sequence[Failure]) -> list[Failure]:
+    """Return the failures that belong to an outage. Once one has begun, some attempts only see their peers go."""
+    found: list[Failure] = []
+    for failure in streak:
+        is_starting = failure.kind == "node" and not failure.is_node_lost
+        if failure.kind in OUTAGES or is_starting or (found and failure.kind in ("peer", "timeout")):
+            found.append(failure)
+    return found
+
+
+def _judge_repeats(history: Sequence[Failure], options: Options, found: Finding, moves: Sequence[Move]) -> Verdict | None:
+    """Skip the step or stop the job if the last failure keeps recurring, and no move is left to try."""
+    last, alike = history[-1], _alike(history, moves)
+    limit = options.same_step if last.step is not None else options.same_start
+    if found.culprit is not None:
+        if limit is None or len(streaks(history)[-1]) < limit:
+            return None
+        return Verdict("stop", f"{found.culprit} is at fault ({found.evidence}), and nothing can take its place: {last.what}")
+    if last.is_skippable and len(alike) > 1 and not found.is_open and not any(failure.skips for failure in alike):
+        return Verdict("restart", f"the failure follows the data, so step {last.step} is skipped", skips=True)
+    if limit is None or len(alike) < limit:
+        return None
+    if last.step is not None:
+        return Verdict("stop", f"step {last.step} failed {len(alike)} times with the same error{_on_places(alike)}: {last.what}")
+    if all(code > 0 for _, code in last.codes):  # a signal comes from outside, and may not recur
+        return Verdict("stop", f"failed {len(alike)} times before any step with the same error{_on_places(alike)}: {last.what}")
+    return None
+
+
+def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
+    """Return the failures with the run, step and error of the last one. Those on parts that have left the job do not count."""
     last = history[-1]
-    places = {failure.place for failure in history if (failure.run, failure.step) == (last.run, last.step)} - {None}
-    return f" on {len(places)} devices" if len(places) > 1 else ""
+    recent = history if last.step is not None else streaks(history)[-1]
+    found = [one for one in _on_present_parts(recent, moves) if (one.run, one.step) == (last.run, last.step) and one.is_like(last)]
+    return [one for one in found if one.rank == last.rank] if last.is_node_lost else found
 
 
-def fingerprint(error: str) -> str:
-    """Mask numbers that vary between attempts, such as ports and addresses. Exit codes and signal numbers are kept."""
-    head, _, text = error.partition(":")
-    return head + re.sub(r"0x[0-9a-fA-F]+|\d+", "#", text)
+def _on_present_parts(failures: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
+    gone = {move.part for move in excluded(moves)}
+    return [one for one in failures if one.place is None or gone.isdisjoint((one.place, one.place.whole_node))]
+
+
+def _on_places(failures: Sequence[Failure]) -> str:
+    """Return a remark that they happened on several nodes or devices, if they did."""
+    places = {failure.place for failure in failures if failure.place is not None}
+    if len(nodes := {place.whole_node for place in places}) > 1:
+        return f" on {len(nodes)} nodes"
+    devices = [place for place in places if place.device]
+    return f" on {len(devices)} devices" if len(devices) > 1 else ""
 
 
 def _is_hopeless(failure: Failure, options: Options) -> bool:
@@ -210,17 +195,14 @@ def _is_hopeless(failure: Failure, options: Options) -> bool:
     return failure.is_mistake and options.same_start is not None
 
 
-def _is_programs_own(failure: Failure) -> bool:
-    """Return True if the program exited by itself. A signal comes from outside and may not recur."""
-    return all(code > 0 for _, code in failure.codes)
-
-
-def _spent(history: Sequence[Failure]) -> tuple[int, float]:
-    """Return the number of failures since the last new commit, and the time of the first. Those on evicted devices do not count."""
+def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, float]:
+    """Return the number of restarts since the last new commit, and the time of the first failure since."""
+    retries = {id(failure) for streak in streaks(history) for failure in _outage(streak)[1:]}
+    counted = {id(failure) for failure in _on_present_parts(history, moves)} - retries
     best: dict[str, int] = {}
-    used, since, gone = 0, history[0].at_s, _evicted(history)
+    used, since = 0, history[0].at_s
     for failure in history:
         if failure.committed is not None and failure.committed > best.get(failure.run, -1):
             best[failure.run], used, since = failure.committed, 0, failure.at_s
-        used += failure.place is None or failure.place not in gone
+        used += id(failure) in counted
     return used, since

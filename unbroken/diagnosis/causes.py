@@ -8,7 +8,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.restart_policy import CauseKind, Failure
+from unbroken.core.bad_steps import SKIPPABLE
+from unbroken.core.failures import HANGS, CauseKind, Failure
 from unbroken.diagnosis.error_rules import NO_SPACE, SHARED_MEMORY
 
 GAVE_UP = "gave_up"
@@ -46,7 +47,6 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
 """These replace the remedy of their kind if the error contains the pattern."""
 
 SKIP = "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N)."
-_SKIPPABLE = ("script", "data", "host_memory", "device_memory")
 
 
 class Cause(Struct, frozen=True, kw_only=True):
@@ -58,6 +58,7 @@ class Cause(Struct, frozen=True, kw_only=True):
         error: One line. For a hang, the whole diagnosis.
         line: The script's innermost line.
         batch: The batch in progress, and the sample if the error came from one.
+        part: The device or node that was found to be at fault.
     """
 
     kind: CauseKind = "unknown"
@@ -67,18 +68,27 @@ class Cause(Struct, frozen=True, kw_only=True):
     error: str = ""
     line: str = ""
     batch: str = ""
+    part: str = ""
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
         """Describe a failure. `own_node` stands in where a job has only one node."""
         node = (failure.node or own_node) if failure.rank >= 0 else ""
-        error = failure.summary or failure.error
-        return cls(kind=failure.kind, rank=failure.rank, node=node, step=failure.step, error=error, line=failure.line, batch=failure.batch)
+        return cls(
+            kind=failure.kind,
+            rank=failure.rank,
+            node=node,
+            step=failure.step,
+            error=failure.summary or failure.error,
+            line=failure.line,
+            batch=failure.batch,
+            part=str(failure.culprit or ""),
+        )
 
     @property
     def is_diagnosis(self) -> bool:
         """True if `error` is the diagnosis of a hang, which names the ranks and lines itself."""
-        return self.kind in ("hang", "device_hang", "mismatch", "slow_rank")
+        return self.kind in HANGS
 
     @property
     def text(self) -> str:
@@ -103,7 +113,9 @@ class Cause(Struct, frozen=True, kw_only=True):
         for kind, pattern, remedy in _SPECIFIC_REMEDIES:
             if kind == self.kind and re.search(pattern, self.error):
                 return remedy
-        can_skip = self.kind in _SKIPPABLE and self.step is not None and bool(self.line)
+        if self.part:
+            return f"Repair or replace {self.part}, or give the job a spare."
+        can_skip = self.kind in SKIPPABLE and self.step is not None and bool(self.line)
         return f"{REMEDIES[self.kind]} {SKIP}" if can_skip else REMEDIES[self.kind]
 
 

@@ -6,7 +6,7 @@ import errno
 import re
 from typing import NamedTuple
 
-from unbroken.core.restart_policy import CauseKind, Part
+from unbroken.core.failures import CauseKind, Part
 
 
 class Rule(NamedTuple):

@@ -10,13 +10,10 @@ import re
 import traceback
 from typing import NamedTuple
 
-from unbroken.core.restart_policy import CauseKind, Part
+from unbroken.core.failures import CauseKind, Part
 from unbroken.diagnosis import error_rules as rules
 from unbroken.diagnosis.stacks import Stack, is_in
 from unbroken.diagnosis.tracebacks import Link, parse_chain, parse_traceback
-
-OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
-"""The kinds that may end by themselves."""
 
 MAX_TEXT_CHARS = 8000
 """How much of one exception the rules read. A message may contain a whole sample."""

@@ -14,11 +14,13 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from unbroken.core.board import Board
 from unbroken.core.errors import Damaged
 from unbroken.core.os import current_pid, process_age_s
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import EventRecord, Generation
 from unbroken.diagnosis.causes import GAVE_UP, Surrender
+from unbroken.planner.board import RENEW_S, advanced
 from unbroken.planner.ledger import Ledger, account
 from unbroken.planner.status import State, Status
 from unbroken.planner.timeline import Attempt
@@ -54,6 +56,7 @@ class Launch(Struct):
     exit_code: int | None = None
     signal: str | None = None
     gave_up: Surrender | None = None
+    board: Board = Board()
 
 
 class LaunchRecorder:
@@ -65,6 +68,7 @@ class LaunchRecorder:
         self._saved_s = self._now_s()
         self._log_dir = log_dir
         self._is_first_node = False
+        self._posted = Board()
         self.launch = Launch(self._saved_s - process_age_s(current_pid()))
 
     def started(self, *, ranks: int, nodes: int, node: int) -> None:
@@ -84,6 +88,13 @@ class LaunchRecorder:
         """Record the failure that led to the current round."""
         self.launch.rounds[-1].recovery = facts
         self._save()
+
+    def post(self, board: Board) -> None:
+        """Record what the job waits for, and which parts it has left out."""
+        is_due = board.waiting is not None and self._now_s() - self._saved_s >= RENEW_S
+        if board != self._posted or is_due:
+            self._posted, self.launch.board = board, advanced(board, self._now_s())
+            self._save()
 
     def ended(self, exit_code: int, signal: str | None, gave_up: Surrender | None = None) -> None:
         """Record how the launch ended."""

@@ -14,7 +14,8 @@ import numpy as np
 from msgspec import Struct
 
 from unbroken.core import progress
-from unbroken.core.restart_policy import DEFAULT_OPTIONS, Failure, decide
+from unbroken.core.failures import Failure
+from unbroken.core.restart_policy import DEFAULT_OPTIONS, decide
 from unbroken.planner.faults import Fault, Trace, arrivals, require_few, resample, spares_for, synthesize
 from unbroken.planner.formulas import DAY_S, memory_loss_probability
 from unbroken.planner.policies import Policy, lost_share, policy_for
@@ -222,7 +223,7 @@ class Job:
         if self._free_nodes < 0 or self._outage.get("queueing"):
             return False
         self._history.append(Failure(at_s=self._now_s, codes=((0, -9),), rank=0, error="SIGKILL", step=step))
-        if decide(self._now_s, self._history, DEFAULT_OPTIONS)[0] != "stop":
+        if decide(self._now_s, self._history, DEFAULT_OPTIONS).decision != "stop":
             return False
         self._history.clear()
         return True

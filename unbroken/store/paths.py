@@ -9,6 +9,7 @@
     manifests/<step>-<generation>-<nonce>-<node>.json               step in 12 digits
     packs/<first 2 hex of nonce>/<nonce>.pack
     hangs/<step>-<generation>-<n>.txt                               stacks as text: no reader needs them
+    .launcher/<version>                                             what the job waits for, and the parts that it has left out
 
 A nonce has 2 hex digits that choose a pack's folder, 14 that identify the writing generation and 16 that are unique. Names are therefore
 never reused, and garbage collection can tell an object's generation from its name.
@@ -30,6 +31,7 @@ MAIN = MAIN_LINEAGE
 MANIFESTS = "manifests"
 PACKS = "packs"
 HANGS = "hangs"
+BOARD = ".launcher"
 
 _REMOVED = ".removed-"
 _ORIGIN = slice(2, 16)

@@ -1,13 +1,15 @@
 """Remember, across restarts, which steps have failed and which are left out. `core.bad_steps` has the rules.
 
 The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at each start and tells the other ranks.
-A decision is never revoked, so every later restart and replay leaves out the same steps.
+A decision is never revoked, so every later restart and replay leaves out the same steps. Where the launcher can move a rank, a
+step is skipped only after it has seen the failure follow the data (I22).
 """
 
 from __future__ import annotations
 
 import contextlib
 import io
+import re
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
@@ -18,26 +20,26 @@ import torch
 from msgspec import Struct
 from torch.utils._pytree import keystr, tree_flatten_with_path
 
-from unbroken.core.bad_steps import Skip, StepError, covering, refusal, repeated
+from unbroken.core.bad_steps import SKIPPABLE, Skip, StepError, covering, refusal, repeated
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError
+from unbroken.core.failures import fingerprint
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
 from unbroken.core.ports import Tier
-from unbroken.core.restart_policy import fingerprint
 from unbroken.data.failed import FailedBatch
-from unbroken.diagnosis.errors import kind_of, original_error
+from unbroken.diagnosis.error_rules import SHARED_MEMORY
+from unbroken.diagnosis.errors import kind_of_exception, original_error
 from unbroken.state import sharded
 from unbroken.store import paths
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.collective import on_rank_0
 from unbroken.training.step.exchange import Exchange
+from unbroken.worker.link import Ask, Skippable, tell
 
 MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
-
-_CAUSED_BY_THE_STEP = ("script", "data", "host_memory", "device_memory")
 
 
 class _Known(Struct):
@@ -105,13 +107,23 @@ class BadSteps:
         if not (step and self._limit) or not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
         message = original_error(f"{type(error).__name__}: {error}")
-        if kind_of(message) not in _CAUSED_BY_THE_STEP:
-            return
+        if kind_of_exception(error) in SKIPPABLE and not re.search(SHARED_MEMORY, message):
+            self.suspect(step, message)
+
+    def suspect(self, step: int, message: str) -> None:
+        """Record that this rank is about to exit with an error that the data of this step may have caused."""
+        if not self.refusal(step):
+            tell(Skippable(step))
         record = StepError(step=step, generation=self._generation, rank=self._rank, error=message.partition("\n")[0][:MAX_REASON_CHARS])
         # Ranks with the same error share a name, so a bug on all ranks leaves one file.
         name = f"error-{self._generation}-{text_digest(fingerprint(record.error))[:8]}.json"
         with contextlib.suppress(StoreError):  # the script's error matters more
             self._create(step, name, msgspec.json.encode(record))
+
+    def may_be_hardware(self, step: int) -> bool:
+        """Return True if the launcher has yet to rule out a device or node as the cause of this step's failure."""
+        launch = tell(Ask())
+        return launch is not None and launch.moves_ranks and launch.bad_step != step
 
     def skip(self, skip: Skip) -> None:
         """Store a decision, for the next start. Call on one rank."""
@@ -140,7 +152,9 @@ class BadSteps:
         if not self._limit or self._is_replay:
             return known
         errors = [self._record(path, StepError) for step, name, path in self._files() if name.startswith("error-") and step > after]
-        skip = repeated(errors, known.skips)
+        doubted = {step for step in {error.step for error in errors} if not refusal(known.skips, step, self._limit)}
+        doubted = set(filter(self.may_be_hardware, doubted))
+        skip = repeated([error for error in errors if error.step not in doubted], known.skips)
         if skip is None:
             return known
         if why := refusal(known.skips, skip.first, self._limit):

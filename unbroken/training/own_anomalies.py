@@ -94,9 +94,20 @@ class OwnAnomalies:
         exchange = self._context.exchange
         ranks = [rank for rank, suspects in enumerate(exchange.share(is_suspect, bool)) if suspects]
         if self._go_back(step, step - 1, reason) == step - 1 or is_proven:
+            if exchange.share(on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None)[0]:
+                self._try_elsewhere(step, reason, is_suspect=is_suspect or not ranks)
             self._restart_without(Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS])))
         on_rank_0(exchange, lambda: self._bad_steps.check(step))
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
+
+    def _try_elsewhere(self, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
+        """Fail as a bad sample would, so that the launcher finds out whether a device has computed the NaN."""
+        if is_suspect:
+            self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
+        self._context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+        if is_suspect:
+            raise FloatingPointError(f"step {step}: {reason}")
+        raise StepLost(f"step {step} is tried again: {reason}")
 
     def _restart_without(self, skip: Skip) -> NoReturn:
         on_rank_0(self._context.exchange, lambda: self._bad_steps.skip(skip))

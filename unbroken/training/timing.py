@@ -29,8 +29,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     Args:
         origin: The checkpoint that the run was created from, if any.
     """
-    ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
-    facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": min(filter(None, ends), default=None), **job_facts()}
+    facts = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, OwnLoopData) and context.source.max_steps and not is_imported:
@@ -40,6 +39,16 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
         launcher = environment("UNBROKEN_LAUNCHER_PID")
         facts["launched_s"] = context.clock.monotonic() - process_age_s(int(launcher) if launcher.isdecimal() else os.getpid())
     return facts
+
+
+def total_steps(context: RunContext) -> int | None:
+    """Return the most steps that the run will have, if that is known."""
+    return (context.source.max_steps if isinstance(context.source, OwnLoopData) else None) or _planned_steps(context)
+
+
+def _planned_steps(context: RunContext) -> int | None:
+    ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
+    return min(filter(None, ends), default=None)
 
 
 def latest_moments(context: RunContext) -> dict[str, float]:

@@ -17,7 +17,9 @@ from typing import BinaryIO, Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.messages import Note
 from unbroken.core.os import short_socket_path
+from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
 from unbroken.health.records import Finding
 
@@ -60,6 +62,24 @@ class Fault(Struct, frozen=True, tag=True):
     """Counts a device's fault against this node until its launcher exits. It replaces an earlier one of the same device and rule."""
 
     finding: Finding
+    rank: int = -1
+
+
+class Skippable(Struct, frozen=True, tag=True):
+    """A worker is about to exit with an error in a step that the script allows to leave out."""
+
+    step: int
+
+
+class Stepped(Struct, frozen=True, tag=True):
+    """A worker has finished its first step."""
+
+
+class Paced(Struct, frozen=True, tag=True):
+    """A worker's newest measurement of its own speed."""
+
+    rank: int
+    pace: Pace
 
 
 class Parked(Struct, frozen=True, tag=True):
@@ -114,7 +134,10 @@ class Report(Struct, frozen=True, tag=True):
     attempt: int
 
 
-Request = Ask | Subscribe | Opening | Opened | Fault | Parked | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Report
+Request = (
+    Ask | Subscribe | Opening | Opened | Fault | Skippable | Stepped | Paced | Parked | Report
+    | Joined | Trained | Launching | OpenedInside | Stopped | Ended
+)  # fmt: skip
 
 
 class Launch(Struct, kw_only=True):
@@ -127,6 +150,9 @@ class Launch(Struct, kw_only=True):
         restart: Why it signals its workers in order to restart them, or "".
         is_undecided: It is not known yet whether this Slurm task is a job of its own.
         refused: A run that another Slurm task has asked for first.
+        has_spares: A slow part could be replaced.
+        moves_ranks: It can tell a bad part from bad data, so the workers skip no step but `bad_step` (I22).
+        notes: Events that it had no agent to leave with. Rank 0 passes them on.
     """
 
     keeps_survivors: bool = False
@@ -138,6 +164,10 @@ class Launch(Struct, kw_only=True):
     refused: bytes = b""
     num_trained: int = 0
     faults: dict[str, Finding] = {}
+    has_spares: bool = False
+    moves_ranks: bool = False
+    bad_step: int = 0
+    notes: list[Note] = []
 
 
 class Notice(Struct, frozen=True, kw_only=True):

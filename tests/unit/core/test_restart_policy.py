@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from unbroken.core.restart_policy import Failure, Options, Place, decide, describe, exit_code, workers_without
+from unbroken.core.failures import Failure, Place, describe
+from unbroken.core.restart_policy import Options, decide, exit_code, workers_without
 
 
 def failure(

@@ -11,7 +11,7 @@ from torch._utils import ExceptionWrapper
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, is_mistake, root_cause
-from unbroken.core.restart_policy import Failure
+from unbroken.core.failures import Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.diagnosis.errors import kind_of_exception, read_error
 from unbroken.diagnosis.hangs import Late

@@ -23,7 +23,7 @@ from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
 from unbroken.cluster.slurm import Step, fill_flags
 from unbroken.core.attachment import Attachment
-from unbroken.core.devices import Devices, visible
+from unbroken.core.devices import VARIABLES, Devices, visible
 from unbroken.core.errors import Refused
 from unbroken.core.hosts import Timeouts
 from unbroken.core.policy_options import COMPENSATIONS, POLICIES, PolicyOptions, policy_options
@@ -127,7 +127,7 @@ def parser() -> ArgumentParser:
         "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
         "max_restarts": "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors before any step).",
         "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
-        "when a device fails again and again.",
+        "when a device is broken and has no spare.",
     }
     for action in made._actions:
         action.help = helps.get(action.dest, action.help)
@@ -172,7 +172,12 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         config, _, _ = config_from_args(args)
         name = settings["health_node"].value
         endpoint = endpoint_of(
-            config, [args.training_script, *args.training_script_args], timeouts, has_spares=":" in args.nnodes, name=name
+            config,
+            [args.training_script, *args.training_script_args],
+            timeouts,
+            has_spares=":" in args.nnodes,
+            name=name,
+            outage_s=options.outage_s,
         )
         policy.require_workers(options.min_workers * config.min_nodes)
         has_leader = config.max_nodes == 1 or endpoint is not None
@@ -274,7 +279,7 @@ def _restart_options(args: Namespace, settings: Mapping[str, Found]) -> Options:
         raise ValueError(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
     if max_workers > 1 or _has_hot_standbys(settings):  # workers are only forked if it is set
         os.environ.setdefault("OMP_NUM_THREADS", "1" if max_workers > 1 else str(torch.get_num_threads()))
-    return structs.replace(options, min_workers=min_workers, max_workers=max_workers)
+    return structs.replace(options, min_workers=min_workers, max_workers=max_workers, outage_s=settings["outage_timeout_s"].value)
 
 
 def _survivors(args: Namespace, settings: Mapping[str, Found], policy: PolicyOptions, *, has_leader: bool) -> str:
@@ -303,8 +308,9 @@ def _split_range(workers: str) -> tuple[str | None, str]:
 
 def _devices(options: Options) -> Devices:
     """Return the workers' devices. torch is queried only when necessary, because it may have to load a driver."""
-    num_workers, is_elastic = options.max_workers, options.min_workers < options.max_workers
-    accelerator = torch.accelerator.current_accelerator() if is_elastic else None
+    num_workers = options.max_workers
+    is_listed = not whole_environment().keys().isdisjoint(VARIABLES)
+    accelerator = torch.accelerator.current_accelerator() if num_workers > 1 and not is_listed else None
     if accelerator is None:
         return visible(whole_environment(), num_workers, 0)
     return visible(whole_environment(), num_workers, torch.accelerator.device_count(), accelerator.type)

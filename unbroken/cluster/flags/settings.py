@@ -10,6 +10,7 @@ from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIM
 from unbroken.core.intervals import to_seconds
 from unbroken.core.limits import GRACE_S
 from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
+from unbroken.core.restart_policy import OUTAGE_S
 from unbroken.core.settings import Setting, Table, choice, find_file, gather, number, read_file, whole
 
 MAX_HOT_STANDBYS = 64
@@ -73,6 +74,12 @@ LAUNCH = Table(
             help="Restarts without a new checkpoint before the launcher gives up. Default: 100, and 3 equal errors before any step.",
             check=lambda value: whole(value, at_least=0),
             from_text=number,
+        ),
+        Setting(
+            name="outage_timeout_s",
+            default=OUTAGE_S,
+            help="How long the job is tried again during an outage of storage, the network or a service. 0 treats one as any other error.",
+            check=_seconds,
         ),
         Setting(
             name="survivors",

@@ -15,14 +15,13 @@ from msgspec.structs import asdict, replace
 from unbroken.agent.client import ask_agent
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import Reviewer
-from unbroken.cluster.leader.membership import NODE_LOST
 from unbroken.core import unprotected
 from unbroken.core.errors import MissingExtra
+from unbroken.core.failures import Failure
 from unbroken.core.log import logger
 from unbroken.core.messages import StatusReply
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.restart_policy import Failure
 from unbroken.core.unprotected import Unprotected
 from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.files import job_directory, read_json, write_json
@@ -177,7 +176,7 @@ class NodeMonitor:
         if failure.asked_to_end:
             return
         node = self._report.node if failure.rank in self._placement.ranks else None
-        if failure.error == NODE_LOST:
+        if failure.is_node_lost:
             node = self._lose(self._reviewer, failure.rank) if self._reviewer is not None else None
         if node is not None and self._options.record_mib:
             code = dict(failure.codes).get(failure.rank, 0)

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from unbroken.core.failures import Failure
 from unbroken.core.intervals import to_seconds
-from unbroken.core.restart_policy import Failure
 from unbroken.core.settings import Found, Setting, boolean, choice, number, option, settings_of, whole
 from unbroken.health.files import NODES
 from unbroken.store.tiers.choose import is_object

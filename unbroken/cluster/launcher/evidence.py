@@ -14,14 +14,17 @@ from unbroken.cluster.launcher.root_cause import (
     has_error,
     hear_late_ranks,
     is_mistake,
-    may_be_device,
+    is_shared,
     root_cause,
     whole_message,
 )
+from unbroken.cluster.pool.links import Attempt
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.cgroups import oom_kills
+from unbroken.core.failures import FINAL_EXIT_CODES, Failure
+from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
-from unbroken.core.restart_policy import Failure, Place
 
 
 class Evidence:
@@ -35,12 +38,21 @@ class Evidence:
     def started(self) -> None:
         """Note that a generation which the agent has shown before is not that of the present workers."""
         self._before = self._latest
+        self._pool.links.attempt = Attempt()
         self._oom_kills = oom_kills()
 
     def has_stepped(self) -> bool:
         """Return True if the present workers have completed a step."""
         progress = self._monitor.progress()
         return self._is_new(progress) and (progress.applied or 0) > (progress.base or 0)
+
+    def is_repeat(self, previous: Failure | None) -> bool:
+        """Return True if workers have raised an error without getting past the previous failure."""
+        codes = self._pool.codes.values()
+        if previous is None or any(code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for code in codes):
+            return False
+        progress = self._monitor.progress()
+        return not self._is_new(progress) or (progress.applied or 0) < (previous.step or 0) or not self.has_stepped()
 
     def only_mistakes(self, codes: Mapping[int, int]) -> bool:
         """Return True if all these failures are programming errors that would recur, and this launch has completed no step."""
@@ -55,7 +67,7 @@ class Evidence:
         """If a collective has timed out, get the stacks of the workers that still run."""
         hear_late_ranks(self._pool.logs.files.error_files.values(), [one.pid for one in self._pool.living.values()], clock)
 
-    def failure(self, causes: dict[int, int], detected_s: float, node: str) -> Failure:
+    def failure(self, causes: dict[int, int], detected_s: float) -> Failure:
         """Describe the failures in `causes`, by local rank. Without any, the result still has the step that the workers had reached.
 
         A worker that had reported its error but was still on its way out when we killed it counts as failed: often it is the cause.
@@ -80,9 +92,16 @@ class Evidence:
         )
         by_rank = {ranks[local]: path for local, path in files.items()}
         failure = explain(failure, by_rank, progress if is_new else Progress(), was_oom_kill=oom_kills() > self._oom_kills)
-        # The policy holds the failure against this device.
-        device = pool.devices.of(ranks.index(failure.rank)) if failure.rank in ranks and may_be_device(failure) else None
-        return failure if device is None else replace(failure, place=Place(node, device))
+        return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
+
+    def _with_workers_reports(self, failure: Failure) -> Failure:
+        attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks
+        if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):  # all ranks exit with the same error
+            reason = attempt.corrupt[corrupt[0]]
+            return replace(failure, rank=corrupt[0], kind="device", broken="device", summary=reason, is_shared=len(corrupt) > 1)
+        if attempt.skippable is not None and failure.kind in SKIPPABLE:
+            return replace(failure, is_skippable=True, step=attempt.skippable)
+        return failure
 
     def _is_new(self, progress: Progress) -> bool:
         return progress.generation is not None and (progress.run, progress.generation) != (self._before.run, self._before.generation)

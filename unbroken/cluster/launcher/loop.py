@@ -15,26 +15,31 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec import structs, to_builtins
+from msgspec import structs
 
+from unbroken.cluster.launcher.announcer import Announcer
+from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.evidence import Evidence
+from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.launcher.spare import Spare
 from unbroken.cluster.leader.job_state import JobState, action_for
 from unbroken.cluster.leader.meeting import Meeting
-from unbroken.cluster.leader.membership import NODE_LOST, remembered
+from unbroken.cluster.leader.membership import remembered
+from unbroken.cluster.leader.placement import excluded_nodes
 from unbroken.cluster.pool.forked import ServerLost
 from unbroken.cluster.pool.hot_standby import Team
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.devices import after_moves
 from unbroken.core.errors import GaveUp, Refused
+from unbroken.core.failures import Failure
 from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
 from unbroken.core.os import wait_any
+from unbroken.core.pace import Pace
 from unbroken.core.ports import Clock, stop_signals
-from unbroken.core.restart_policy import Failure, describe
-from unbroken.diagnosis.causes import Cause
 from unbroken.planner.launches import LaunchRecorder
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
 
@@ -47,10 +52,8 @@ LAST_WORDS_S = 2.0
 PAUSE_S = 300.0
 """How long workers may take to reach a step boundary and commit when the job is resized. No scheduler is waiting for them."""
 
-NO_RUN_WARNING = (
-    "WARNING: the script had not opened an unbroken run, and is restarted from its first line. Unless it loads its own checkpoint, it "
-    "begins at step 0 and may overwrite that checkpoint. Pass --max-restarts 0 to turn restarts off"
-)
+TRAINING_S = 60.0
+"""An outage is shown as over once the workers have finished a step, or have run for this long."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,6 +63,7 @@ class Surroundings:
     Attributes:
         say: Prints a line for the user.
         grace_s: How long workers get to exit after a signal.
+        tester: Makes what runs node tests. Without it, the launcher takes part in none.
     """
 
     monitor: ProgressMonitor
@@ -68,6 +72,8 @@ class Surroundings:
     clock: Clock
     say: Callable[[str], None]
     grace_s: float
+    bulletin: Bulletin | None = None
+    tester: Callable[[WorkerPool, Clock], NodeTester] | None = None
 
 
 class Launcher:
@@ -81,7 +87,7 @@ class Launcher:
     def __init__(self, meeting: Meeting, pool: WorkerPool, around: Surroundings) -> None:
         self.history: list[Failure] = []
         self.end_signal: signal.Signals | None = None
-        self.num_restarts = 0
+        self.announcer = Announcer(around.monitor, around.launches, around.bulletin, around.clock, around.say)
         self.meeting, self._pool, self._around = meeting, pool, around
         self._now, self._say = around.clock.monotonic, around.say
         self._is_alone = pool.setup.config.max_nodes == 1
@@ -90,14 +96,19 @@ class Launcher:
         self._replacer = WorkerReplacer(pool, around.clock)
         self._spare = Spare(pool, around.monitor)
         self._job = JobState()  # the state under which workers were last started
-        self._said: set[str] = set()
+        self._say_once = self.announcer.say_once
+        self._tester = around.tester and around.tester(pool, around.clock)
+        self._devices = pool.devices
         self._stores: list[Any] = []
         self._next_store: Any = None
         self._has_reached = False
-        self._reached_s = self._idle_since_s = self._now()
+        self._reached_s = self._idle_since_s = self._started_s = self._now()
         self._detected_s: float | None = None
         self._kill_at_s = self._pause_until_s = math.inf
-        meeting.publish(stays=self._keeps_survivors, devices=len(pool.devices.names))
+        meeting.publish(stays=self._keeps_survivors, devices=pool.devices.names, can_test=self._tester is not None)
+        rules, launch = meeting.endpoint.rules, pool.links.launch
+        launch.has_spares = rules.has_spares or len(pool.devices.names) > meeting.node.workers
+        launch.moves_ranks = rules.max_nodes > 1 or len(pool.devices.names) > 1
 
     def run(self) -> JobState:
         """Return the job's last state. Raises Interrupted if a signal arrives while no worker has anything to finish."""
@@ -115,6 +126,8 @@ class Launcher:
                     if self.meeting.node == before:  # otherwise the leader may have its answer already
                         self._wait()
             finally:
+                if self._tester is not None:
+                    self._tester.stop()
                 if self._pool.is_started:
                     self._pool.stop()
                     self._pool.end_strays()
@@ -131,7 +144,7 @@ class Launcher:
         around, pool = self._around, self._pool
         if not pool.is_started:
             with around.inbox.interrupting():
-                wait_any(self.meeting.fds, LOOK_INTERVAL_S)
+                wait_any([*self.meeting.fds, *(self._tester.fds if self._tester else ())], LOOK_INTERVAL_S)
             return
         fds = [around.inbox.fd, pool.links.fd, *self.meeting.fds]
         if pool.wait(fds, min(LOOK_INTERVAL_S, max(0.001, self._kill_at_s - self._now()))):
@@ -163,6 +176,8 @@ class Launcher:
         if node.id in job.rejected:
             return _ended(Refused.exit_code, job.rejected[node.id])
         self._note_failure(job)
+        self.announcer.show(job, node, is_training=False)
+        self._test(job)
         action = action_for(node, job, self._job)
         if action == "exit":
             return job
@@ -177,28 +192,49 @@ class Launcher:
         meeting, node = self.meeting, self.meeting.node
         if is_skipped:  # other nodes' workers may have used the store
             meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
-        if device := job.device_to_evict(node):
-            self._evict(device)
+        if node.holds_run and job.first not in ("", node.id):
+            self._around.monitor.release(wait=True)  # its coordinator would keep the lease from the next one
+            meeting.publish(holds_run=False)
         if job.first == node.id or node.stays:
             self._open_store()
         is_spare = job.index_of(node.id) is None and meeting.endpoint.rules.has_spares and not node.signal
         if job.absent:
             self._say_once(f"waiting for other nodes at {meeting.endpoint}: {job.absent}")
+        elif job.phase == "stopping" and job.waiting is not None and job.waiting != self._job.waiting:
+            self._say_once(str(job.waiting))
         elif job.phase in ("running", "resizing") and is_spare:
-            self._say_once("this node is drained" if node.drain else "this node waits as a spare")
-            meeting.publish(is_prepared=self._spare.wait(node, job))
+            is_excluded = node.id in excluded_nodes(job.moves)
+            role = "is left out" if is_excluded else "waits as a spare"
+            self._say_once("this node is drained" if node.drain else f"this node {role}")
+            meeting.publish(is_prepared=self._spare.wait(node, job, is_wanted=not (node.drain or is_excluded)))
         if not self._spare.has_released:
             self._around.monitor.look()
 
-    def _evict(self, device: str) -> None:
-        """Continue on a spare device or with fewer workers. `Run` gives the same bits either way."""
-        pool, node = self._pool, self.meeting.node
-        if device in pool.devices.names and node.devices > node.min_workers:  # a new launcher on the same host may differ
-            pool.use(pool.devices.without(device))
-            workers = min(node.workers, len(pool.devices.names))
-            self.meeting.publish(workers=workers, devices=len(pool.devices.names))
-            self._say(f"device {device} of {node.host} is left out, {workers} workers continue")
-        self.meeting.publish(evicted=device)
+    def _test(self, job: JobState) -> None:
+        """Take part in the test that the leader has asked for, and in no other."""
+        tester, test, node = self._tester, job.test, self.meeting.node
+        if tester is None:
+            return
+        if tester.name and (test is None or test.name != tester.name):
+            tester.stop()
+        if test is None or test.name == node.tested.name:
+            return
+        if tester.name:
+            if (result := tester.result()) is not None:
+                self.meeting.publish(tested=result)
+        elif (seat := test.seat_of(node.id, job.members)) is not None:
+            self._say_once("testing this node's devices" + (" and its connection to another node" if seat.num_nodes > 1 else ""))
+            self._place_workers(job)
+            with self._around.inbox.interrupting():
+                tester.start(test, seat)
+
+    def _place_workers(self, job: JobState) -> None:
+        """Choose the devices and the network interface of the workers that start next."""
+        names = after_moves(self._devices.names, job.moves, self.meeting.node.id)
+        if names != self._pool.devices.names:
+            self._pool.use(structs.replace(self._devices, names=names))
+        if not self._is_alone:
+            self.meeting.choose_interface(job)
 
     def _leave(self, job: JobState | None) -> JobState | None:
         """After a stop signal, wait for the other nodes only as long as they need this one, and within the grace period."""
@@ -236,8 +272,7 @@ class Launcher:
         is_moved = (before.index_of(node.id), len(before.members), before.world_size) != (index, len(job.members), job.world_size)
         if is_moved and not self._is_alone:
             self._say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {job.world_size}")
-        if not self._is_alone:
-            self.meeting.choose_interface(job)
+        self._place_workers(job)
         if is_moved and before.members and not self._spare.has_released:
             pool.clear_standbys()
         self._replacer.reset(notice)
@@ -248,18 +283,21 @@ class Launcher:
         self._around.launches.started(ranks=job.world_size, nodes=len(job.members), node=index)
         self._spare.started()
         if before.members and not was_drained:
-            self._recovered()
+            self._recovered(has_coordinator=node.holds_run)
+        else:
+            self.announcer.joined(job, self.meeting.node)
         self._detected_s = None
 
     def _enter_round(self, job: JobState) -> tuple[Assignment, Notice | None]:
         """Make `job` the current round. Returns this node's part, and the notice for the workers if the round starts only some ranks."""
         meeting, index = self.meeting, job.index_of(self.meeting.node.id)
         assert index is not None, "only members start workers"
-        name = meeting.endpoint.node_name(index)
+        name = meeting.node.host if self._job.members else meeting.endpoint.node_name(index)
         fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0, "is_prepared": False}
-        meeting.publish(host=name, index=index, round=job.round, status="running", **fresh)
-        self._job = job
-        self._said.clear()
+        meeting.publish(host=name, index=index, round=job.round, status="running", holds_run=index == 0, paces=(), start_s=0.0, **fresh)
+        self._job, self._started_s = job, self._now()
+        self.announcer.begin_round()
+        self._pool.links.launch.bad_step = job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
         # Survivors may still use the store of the last round, and a script's own process group that of its first.
         self._stores.append(self._next_store)
         self._next_store = None
@@ -346,6 +384,7 @@ class Launcher:
         """Return False if the workers must stop because of the job's state."""
         pool, notice = self._pool, self._replacer.notice
         self._publish_progress()
+        self._publish_paces()
         if self._keeps_survivors and self.end_signal is None:
             # The leader needs both to replace a lost worker, so they go out before it is asked.
             self._open_store()
@@ -353,6 +392,8 @@ class Launcher:
         job = self._hear_leader()
         if self.end_signal is not None:  # the workers keep their grace period, unless they have no peer to finish their step with
             return not pool.vacant and (notice is None or notice.is_started)
+        if job is not None:
+            self.announcer.show(job, self.meeting.node, is_training=self._is_training(job))
         action = action_for(self.meeting.node, job, self._job)
         if self._keeps_survivors:
             self._publish_waiting(is_held=action in ("hold", "replace"))
@@ -368,11 +409,16 @@ class Launcher:
         return action != "kill" and self._now() <= self._pause_until_s
 
     def _hear_all(self) -> None:
-        """After a programming error before the first step, give the other ranks time to report theirs before they are killed."""
+        """Give the other ranks time to report their errors before they are killed. A bug that all of them have is no part's fault."""
         pool, deadline_s = self._pool, self._now() + LAST_WORDS_S
-        while not pool.has_ended and self._evidence.only_mistakes(pool.codes) and self._now() < deadline_s:
+        is_repeat = pool.links.launch.moves_ranks and self._job.waiting is None and self._evidence.is_repeat(self._job.failure)
+        is_repeat = is_repeat and not self._can_stay()
+        while not pool.has_ended and (is_repeat or self._evidence.only_mistakes(pool.codes)) and self._now() < deadline_s:
             pool.wait([], deadline_s - self._now())
             pool.poll()
+
+    def _is_training(self, job: JobState) -> bool:
+        return job.waiting is None or self._now() - self._started_s > TRAINING_S or self._evidence.has_stepped()
 
     # Stop signals
 
@@ -446,7 +492,7 @@ class Launcher:
             self._say(f"the warm fork server is gone ({error}): all workers are started again")
             return False
         self._evidence.started()
-        self._recovered()
+        self._recovered(has_coordinator=self.meeting.node.holds_run)
         self._detected_s = None
         return True
 
@@ -459,7 +505,7 @@ class Launcher:
 
     def _failure(self) -> Failure:
         causes = {local: code for local, code in self._pool.codes.items() if code and local not in self._replacer.cancelled}
-        return self._evidence.failure(causes, self._detected_s or self._now(), self.meeting.node.host)
+        return self._evidence.failure(causes, self._detected_s or self._now())
 
     def _publish_progress(self) -> None:
         meeting, monitor = self.meeting, self._around.monitor
@@ -467,6 +513,15 @@ class Launcher:
             meeting.publish(signal=int(self.end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
         if not self._is_alone and meeting.node.index == 0 and not meeting.node.run and monitor.progress().generation is not None:
             meeting.publish(run=monitor.directory)
+
+    def _publish_paces(self) -> None:
+        attempt, node = self._pool.links.attempt, self.meeting.node
+        if attempt.has_stepped and not node.start_s:
+            self.meeting.publish(start_s=self._now() - self._started_s)
+        paces = tuple(attempt.paces[rank] for rank in self._pool.assignment.ranks if rank in attempt.paces)
+        is_known = bool(node.paces) and all(map(Pace.is_close_to, paces, node.paces))
+        if len(paces) == len(self._pool.processes) and not is_known:
+            self.meeting.publish(paces=paces)
 
     def _note_failure(self, job: JobState) -> None:
         """Take in the leader's verdict. Each failure passes here once, also the last one, with what follows in `job.reason`."""
@@ -478,42 +533,8 @@ class Launcher:
         if job.leader.term and job.leader.id == node.id != self._job.leader.id:
             self._say_once(f"{node} now leads the job")
 
-    def _recovered(self) -> None:
-        """Record that workers have started again."""
-        job, failure, respawn_s = self._job, self._job.failure, self._now()
-        detected_s = self._detected_s or respawn_s
-        self.num_restarts += 1
-        facts = {"attempt": self.num_restarts} | _facts_of(failure, self.meeting.node.host)
-        self._around.launches.recovered(dict(facts))
-        if not self._is_alone:
-            facts |= {"nodes": len(job.members), "node_lost": failure is not None and failure.error == NODE_LOST}
-        if failure is not None and failure.node:
-            facts["node"] = failure.node
-        if failure is not None and failure.evicted:
-            facts |= {"evicted": str(failure.place), "workers": job.world_size}
-        if job.lost:
-            facts["replaced"] = list(job.lost)
-        self._around.monitor.note("recovery", {"detect": detected_s, "respawn": respawn_s}, facts)
-        if self.num_restarts == 1 and self._around.monitor.directory is None:
-            self._say(NO_RUN_WARNING)
-        who = f"rank {', '.join(map(str, job.lost))}" if job.lost else "workers"
-        after = "they stopped" if failure is None else "the failure was seen"
-        self._say(f"{who} started again {(respawn_s - detected_s) * 1000:.0f} ms after {after}")
-
-    def _say_once(self, text: str) -> None:
-        if text and text not in self._said:
-            self._say(text)
-            self._said.add(text)
-
-
-def _facts_of(failure: Failure | None, own_node: str) -> dict[str, Any]:
-    codes = failure.codes if failure is not None else ()
-    return {
-        "rank": failure.rank if failure is not None else -1,
-        "exit_codes": {str(rank): code for rank, code in codes},
-        "signals": {str(rank): describe(code) for rank, code in codes if code < 0},
-        "cause": to_builtins(Cause.of(failure, own_node)) if failure is not None else None,
-    }
+    def _recovered(self, *, has_coordinator: bool) -> None:
+        self.announcer.recovered(self._job, self.meeting.node, self._detected_s, is_alone=self._is_alone, has_coordinator=has_coordinator)
 
 
 def _ended(code: int, reason: str) -> JobState:

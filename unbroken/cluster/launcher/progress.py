@@ -29,6 +29,7 @@ from unbroken.store.tiers.choose import tier_at
 ANSWER_TIMEOUT_S = 1.0
 """Short, because waiting delays a restart. Without a reply, only the restart budget applies."""
 
+MAX_NOTES = 8
 
 T = TypeVar("T")
 
@@ -111,6 +112,12 @@ class ProgressMonitor:
     def note(self, name: str, at: dict[str, float], facts: dict[str, Any]) -> None:
         """Leave an event with the agent, which journals it with the next generation."""
         self._with_agent(lambda agent: agent.send(Note(name=name, at=at, facts=facts)))
+
+    def note_for_next_agent(self, name: str, at: dict[str, float], facts: dict[str, Any]) -> None:
+        """Leave an event with rank 0, whose agent does not exist yet. A script that opens no run never fetches it."""
+        notes = self._links.launch.notes
+        if len(notes) < MAX_NOTES:
+            notes.append(Note(name=name, at=at, facts=facts))
 
     def release(self, *, wait: bool = False) -> None:
         """Let the agent exit and free its memory, because this node has no ranks any more. It first makes its snapshots durable.

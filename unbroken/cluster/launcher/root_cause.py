@@ -11,11 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
+from unbroken.core.failures import FINAL_EXIT_CODES, HANGS, HEARSAY, OUTAGES, CauseKind, Failure, describe, fingerprint
 from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
-from unbroken.core.restart_policy import FINAL_EXIT_CODES, CauseKind, Failure, describe
-from unbroken.diagnosis.errors import OUTAGES, Reading, kind_of, original_error, read_error
+from unbroken.diagnosis.errors import Reading, kind_of, original_error, read_error
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
 from unbroken.diagnosis.last_output import read_output
@@ -46,9 +46,6 @@ MIN_NCCL_TIMEOUT_S = 60.0
 
 _OWN_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGTRAP)
 """The signals that a process brings on itself. Its output says nothing about any other."""
-
-_HEARSAY: dict[CauseKind, int] = {"network": 1, "timeout": 1, "peer": 2}
-"""How surely an error only follows from another rank's failure. NCCL reports a dead peer as a fault of the network."""
 
 _HANG_KINDS: dict[str, CauseKind] = {"device": "device_hang", "mismatch": "mismatch", "working": "slow_rank"}
 
@@ -87,9 +84,10 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
     return _as_hang(replace(failure, error=f"a collective's timeout on another rank: {late.text}"), late)
 
 
-def may_be_device(failure: Failure) -> bool:
-    """Return True if a failure counts against the device of its rank (I20)."""
-    return failure.rank >= 0 and failure.kind in ("device", "device_hang", "unknown")
+def is_shared(failure: Failure, failed: Mapping[int, tuple[int, str]]) -> bool:
+    """Return True if another rank in `failed` has the error of the root cause. The watchdog ends all ranks after one has hung."""
+    others = (root_cause({rank: end})[1] for rank, end in failed.items() if rank != failure.rank)
+    return failure.kind not in HANGS and fingerprint(failure.error) in map(fingerprint, others)
 
 
 def hear_late_ranks(error_files: Iterable[str], living_pids: Iterable[int], clock: Clock) -> None:
@@ -111,7 +109,7 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
         text, moment_ns = read_error_file(path) if code > 0 else ("", 0)
         line = text.strip().partition("\n")[0][:MAX_ERROR_CHARS]
         reading = _read_exception(path) if text else _read_exit(code, path)
-        hearsay = _HEARSAY.get(reading.kind, 0)
+        hearsay = HEARSAY.get(reading.kind, 0)
         if not text:
             line = reading.line[:MAX_ERROR_CHARS]
             moment_ns = _beside(path, OUTPUT_SUFFIX)[1] if hearsay else 0

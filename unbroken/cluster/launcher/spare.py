@@ -22,14 +22,14 @@ class Spare:
         self.has_released = False
         self._pool, self._monitor = pool, monitor
 
-    def wait(self, node: NodeState, job: JobState) -> bool:
-        """Keep the standby processes that are wanted. Returns True if the leader has asked for workers, and they are ready."""
+    def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> bool:
+        """Keep standby processes if the node `is_wanted`. Returns True if the leader has asked for workers, and they are ready."""
         server, standbys, is_asked = self._pool.setup.server, self._pool.setup.hot_standbys, node.id in job.preparing
         if node.round >= 0 and not self.has_released:
             self.has_released = True
             self._monitor.release()
             self._pool.clear_standbys()
-        if job.run and not node.drain:
+        if job.run and is_wanted:
             start_warm(AGENT_MODULE, agent_environment())
         if server is None or standbys is None:
             return is_asked
@@ -37,7 +37,7 @@ class Spare:
         if is_asked:
             server.warm_up()
         standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
-        if job.run and not node.drain and standbys.is_short():  # a script that opens no run would train instead of waiting
+        if job.run and is_wanted and standbys.is_short():  # a script that opens no run would train instead of waiting
             size = job.world_size
             likely = Assignment(
                 index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=size, role_rank=0, role_size=size

@@ -30,9 +30,10 @@ from unbroken.cluster.leader.roles import serve
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import TASK_TIMEOUT_S, Step
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.failures import Failure
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import Clock, SystemClock
-from unbroken.core.restart_policy import Failure, Options
+from unbroken.core.restart_policy import Options
 from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.25

@@ -62,7 +62,7 @@ class Endpoint:
 
 
 def endpoint_of(
-    config: LaunchConfig, program: list[str], timeouts: Timeouts, *, has_spares: bool, name: str | None = None
+    config: LaunchConfig, program: list[str], timeouts: Timeouts, *, has_spares: bool, name: str | None = None, outage_s: float = 0
 ) -> Endpoint | None:
     """Return the endpoint, or None for a single node and for the backends that are left to TorchElastic.
 
@@ -72,6 +72,7 @@ def endpoint_of(
         timeouts: The job's timeouts.
         has_spares: `--nnodes` was given as MIN:MAX.
         name: The name that the user gave this node.
+        outage_s: The setting `outage_timeout_s`. A `join_timeout` that the user has given takes precedence.
 
     Raises:
         ValueError: A flag is invalid.
@@ -105,7 +106,13 @@ def endpoint_of(
         host=host,
         port=port,
         rules=Rules(
-            min_nodes=least, max_nodes=most, has_spares=has_spares, join_timeout_s=join_s, last_call_s=last_call_s, timeouts=timeouts
+            min_nodes=least,
+            max_nodes=most,
+            has_spares=has_spares,
+            join_timeout_s=join_s,
+            last_call_s=last_call_s,
+            outage_timeout_s=0 if conf.get("join_timeout") else outage_s,
+            timeouts=timeouts,
         ),
         is_host=conf.get_as_bool("is_host") if index is None else index == 0,
         connect_timeout_s=conf.get_as_int("read_timeout") or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from msgspec import Struct, field
 
-from unbroken.core.restart_policy import Failure
+from unbroken.core.board import Waiting
+from unbroken.core.failures import Failure, Move
+from unbroken.core.pace import Pace
+
+NODE_TEST_S = 60.0
+"""A launcher ends its part in a node test after this long."""
 
 
 class Leader(Struct, frozen=True, kw_only=True):
@@ -27,14 +32,25 @@ class Leader(Struct, frozen=True, kw_only=True):
     term: int = 0
 
 
+class TestResult(Struct, frozen=True):
+    """A node's result in the test `name`. If it `is_own_fault`, it has failed before the collective, and perhaps on one `device`."""
+
+    __test__ = False
+
+    name: str = ""
+    error: str = ""
+    is_own_fault: bool = False
+    device: str = ""
+
+
 class NodeState(Struct, frozen=True, kw_only=True):
     """What one launcher publishes.
 
     Attributes:
         host: The node's name.
         role: Its `--role`.
-        min_workers, devices: The fewest workers that it may have, and how many devices it has left.
-        evicted: The device that it has given up last.
+        workers, min_workers: The most and the fewest workers that it may have.
+        devices: All of its devices, before any of the job's `moves`.
         index: The node index that it has or asks for; None accepts any.
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.
@@ -53,6 +69,9 @@ class NodeState(Struct, frozen=True, kw_only=True):
         prepare_s: How long its drain may wait for a spare to prepare. None if no spare should start early in its place.
         is_prepared: It is among the job's `preparing` launchers, and has done so.
         run: The location of the run that its workers opened.
+        holds_run: Its agent is the coordinator, and must exit before another node gets rank 0.
+        tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
+        paces, start_s: Those of its workers, if the job has spares, and how long they took to reach their first step.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -61,8 +80,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     workers: int
     role: str = ""
     min_workers: int = 1
-    devices: int = 0
-    evicted: str = ""
+    devices: tuple[str, ...] = ()
     index: int | None = None
     config: dict[str, str] = field(default_factory=dict)
     address: str = ""
@@ -81,6 +99,11 @@ class NodeState(Struct, frozen=True, kw_only=True):
     prepare_s: float | None = None
     is_prepared: bool = False
     run: str = ""
+    holds_run: bool = False
+    can_test: bool = False
+    tested: TestResult = TestResult()
+    paces: tuple[Pace, ...] = ()
+    start_s: float = 0.0
     beat: int = 0
 
     def __str__(self) -> str:
@@ -107,6 +130,45 @@ def members_of(states: Sequence[NodeState]) -> tuple[Member, ...]:
     return tuple(Member(state.id, state.host, state.workers, first, sizes[state.role]) for state, first in zip(states, firsts, strict=True))
 
 
+class Seat(NamedTuple):
+    """A node's part in a test: its group, its position there, and its ranks within the group."""
+
+    group: int
+    position: int
+    num_nodes: int
+    ranks: range
+    world_size: int
+
+
+class NodeTest(Struct, frozen=True, kw_only=True):
+    """Asks idle nodes to test their devices, and a collective within each group. Without `groups`, all members form pairs."""
+
+    name: str
+    store: tuple[str, int]
+    groups: tuple[tuple[Member, ...], ...] = ()
+
+    def seat_of(self, launcher: str, members: Sequence[Member]) -> Seat | None:
+        """Return a launcher's part, if it has one. `members` are the job's."""
+        groups: dict[int, Sequence[Member]] = dict(enumerate(self.groups))
+        if not groups:
+            pairs = (pair_of(index, len(members)) for index, member in enumerate(members) if member.id == launcher)
+            groups = {pair.start: members[pair.start : pair.stop] for pair in pairs}
+        for number, group in groups.items():
+            sizes = [member.workers for member in group]
+            for position, member in enumerate(group):
+                if member.id == launcher:
+                    first = sum(sizes[:position])
+                    return Seat(number, position, len(group), range(first, first + member.workers), sum(sizes))
+        return None
+
+
+def pair_of(index: int, num_nodes: int) -> range:
+    """Return the indexes that are tested together with this one. An odd node joins the last pair."""
+    last_start = max(0, num_nodes // 2 - 1) * 2
+    start = min(index - index % 2, last_start)
+    return range(start, num_nodes if start == last_start else start + 2)
+
+
 class JobState(Struct, frozen=True, kw_only=True):
     """What the leader publishes.
 
@@ -123,6 +185,9 @@ class JobState(Struct, frozen=True, kw_only=True):
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
         preparing: The spares that are about to replace drained nodes, and should start their workers ahead of time.
+        moves: Where ranks were moved, and which parts are left out, oldest first.
+        test: The test that the next round waits for.
+        waiting: What else it waits for. After an outage, this stays set during the round that tries again.
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
@@ -142,6 +207,9 @@ class JobState(Struct, frozen=True, kw_only=True):
     failure: Failure | None = None
     exit_code: int = 0
     preparing: tuple[str, ...] = ()
+    moves: tuple[Move, ...] = ()
+    test: NodeTest | None = None
+    waiting: Waiting | None = None
     absent: str = ""
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""
@@ -154,13 +222,6 @@ class JobState(Struct, frozen=True, kw_only=True):
     def is_abridged(self) -> bool:
         """True if the other members have no names."""
         return any(not member.id for member in self.members[:2])
-
-    def device_to_evict(self, node: NodeState) -> str:
-        """Return the device that a launcher must give up before it can have ranks again, or ""."""
-        place = self.failure.place if self.failure is not None and self.failure.evicted else None
-        if place is None or place.node != node.host or place.device == node.evicted:
-            return ""
-        return place.device
 
     def index_of(self, launcher: str) -> int | None:
         """Return a launcher's node index, or None if it has no ranks."""

@@ -7,24 +7,30 @@ starts only the ranks that were lost.
 
 from __future__ import annotations
 
+import itertools
 import math
 import signal
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from unbroken.cluster.leader.blame import root_cause
 from unbroken.cluster.leader.job_state import JobState, NodeState, members_of
+from unbroken.cluster.leader.node_tests import NodeTests, has_unknown_place
+from unbroken.cluster.leader.placement import excluded_nodes, moved, nearest_first, room_for, with_workers
+from unbroken.cluster.leader.slow_parts import SlowParts
+from unbroken.core.board import Waiting, subject_of
 from unbroken.core.errors import GaveUp, Refused
+from unbroken.core.failures import Failure, Move
 from unbroken.core.hosts import Timeouts
-from unbroken.core.os import HANG_EXIT_CODE
-from unbroken.core.restart_policy import FINAL_EXIT_CODES, Decision, Failure, Options, decide, exit_code
+from unbroken.core.isolation import Room, streaks
+from unbroken.core.restart_policy import Options, Verdict, decide, exit_code
 
 MAX_HISTORY = 1024
 """Failures kept for the restart policy; no rule looks further back."""
 
 MAX_NAMED = 8
-NODE_LOST = "the loss of its node"
 
 BEAT_S = 0.5
 MAX_BEATS_PER_S = 8000
@@ -33,12 +39,8 @@ MAX_BEATS_PER_S = 8000
 _CLOSED_BEATS = 3
 """A closed connection alone stops the workers only after this much silence, because a firewall may have reset it."""
 
-MAX_CODES = 256
 MAX_REPLACED_RANKS = 4096
-"""Limits on the lists of ranks that every launcher receives. If more ranks are lost at once, all workers restart."""
-
-_CONSEQUENCES = ("StepLost", "ExchangeFailed", "DistBackendError", "DistNetworkError", "Connection closed", "Connection reset")
-"""Errors that a worker gets because a peer has gone."""
+"""Limit on the list of ranks that every launcher receives. If more are lost at once, all workers restart."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +49,9 @@ class Rules:
 
     Attributes:
         has_spares: Launchers beyond `max_nodes` wait. Otherwise they are rejected as a mistake.
-        last_call_s: How long to wait for further nodes before starting, or growing, to fewer than `max_nodes`.
+        last_call_s: How long to wait for further nodes before starting, or growing, to fewer than `max_nodes`. A job with a broken
+            node waits as long for a spare.
+        outage_timeout_s: Replaces a shorter `join_timeout_s` while nodes that had ranks are silent, or the lease cannot be read.
     """
 
     min_nodes: int
@@ -55,6 +59,7 @@ class Rules:
     has_spares: bool = False
     join_timeout_s: float = 600
     last_call_s: float = 30
+    outage_timeout_s: float = 0
     timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property
@@ -69,6 +74,7 @@ class _Node:
     arrived_s: float
     heard_s: float
     is_closed: bool = False
+    is_tested: bool = False
 
 
 class Membership:
@@ -83,7 +89,11 @@ class Membership:
         self._nodes = {own.id: self._own}
         self._members: dict[int, _Node] = {}
         self._history: list[Failure] = []
-        self._now_s = self._since_s = now_s
+        self._now_s = self._since_s = self._started_s = self._paused_until_s = now_s
+        self._stopped_s: float | None = None
+        self._tests: NodeTests | None = None
+        self._test_numbers = itertools.count()
+        self._slow_parts = SlowParts()
         self._is_planned = False
         self._drain_since_s = math.inf
         if previous is not None and previous.members:
@@ -109,10 +119,10 @@ class Membership:
         if self.job.phase == "replacing":
             self._replace(waiting, may_start=may_start)
         if self.job.phase == "stopping":
-            self._decide()
+            self._decide(waiting)
         if self.job.phase == "gathering":
             self._assign(waiting)
-            self._gather(may_start=may_start and not self._own.state.is_leaving)
+            self._gather(waiting, may_start=may_start and not self._own.state.is_leaving)
         return self.job
 
     @property
@@ -126,6 +136,7 @@ class Membership:
             absent = _Node(replace(state, stays=True), self._now_s, self._now_s, is_closed=member.id == previous.leader.id)
             self._members[index] = self._nodes.setdefault(member.id, absent)
         self._is_planned = previous.phase == "resizing"
+        previous = replace(previous, test=None, waiting=None)
         self.job = replace(previous, phase="gathering" if previous.phase == "gathering" else "stopping")
         if previous.phase in ("running", "replacing") and self._own.state.stays:
             self.job = replace(previous, phase="replacing", lost=previous.lost if previous.phase == "replacing" else ())
@@ -215,30 +226,38 @@ class Membership:
         self.job = replace(job, lost=tuple(sorted(lost)), survivors_store=(host.address, host.store_port))
         if not all(node.state.failure for node in kept):  # the restart policy needs the step
             return
-        failure, decision, reason = self._judge(gone)
+        failure = self._root_cause(gone)
+        verdict = self._judge(failure, waiting)
         members = self._members | self._spares_for(gone, waiting)
         absent = [index for index in gone if members[index] is self._members[index]]
         seated = set(members.values())
-        has_misfit = any(not node.state.drain and node not in seated for node in waiting)
+        has_misfit = any(node not in seated for node in self._spares(waiting))
         can_shrink = len(members) - len(absent) >= self._rules.min_nodes and self._knows_spares
         must_restart_all = bool(absent) and (has_misfit or can_shrink)
-        if decision != "restart" or must_restart_all:
+        must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
+        if verdict.decision != "restart" or verdict.move or verdict.undone or must_pause or must_restart_all:
             self.job = replace(self.job, phase="stopping")
             return
-        self.job = replace(self.job, reason=reason, absent=_named(absent))
+        self.job = replace(self.job, reason=verdict.reason, absent=_named(absent))
         if not absent and may_start and members[0].state.store_port:
-            self._history = remembered(self._history, failure)
-            self.job = replace(self.job, failure=failure, continues=job.store)
+            self._remember(failure, verdict)
+            self.job = replace(self.job, continues=job.store)
             self._start_round(list(members.values()))
+
+    def _spares(self, waiting: list[_Node]) -> list[_Node]:
+        """Return the waiting launchers against which nothing speaks, the best first."""
+        out = excluded_nodes(self.job.moves)
+        return sorted((node for node in waiting if not node.state.drain and node.state.id not in out), key=_preference)
 
     def _spares_for(self, gone: list[int], waiting: list[_Node]) -> dict[int, _Node]:
         """Choose launchers that can take over these indexes without changing any rank."""
-        states = {node: node.state for node in sorted(waiting, key=lambda node: (node.state.risk, node.arrived_s))}
-        spares = [node for node, state in states.items() if not state.drain and state.status == "waiting" and state.round <= self.job.round]
+        ordered = sorted(self._spares(waiting), key=lambda node: (node.state.risk, node.arrived_s))
+        spares = [node for node in ordered if node.state.status == "waiting" and node.state.round <= self.job.round]
+        sizes = {state.id: state.workers for state in with_workers([node.state for node in spares], self.job.moves)}
         chosen = {}
         for index in gone:
             fitting = (one for one in spares if self._rules.has_spares or one.state.index in (None, index))
-            if spare := next((one for one in fitting if one.state.workers == self.job.members[index].workers), None):
+            if spare := next((one for one in fitting if sizes[one.state.id] == self.job.members[index].workers), None):
                 spares.remove(spare)
                 chosen[index] = spare
         return chosen
@@ -251,7 +270,7 @@ class Membership:
     def _reason_to_resize(self, waiting: list[_Node], *, is_training: bool) -> str:
         states = [node.state for node in self._members.values()]
         leader = [] if self._own.state.stays else [self._own.state]  # it may have no ranks, as after a drain
-        spares = sorted((node for node in waiting if not node.state.drain), key=_preference)
+        spares = self._spares(waiting)
         if leaving := next((state for state in (*states, *leader) if state.is_leaving), None):
             self._prepare([state for state in states if state.is_leaving], spares)  # while the workers commit
             return f"{leaving} leaves the job"
@@ -265,7 +284,16 @@ class Membership:
         room = self._rules.max_nodes - len(states)
         if room and spares and (len(spares) >= room or self._is_settled(spares)):
             return f"the job grows from {len(states)} to {len(states) + min(room, len(spares))} nodes"
-        return ""
+        return self._replace_slow_part(states, waiting)
+
+    def _replace_slow_part(self, states: list[NodeState], waiting: list[_Node]) -> str:
+        """Return the reason for a restart, or "". A move that has not helped is taken back without one."""
+        if any(state.round != self.job.round for state in states):
+            return ""
+        move, undone = self._slow_parts.look(self._now_s, self.job, states, lambda index: self._room(index, waiting))
+        if move is not None or undone:
+            self.job = moved(self.job, move, undone)
+        return "" if move is None else f"{move.outcome}, because {move.reason}"
 
     def _prepare(self, drained: list[NodeState], spares: list[_Node]) -> bool:
         """Ask the spares that will replace the drained nodes to prepare. Returns True once all have."""
@@ -288,65 +316,117 @@ class Membership:
     def _asked_to_end(self) -> NodeState | None:
         return next((node.state for node in self._members.values() if node.state.signal and not node.state.is_leaving), None)
 
-    def _decide(self) -> None:
+    def _decide(self, waiting: list[_Node]) -> None:
         """Once every node has stopped its workers or is lost, apply the restart policy to the root cause."""
         lost = [index for index, node in self._members.items() if self._status(node) not in ("waiting", "finished")]
         if not all(self._is_suspect(self._members[index]) for index in lost):
             return
+        if self._stopped_s is None:
+            self._stopped_s = self._now_s
+        asked, own = self._asked_to_end(), self._own.state.failure
+        is_explained = self._is_alone and not (own and own.codes)  # the launcher has said why it stopped its workers
+        if not asked and (self._is_planned or is_explained):
+            self.job = replace(self.job, failure=None, waiting=None)
+        elif not self._conclude(self._root_cause(lost), waiting, self._now_s - self._stopped_s):
+            return
         self._since_s = self._since_s if self.job.absent else self._now_s  # survivors may have waited for a node already
-        self.job = replace(self.job, phase="gathering")
-        asked = self._asked_to_end()
-        if self._is_planned and not asked:
-            return
-        own = self._own.state.failure
-        if self._is_alone and not asked and not (own and own.codes):  # the launcher has said why it stopped its workers
-            self.job = replace(self.job, failure=None)
-            return
-        failure, decision, reason = self._judge(lost)
-        self._history = remembered(self._history, failure)
-        self.job = replace(self.job, reason=reason, failure=failure)
-        if decision == "stop":
-            self._end(exit_code(self._history, asked.signal if asked else None, self._options), reason)
+        self._since_s = max(self._since_s, self._paused_until_s)
+        self._tests = None
+        if self.job.phase != "ended":
+            self.job = replace(self.job, phase="gathering", test=None)
 
-    def _judge(self, lost: list[int]) -> tuple[Failure, Decision, str]:
-        """Find the round's root cause, and apply the restart policy to it. `lost` has the indexes of the nodes that are gone."""
-        failure = replace(self._root_cause(lost), at_s=self._now_s, asked_to_end=self._asked_to_end() is not None)
-        index = self.job.index_of_rank(failure.rank) or 0
-        node = self._members[index].state
-        # The policy subtracts all evictions in the history, but a node counts only the devices that it has left.
-        devices = node.devices + sum(old.evicted for old in self._history)
-        options = replace(self._options, devices=devices, min_workers=node.min_workers, max_workers=node.workers)
-        decision, reason = decide(self._now_s, remembered(self._history, failure), options)
-        if not self._is_alone:
-            reason = f"node {index} ({node.host}): {reason}"
-        return replace(failure, evicted=decision == "evict"), decision, reason
+    def _conclude(self, failure: Failure, waiting: list[_Node], waited_s: float) -> bool:
+        """Decide what follows a failure. Returns False while that depends on a test, or on a spare that may still come."""
+        if (tested := self._locate(failure, waiting)) is None:
+            return False
+        failure, rules = tested, self._rules
+        verdict = self._judge(failure, waiting)
+        if verdict.decision == "stop" and verdict.culprit is not None and rules.has_spares and waited_s < rules.last_call_s:
+            subject = f"a spare in place of {verdict.culprit}"
+            awaited = Waiting(subject=subject, error=failure.summary or failure.error, lasted_s=0, limit_s=rules.last_call_s)
+            self.job = replace(self.job, waiting=awaited)
+            return False
+        self._remember(failure, verdict)
+        if verdict.decision == "stop":
+            asked = self._asked_to_end()
+            self._end(exit_code(self._history, asked.signal if asked else None, self._options), verdict.reason)
+        return True
+
+    def _locate(self, failure: Failure, waiting: list[_Node]) -> Failure | None:
+        """Test the nodes if the place of a failure is unknown. Returns it with the result, or None while the tests run."""
+        if self._tests is None and self._is_worth_testing(failure):
+            self._tests = self._new_tests()
+        if self._tests is None or failure.asked_to_end:
+            return failure
+        if self._run_tests(self._tests, waiting):
+            return None
+        for place, evidence in self._tests.faults.items():
+            if (index := self.job.index_of(place.launcher)) is not None:
+                return replace(failure, place=place, index=index, failed_test=evidence)
+        return replace(failure, kind="network") if self._tests.has_failures and failure.kind == "peer" else failure
+
+    def _is_worth_testing(self, failure: Failure) -> bool:
+        states = [node.state for node in self._members.values()]
+        can_test = all(state.can_test for state in states) and states[0].store_port and (len(states) > 1 or states[0].devices)
+        if not can_test or not self._options.max_restarts or not has_unknown_place(failure, is_alone=len(states) == 1):
+            return False
+        # A test that fails is slow, so an outage has one only after 1, 2, 4, 8... failures.
+        return len(streaks([*self._history, failure])[-1]).bit_count() == 1
+
+    def _new_tests(self, newcomers: Sequence[str] = ()) -> NodeTests:
+        """Their workers meet at the store of the next round, under keys of their own."""
+        host = next(node.state for _, node in sorted(self._members.items()) if node.state.store_port)
+        return NodeTests(f"{self._own.state.id}/{next(self._test_numbers)}", (host.address, host.store_port), newcomers)
+
+    def _run_tests(self, tests: NodeTests, waiting: list[_Node]) -> bool:
+        """Return True while they run. A spare that has failed them is set aside."""
+        nodes = [*self._members.values(), *self._spares(waiting)]
+        idle = {node.state.id: node.state for node in nodes if node.state.can_test and not self._is_suspect(node)}
+        self.job = replace(self.job, test=tests.update(self._now_s, self.job, idle))
+        if self.job.test is not None:
+            return True
+        for place, evidence in tests.faults.items():
+            if self.job.index_of(place.launcher) is None and place.launcher not in excluded_nodes(self.job.moves):
+                self.job = moved(self.job, Move(kind="set_aside", part=place.whole_node, reason=evidence))
+        return False
 
     def _root_cause(self, lost: list[int]) -> Failure:
-        gone = set(lost)
-        reports = [node.state.failure for index, node in self._members.items() if index not in gone and node.state.failure]
-        causes = [report for report in reports if report.codes]
-        if lost or not causes:
-            ranks = self.job.ranks_of(min(lost, default=len(self._members) - 1))
-            stopped = "its launcher's SIGKILL" if self._is_alone else "the loss of contact between the launchers"
-            error = NODE_LOST if lost else stopped
-            cause = Failure(at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error=error)
-            cause = replace(cause, kind="node" if lost else "unknown" if self._is_alone else "network")
-        else:
-            cause = min(causes, key=_precedence)
-            cause = replace(cause, codes=_exit_codes(cause, causes))
-        progress = reports[0] if reports else cause  # node 0's agent keeps the journal, so it knows the exact step
-        if (lost or causes) and not self._is_alone:  # a loss of contact singles out no node
-            index = self.job.index_of_rank(cause.rank)
-            cause = replace(cause, node="" if index is None else self._members[index].state.host)
-        return replace(cause, run=progress.run, step=progress.step, committed=progress.committed)
+        failure = root_cause(self.job, [node.state for node in self._members.values()], lost, is_alone=self._is_alone)
+        at_s = self._now_s if self._stopped_s is None else self._stopped_s
+        return replace(failure, at_s=at_s, ran_s=at_s - self._started_s, asked_to_end=self._asked_to_end() is not None)
+
+    def _judge(self, failure: Failure, waiting: list[_Node]) -> Verdict:
+        room = nearest_first(self._room(failure.index, waiting), failure.place)
+        verdict = decide(self._now_s, remembered(self._history, failure), self._options, room)
+        if self._is_alone:
+            return verdict
+        return replace(verdict, reason=f"node {failure.index} ({self._members[failure.index].state.host}): {verdict.reason}")
+
+    def _room(self, index: int, waiting: list[_Node]) -> Room:
+        spares = sorted((node for node in waiting if self._rules.has_spares and not node.state.drain), key=_preference)
+        members = [node.state for node in self._members.values()]
+        return room_for(index, members, [node.state for node in spares], self.job.moves, min_nodes=self._rules.min_nodes)
+
+    def _remember(self, failure: Failure, verdict: Verdict) -> None:
+        """Put a verdict into effect."""
+        failure, outage, awaited = verdict.applied_to(failure), verdict.outage, None
+        if outage is not None:
+            self._paused_until_s = failure.at_s + outage.pause_s
+            error = failure.summary or failure.error
+            awaited = Waiting(subject=subject_of(failure.kind), error=error, lasted_s=outage.lasted_s, limit_s=outage.limit_s)
+        self._history = remembered(self._history, failure)
+        self.job = replace(moved(self.job, verdict.move, verdict.undone), reason=verdict.reason, failure=failure, waiting=awaited)
 
     def _assign(self, waiting: list[_Node]) -> None:
         """Give out the indexes: to their holders first, then to those who ask for one, then in order of arrival."""
-        rules = self._rules
+        rules, out = self._rules, excluded_nodes(self.job.moves)
         held = {self._nodes[member.id]: index for index, member in enumerate(self.job.members)}
+        evicted = {launcher for launcher, move in out.items() if move.kind == "evict"}
         nodes = [node for node in (*self._members.values(), *waiting) if not self._is_suspect(node) and not node.state.is_leaving]
-        nodes.sort(key=lambda node: (bool(node.state.drain), node not in held, _preference(node)))
-        del nodes[max(rules.min_nodes, sum(not node.state.drain for node in nodes)) :]  # a drained node only serves to reach the minimum
+        nodes = [node for node in nodes if node.state.id not in evicted]
+        unwanted = {node for node in nodes if node.state.drain or node.state.id in out}
+        nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
+        del nodes[max(rules.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
         self._members, others = {}, []
         for node in nodes:
             index = held.get(node, node.state.index)
@@ -356,7 +436,7 @@ class Membership:
                 others.append(node)
         self._members |= dict(zip([index for index in range(rules.max_nodes) if index not in self._members], others, strict=False))
 
-    def _gather(self, *, may_start: bool) -> None:
+    def _gather(self, waiting: list[_Node], *, may_start: bool) -> None:
         """Start the next round if enough nodes are ready."""
         rules, count = self._rules, len(self._members)
         named = _named([index for index in range(rules.max_nodes) if index not in self._members])
@@ -364,21 +444,51 @@ class Membership:
         nodes = [self._members.get(index) or beyond.pop() for index in range(count)]
         is_known = self._knows_spares and (self.job.round >= 0 or self._is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= rules.min_nodes and is_known)
-        states = [node.state for node in nodes]
-        self.job = replace(self.job, absent="" if is_enough else named, first=states[0].id if is_enough else "")
-        is_ready = all(state.status != "running" and not self.job.device_to_evict(state) for state in states)
-        if is_enough and is_ready and may_start and states[0].store_port:
+        self.job = replace(self.job, absent="" if is_enough else named, first=nodes[0].state.id if is_enough else "")
+        if is_enough and may_start and self._is_ready(nodes) and not self._test_newcomers(nodes, waiting):
             self.job = replace(self.job, lost=(), continues=("", 0))
             self._start_round(nodes)
-        elif self._now_s - self._since_s > rules.join_timeout_s:
+        elif self.job.test is None and self._now_s - self._since_s > (limit_s := self._patience_s(may_start=may_start)):
             what = f"{named or 'a node'} of {rules.max_nodes} did not join" if may_start else "the leader's lease could not be read"
             fix = "Start the job again, or allow more time with --rdzv-conf join_timeout=SECONDS"
-            self._end(GaveUp.exit_code, f"{what} within {rules.join_timeout_s:g} s. {fix}")
+            self._end(GaveUp.exit_code, f"{what} within {limit_s:g} s. {fix}")
+
+    def _is_ready(self, nodes: list[_Node]) -> bool:
+        # The former coordinator first writes what only it holds.
+        holders = [node for node in self._nodes.values() if node.state.holds_run and not self._is_suspect(node)]
+        is_idle = all(node.state.status != "running" for node in nodes) and all(node is nodes[0] for node in holders)
+        return is_idle and bool(nodes[0].state.store_port) and self._now_s >= self._paused_until_s
+
+    def _test_newcomers(self, nodes: list[_Node], waiting: list[_Node]) -> bool:
+        """Test each spare with a member before it joins. Returns True until the nodes have been assigned with the results."""
+        if self._tests is None and self.job.members and self._rules.has_spares:
+            known = {member.id for member in self.job.members}
+            # The workers of a prepared spare have already run the script on its devices.
+            new = [node for node in nodes if node.state.id not in known and node.state.can_test and not node.state.is_prepared]
+            if new := [node for node in new if not node.is_tested]:
+                self._tests = self._new_tests([node.state.id for node in new])
+            for node in new:
+                node.is_tested = True
+        if self._tests is None:
+            return False
+        if not self._run_tests(self._tests, waiting):
+            self._tests = None
+        return True
+
+    def _patience_s(self, *, may_start: bool) -> float:
+        """Return how long to wait for nodes. One that is silent may be behind a network outage, unlike one that has exited."""
+        members = (self._nodes[member.id] for member in self.job.members)
+        is_silent = any(self._is_suspect(node) and not node.is_closed and node.state.status != "left" for node in members)
+        return max(self._rules.join_timeout_s, self._rules.outage_timeout_s if is_silent or not may_start else 0)
 
     def _start_round(self, nodes: list[_Node]) -> None:
-        states = [node.state for node in nodes]
+        states = with_workers([node.state for node in nodes], self.job.moves)
         self._members, self._is_planned = dict(enumerate(nodes)), False
-        self._drain_since_s = math.inf
+        self._drain_since_s, self._started_s, self._stopped_s = math.inf, self._now_s, None
+        self._slow_parts.restarted()
+        seated = {state.id for state in states}
+        for node in nodes:
+            node.is_tested = False
         self.job = replace(
             self.job,
             phase="running",
@@ -387,28 +497,26 @@ class Membership:
             store=(states[0].address, states[0].store_port),
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),
+            moves=tuple(move for move in self.job.moves if self._is_in_force(move, seated)),
         )
+
+    def _is_in_force(self, move: Move, members: set[str]) -> bool:
+        """A move ends with its launcher, and when a suspect node is needed again."""
+        node = self._nodes.get(move.part.launcher)
+        if node is not None and (node.is_closed or node.state.status == "left") and node.state.id not in members:
+            return False
+        return bool(move.part.device) or move.kind == "exchange" or move.part.launcher not in members
 
     def _reject(self, state: NodeState, why: str) -> None:
         self.job = replace(self.job, rejected=self.job.rejected | {state.id: why})
 
     def _end(self, code: int, reason: str) -> None:
-        self.job = replace(self.job, phase="ended", exit_code=code, reason=reason)
+        self.job = replace(self.job, phase="ended", exit_code=code, reason=reason, test=None, waiting=None)
 
 
 def remembered(history: list[Failure], failure: Failure) -> list[Failure]:
-    """Return `history` with one more failure. Of those before the last MAX_HISTORY, only the evictions are kept."""
-    evictions = [old for old in history[: 1 - MAX_HISTORY] if old.evicted]
-    return [*evictions, *history[1 - MAX_HISTORY :], failure]
-
-
-def _exit_codes(cause: Failure, causes: list[Failure]) -> tuple[tuple[int, int], ...]:
-    """Return the failed ranks with their codes. Of many, keep the root cause's node, and the first rank with each code."""
-    codes = [pair for one in causes for pair in one.codes]
-    if len(codes) <= MAX_CODES:
-        return tuple(codes)
-    first_with = {code: rank for rank, code in reversed(codes)}
-    return tuple(sorted({*cause.codes, *((rank, code) for code, rank in first_with.items())}))
+    """Return the last MAX_HISTORY failures, with one more."""
+    return [*history[1 - MAX_HISTORY :], failure]
 
 
 def _preference(node: _Node) -> tuple[int, int, float]:
@@ -418,12 +526,6 @@ def _preference(node: _Node) -> tuple[int, int, float]:
 
 def _named(indexes: list[int]) -> str:
     return f"node {', '.join(map(str, indexes[:MAX_NAMED]))}{' and more' * (len(indexes) > MAX_NAMED)}" if indexes else ""
-
-
-def _precedence(failure: Failure) -> tuple[bool, bool]:
-    """Order failures from different nodes, whose clocks cannot be compared: the likeliest root cause first."""
-    is_certain = any(code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes)
-    return not is_certain, failure.kind in ("peer", "timeout") or any(word in failure.error for word in _CONSEQUENCES)
 
 
 def _difference(state: NodeState, own: NodeState) -> str:

@@ -12,9 +12,9 @@ import msgspec
 from unbroken.cluster.pool.forked import END_TIMEOUT_S, ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.torchrun import Assignment, arguments
+from unbroken.core.failures import describe
 from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.os import descendants, kill_group
-from unbroken.core.restart_policy import describe
 from unbroken.worker.forkserver.server import Order, Park
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
 

@@ -6,13 +6,31 @@ import contextlib
 import os
 import socket
 import threading
+from dataclasses import dataclass, field
 
 import msgspec
 
 from unbroken.core.os import peer_credentials, short_socket_path
+from unbroken.core.pace import Pace
 from unbroken.worker import link
 
 SEND_TIMEOUT_S = 1.0
+
+
+@dataclass
+class Attempt:
+    """What the workers have said since they were last started.
+
+    Attributes:
+        skippable: The step in which one has failed, if it may be left out.
+        corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
+        paces: By rank.
+    """
+
+    skippable: int | None = None
+    corrupt: dict[int, str] = field(default_factory=dict)
+    has_stepped: bool = False
+    paces: dict[int, Pace] = field(default_factory=dict)
 
 
 class WorkerLinks:
@@ -34,6 +52,7 @@ class WorkerLinks:
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
         self.path, self.launch = path, link.Launch(keeps_survivors=keeps_survivors)
         self.reports: dict[int, link.Report] = {}
+        self.attempt = Attempt()
         self.parked: set[int] = set()
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
@@ -97,8 +116,17 @@ class WorkerLinks:
                 self.wanted.append(run)
             case link.Opened():
                 self.launch.runs.append(request)
-            case link.Fault(finding):
+                self.launch.notes.clear()
+            case link.Fault(finding, rank):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
+                if finding.severity == "failing":
+                    self.attempt.corrupt[rank] = finding.reason
+            case link.Skippable(step):
+                self.attempt.skippable = step
+            case link.Stepped():
+                self.attempt.has_stepped = True
+            case link.Paced(rank, pace):
+                self.attempt.paces[rank] = pace
             case link.Parked():
                 self.parked.add(pid)
             case link.Joined(role):

@@ -18,6 +18,7 @@ from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
 from unbroken.core.hosts import own_node_name
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
+from unbroken.core.ports import environment
 from unbroken.core.records import EventRecord, Piece
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS, Finding
@@ -295,7 +296,8 @@ class IntegrityMonitor:
         self.record = replace(record, last=corruption)
         if self._exchange.rank in corruption.ranks:
             remedy, reason = "Drain the node and run the vendor's diagnostics.", str(corruption)[:MAX_MESSAGE_CHARS]
-            tell(Fault(Finding(str(self._context.device), "failing" if corruption.persistent else "suspect", "corruption", reason, remedy)))
+            finding = Finding(str(self._context.device), "failing" if corruption.persistent else "suspect", "corruption", reason, remedy)
+            tell(Fault(finding, int(environment("RANK", "0"))))
         return corruption
 
     def _store(self) -> None:

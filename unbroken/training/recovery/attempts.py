@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from unbroken.core.hosts import node_timeout_s
 from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.worker import link
@@ -39,6 +40,12 @@ def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int =
     """Record an opened run, so that the launcher keeps its agent alive and later attempts expect to find it."""
     if environment("LOCAL_RANK", "0") == "0":
         link.tell(link.Opened(directory, lineage, first_rank, attempt()))
+
+
+def launchers_notes() -> list[Note]:
+    """Return the events that the launcher could not leave with the coordinator, because this node did not have rank 0 before."""
+    launch = link.tell(link.Ask())
+    return [] if launch is None else launch.notes
 
 
 def opened_so_far() -> list[Opened] | None:

@@ -29,6 +29,7 @@ from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
+from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Rescuer
 from unbroken.training.session.banner import announce
@@ -40,6 +41,7 @@ from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.facts import Flags
+from unbroken.training.timing import total_steps
 from unbroken.worker.preempt import StopRequest
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -79,6 +81,7 @@ class Session:
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
         self.rescuer = Rescuer(context)
+        self._pace = PaceMeter(self.heartbeat, context.clock)
         self._stages = Stages(context)
         self._checkpointer: Checkpointer | None = None
         self._driver = driver
@@ -202,6 +205,8 @@ class Session:
             stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
             for copy in trial.copies if trial is not None and step == trial.kill_step and self.exchange.rank == 0 else ():
                 shutil.copytree(self.context.directory, copy, ignore=shutil.ignore_patterns(".*"))
+        if self.exchange.world_size > 1:
+            self._pace.stepped(self.context.device, step, partial(total_steps, self.context))
         if self.context.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved
             raise Fenced(self.context.link.fenced)
         return stop or (trial is not None and (last or step >= trial.last_step))
@@ -308,6 +313,7 @@ class Session:
         self._release()
 
     def _release(self) -> None:
+        self._pace.close()
         self.rescuer.resign()
         self.context.source.close()
         self.context.close()

@@ -26,7 +26,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.own_data import OwnLoopData
-from unbroken.training.recovery.attempts import attempt, must_find, opened_so_far, tell_launcher
+from unbroken.training.recovery.attempts import attempt, launchers_notes, must_find, opened_so_far, tell_launcher
 from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
@@ -105,6 +105,9 @@ class Stages:
         context.link = context.nodes.connect(stays=context.can_stay())
         context.link.compares_replicas = context.compares_replicas
         context.link.failures += failures
+        if isinstance(cause, Start | Rejoin) and context.exchange.rank == 0:
+            for note in launchers_notes():
+                context.link.send(note)
         if not keeps_state:
             self._mark("rendezvous")
 

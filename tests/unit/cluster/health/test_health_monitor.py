@@ -17,9 +17,8 @@ from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.supervisor import HealthSupervisor
-from unbroken.cluster.leader.membership import NODE_LOST
 from unbroken.cluster.preflight import check_device
-from unbroken.core.restart_policy import Failure
+from unbroken.core.failures import NODE_LOST, Failure
 from unbroken.core.settings import gather
 from unbroken.health import drains
 from unbroken.health.job.reports import read_health

@@ -1,0 +1,113 @@
+"""Tell the user, the journal and the job's views what has happened between two rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import to_builtins
+
+from unbroken.cluster.launcher.bulletin import Bulletin
+from unbroken.cluster.launcher.progress import ProgressMonitor
+from unbroken.cluster.leader.job_state import JobState, NodeState
+from unbroken.core.board import Board
+from unbroken.core.failures import Failure, Move, describe
+from unbroken.core.isolation import excluded
+from unbroken.core.ports import Clock, unix_time
+from unbroken.diagnosis.causes import Cause
+from unbroken.planner.launches import LaunchRecorder
+
+NO_RUN_WARNING = (
+    "WARNING: the script had not opened an unbroken run, and is restarted from its first line. Unless it loads its own checkpoint, it "
+    "begins at step 0 and may overwrite that checkpoint. Pass --max-restarts 0 to turn restarts off"
+)
+
+
+class Announcer:
+    """One launcher's reports.
+
+    Attributes:
+        excluded: The moves whose parts are out of the job, as last heard.
+    """
+
+    def __init__(
+        self, monitor: ProgressMonitor, launches: LaunchRecorder, bulletin: Bulletin | None, clock: Clock, say: Callable[[str], None]
+    ) -> None:
+        self.num_restarts = 0
+        self.excluded: tuple[Move, ...] = ()
+        self._monitor, self._launches, self._bulletin, self._clock, self._say = monitor, launches, bulletin, clock, say
+        self._said: set[str] = set()
+        self._board = Board()
+
+    def say_once(self, text: str) -> None:
+        """Print a line, unless it has been printed in this round."""
+        if text and text not in self._said:
+            self._say(text)
+            self._said.add(text)
+
+    def begin_round(self) -> None:
+        """Allow all lines again."""
+        self._said.clear()
+
+    def show(self, job: JobState, node: NodeState, *, is_training: bool) -> None:
+        """Keep the board up to date. The node of rank 0 does that."""
+        before, self.excluded = self.excluded, tuple(excluded(job.moves))
+        for move in self.excluded:
+            if move not in before and (job.failure is None or move != job.failure.move) and move.outcome not in job.reason:
+                self._say(f"{move.outcome}: {move.reason}")
+        waiting = None if is_training else job.waiting
+        if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
+            self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
+        self._launches.post(self._board)
+        # An earlier launch's board is removed only by a launcher that trains, and not by one that merely supervises a command.
+        has_news = self._board != Board() or self._monitor.directory is not None
+        if self._bulletin is not None:
+            self._bulletin.post(self._board if node.holds_run and has_news else None)
+
+    def recovered(self, job: JobState, node: NodeState, detected_s: float | None, *, is_alone: bool, has_coordinator: bool) -> None:
+        """Record that workers have started again. `has_coordinator`: this node had rank 0 in the last round too."""
+        failure, respawn_s = job.failure, self._clock.monotonic()
+        at = {"detect": detected_s or respawn_s, "respawn": respawn_s}
+        self.num_restarts += 1
+        facts = {"attempt": self.num_restarts} | _facts_of(failure, node.host)
+        self._launches.recovered(dict(facts))
+        facts |= _changes(job, is_alone=is_alone)
+        if has_coordinator and self._monitor.directory is not None:
+            self._monitor.note("recovery", at, facts)
+        elif node.index == 0 and (job.run or self._monitor.directory):
+            self._monitor.note_for_next_agent("recovery", at, facts)
+        if self.num_restarts == 1 and self._monitor.directory is None and not job.run and job.waiting is None:
+            self._say(NO_RUN_WARNING)
+        who = f"rank {', '.join(map(str, job.lost))}" if job.lost else "workers"
+        after = "they stopped" if failure is None else "the failure was seen"
+        self._say(f"{who} started again {(respawn_s - at['detect']) * 1000:.0f} ms after {after}")
+
+    def joined(self, job: JobState, node: NodeState) -> None:
+        """Record the failure in whose place this spare has got rank 0. No other launcher can reach the journal."""
+        if job.failure is not None and job.run and node.index == 0:
+            facts = {"attempt": job.round} | _facts_of(job.failure, node.host) | _changes(job, is_alone=False)
+            self._monitor.note_for_next_agent("recovery", {"respawn": self._clock.monotonic()}, facts)
+
+
+def _facts_of(failure: Failure | None, own_node: str) -> dict[str, Any]:
+    codes = failure.codes if failure is not None else ()
+    return {
+        "rank": failure.rank if failure is not None else -1,
+        "exit_codes": {str(rank): code for rank, code in codes},
+        "signals": {str(rank): describe(code) for rank, code in codes if code < 0},
+        "cause": to_builtins(Cause.of(failure, own_node)) if failure is not None else None,
+    }
+
+
+def _changes(job: JobState, *, is_alone: bool) -> dict[str, Any]:
+    """Return what the journal's event says about the nodes and devices of the new round."""
+    failure, facts = job.failure, dict[str, Any]()
+    if not is_alone:
+        facts |= {"nodes": len(job.members), "node_lost": failure is not None and failure.is_node_lost}
+    if failure is not None and failure.node:
+        facts["node"] = failure.node
+    if failure is not None and failure.move is not None and failure.evicted:
+        facts |= {"evicted": str(failure.move.part), "workers": job.world_size}
+    if job.lost:
+        facts["replaced"] = list(job.lost)
+    return facts

@@ -1,0 +1,82 @@
+"""Pass the job's `Board` on to the run folder and the webhook. A thread does that, because the storage may be what the job waits for."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from unbroken.cluster.health.clients import notify
+from unbroken.core.board import Board
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.ports import Clock, unix_time
+from unbroken.health.job.alerts import Alert
+from unbroken.planner.board import RENEW_S, advanced, write_board
+from unbroken.store.tiers.choose import tier_at
+
+CLOSE_S = 2.0
+STORAGE_TIMEOUT_S = 10.0
+
+
+class Bulletin:
+    """Call `post` on one launcher of the job.
+
+    Args:
+        location: Returns the run's folder or bucket, or "" while there is none.
+        target: The setting `health_notify`.
+    """
+
+    def __init__(self, location: Callable[[], str], target: str | None, clock: Clock) -> None:
+        self._location, self._target, self._clock = location, target, clock
+        self._board: Board | None = None
+        self._is_closed = False
+        self._news = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="bulletin", daemon=True)
+
+    def post(self, board: Board | None) -> None:
+        """Show this board from now on. None leaves it to another launcher."""
+        if board != self._board:
+            self._board = board
+            self._news.set()
+        if board is not None and self._thread.ident is None:
+            self._thread.start()
+
+    def close(self) -> None:
+        """End the wait. The parts that were left out stay listed until the next launch."""
+        self._is_closed = True
+        if self._board is not None:
+            self._board = replace(self._board, waiting=None)
+        self._news.set()
+        if self._thread.ident is not None:
+            self._thread.join(CLOSE_S)
+
+    def _run(self) -> None:
+        announced, written = Board(), None
+        is_last = False
+        while not is_last:
+            self._news.wait(RENEW_S)
+            self._news.clear()
+            is_last, board, location = self._is_closed, self._board, self._location()
+            if board is None:
+                continue
+            self._alert(board, announced, location)
+            announced = board
+            if location and (board.waiting is not None or (location, board) != written):
+                with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):  # the next turn tries again
+                    tier = tier_at(location, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
+                    write_board(tier, advanced(board, unix_time(self._clock)))
+                    written = location, board
+
+    def _alert(self, board: Board, before: Board, location: str) -> None:
+        if not self._target:
+            return
+        new = [move for move in board.excluded if move not in before.excluded]
+        alerts = [Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False) for move in new]
+        if board.waiting is not None and before.waiting is None:
+            alerts.append(Alert(f"The job is {board.waiting}", "suspect", [], snapshot=False))
+        facts = {"waiting": board.waiting, "excluded": new, "time": self._clock.utc(), "run": location or None}
+        for alert in alerts:
+            notify(self._target, msgspec.to_builtins(alert) | facts)

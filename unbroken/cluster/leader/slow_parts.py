@@ -1,0 +1,114 @@
+"""Replace a device or node that stays much slower than its peers. This module does no I/O and reads no clock.
+
+The part is set aside at a step boundary, so no step is lost. If the same rank is slow on the spare too, its work is the cause, and the
+move is taken back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+from unbroken.cluster.leader.job_state import JobState, NodeState
+from unbroken.cluster.leader.placement import place_of, place_of_worker
+from unbroken.core.failures import Move
+from unbroken.core.isolation import Room
+from unbroken.core.pace import Pace
+
+SLOW_FACTOR = 1.5
+MIN_LOSS = 0.1
+"""The share of the job's time that a slow rank must cost. Less is within the noise of sampling."""
+
+CONFIRM_S = 30.0
+CONFIRM_REPORTS = 3
+LOOK_S = 2.0
+
+MAX_MISTAKES = 2
+"""After this many moves in vain, the ranks are taken to have unequal work, as in a pipeline."""
+
+
+class _Slow(NamedTuple):
+    """The node with the slowest rank, and the local ranks there that are slow, the slowest first."""
+
+    node: int
+    local_ranks: tuple[int, ...]
+    factor: float
+    loss: float
+
+
+class SlowParts:
+    """Call `look` while the job runs, and `restarted` at each new round."""
+
+    def __init__(self) -> None:
+        self._looked_s = self._since_s = 0.0
+        self._watched: tuple[int, int] | None = None
+        self._moves: dict[int, Move] = {}
+        self._acquitted: set[int] = set()
+
+    def restarted(self) -> None:
+        """Forget the measurements, which were those of other workers."""
+        self._watched = None
+
+    def look(
+        self, now_s: float, job: JobState, members: Sequence[NodeState], room_for: Callable[[int], Room]
+    ) -> tuple[Move | None, tuple[Move, ...]]:
+        """Return the move that is due, and those to take back."""
+        if now_s - self._looked_s < LOOK_S or len(self._acquitted) >= MAX_MISTAKES:
+            return None, ()
+        self._looked_s = now_s
+        slow = _slowest(members, self._acquitted)
+        watched = slow and (slow.node, slow.local_ranks[0] if len(slow.local_ranks) == 1 else -1)
+        if watched != self._watched:
+            self._watched, self._since_s = watched, now_s
+        if slow is None or not _is_worth_it(slow, members[slow.node], now_s - self._since_s):
+            return None, ()
+
+        earlier, state = self._moves.pop(slow.node, None), members[slow.node]
+        undone = (earlier,) if earlier is not None and earlier in job.moves else ()
+        part = place_of_worker(state, slow.local_ranks[0], job.moves) if len(slow.local_ranks) == 1 else place_of(state)
+        has_followed = earlier is not None and earlier.to is not None and earlier.to.contains(part)
+        room, spare = room_for(slow.node), None
+        if part.device and room.spare_devices and not has_followed:
+            spare = room.spare_devices[0]
+        elif room.spare_nodes and not (has_followed and earlier is not None and not earlier.part.device):
+            part, spare = part.whole_node, room.spare_nodes[0]
+        if spare is None:
+            if has_followed:
+                self._acquitted.add(slow.node)
+            return None, undone if has_followed else ()
+        reason = f"it has computed {slow.factor:.1f} times as long as its peers for {now_s - self._since_s:.0f} s"
+        self._moves[slow.node] = move = Move(kind="set_aside", part=part, to=spare, reason=reason)
+        return move, undone if has_followed else ()
+
+
+def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
+    paces = [pace for state in members for pace in state.paces]
+    if len(paces) < 2 or not all(state.paces for state in members):
+        return None
+    usual_share = median_low(pace.forward_share / pace.units for pace in paces)
+    usual_probe_s = median_low(pace.probe_s for pace in paces)
+
+    def delay(pace: Pace) -> tuple[float, float]:
+        """Return the share of the job's time that a rank costs, and how many times as long as its peers it needs."""
+        expected = max(usual_share * pace.units, 0.01)
+        found = [(pace.forward_share - expected, pace.forward_share / expected)]
+        if pace.probe_s and usual_probe_s:
+            found.append((1 - usual_probe_s / pace.probe_s, pace.probe_s / usual_probe_s))
+        return max(((loss, factor) for loss, factor in found if loss >= MIN_LOSS and factor >= SLOW_FACTOR), default=(0.0, 1.0))
+
+    slowest: _Slow | None = None
+    for index, state in enumerate(members):
+        slow = sorted(((*delay(pace), local) for local, pace in enumerate(state.paces)), reverse=True)
+        loss, factor, _ = slow[0]
+        if index not in acquitted and loss > (slowest.loss if slowest else 0.0):
+            slowest = _Slow(index, tuple(local for lost, _, local in slow if lost), factor, loss)
+    return slowest
+
+
+def _is_worth_it(slow: _Slow, state: NodeState, lasted_s: float) -> bool:
+    """A slowdown may end at any time. So a restart is paid for once it has cost as much, and only if the rest of the run would too."""
+    pace = state.paces[slow.local_ranks[0]]
+    is_confirmed = lasted_s >= max(CONFIRM_S, CONFIRM_REPORTS * pace.window_s)
+    horizon_s = lasted_s if pace.left_s is None else min(lasted_s, pace.left_s)
+    return is_confirmed and slow.loss * horizon_s > state.start_s

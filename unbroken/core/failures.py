@@ -1,0 +1,162 @@
+"""The records of a failed attempt: what happened, where, and what the leader did about it."""
+
+from __future__ import annotations
+
+import re
+import signal
+from typing import Literal
+
+from msgspec import Struct
+
+CauseKind = Literal[
+    "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device", "node", "refused", "unknown",
+    "hang", "device_hang", "mismatch", "slow_rank", "storage", "service",
+]  # fmt: skip
+
+OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
+"""The kinds that may end by themselves."""
+
+HANGS: tuple[CauseKind, ...] = ("hang", "device_hang", "mismatch", "slow_rank")
+
+HEARSAY: dict[CauseKind, int] = {"network": 1, "timeout": 1, "peer": 2}
+"""How surely an error only follows from another rank's failure. NCCL reports a dead peer as a fault of the network."""
+
+Part = Literal["", "device", "node"]
+
+FINAL_EXIT_CODES = (3, 4, 5)
+"""The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
+
+NODE_LOST = "the loss of its node"
+
+
+class Place(Struct, frozen=True):
+    """A device, named as in its host's list of visible devices, or a whole node.
+
+    A node that is started again has another `launcher`, so nothing is held against it after a repair.
+    """
+
+    node: str
+    device: str = ""
+    launcher: str = ""
+
+    def __str__(self) -> str:
+        return f"device {self.device} of {self.node}" if self.device else self.node
+
+    @property
+    def whole_node(self) -> Place:
+        return Place(self.node, "", self.launcher)
+
+    def contains(self, other: Place | None) -> bool:
+        """Return True if `other` is this place, or one of this node's devices."""
+        return other is not None and self in (other, other.whole_node)
+
+
+class Move(Struct, frozen=True, kw_only=True):
+    """Takes the ranks off a device or node.
+
+    Attributes:
+        kind: "evict" is for a part that is known to be broken. "set_aside" is for a suspect, which becomes the last spare. "exchange"
+            gives the part the ranks of `to`.
+        to: Where the ranks go. None if the job shrinks.
+        reason: The evidence against the part.
+    """
+
+    kind: Literal["evict", "set_aside", "exchange"]
+    part: Place
+    to: Place | None = None
+    reason: str = ""
+
+    @property
+    def outcome(self) -> str:
+        """What happens to the part, as a clause."""
+        if self.kind == "exchange":
+            return f"{self.part} and {self.to} exchange their ranks, to see what the failure follows"
+        verb = "is evicted" if self.kind == "evict" else "is set aside"
+        return f"{self.part} {verb}, and " + (f"{self.to} takes its place" if self.to else "the job continues without it")
+
+
+class Failure(Struct, frozen=True, kw_only=True):
+    """A failed attempt.
+
+    Attributes:
+        codes: (global rank, exit code) of the workers that failed by themselves. Signals are negative.
+        rank: The rank of the root cause, or -1 if the evidence singles out none.
+        error: A one-line description of the root cause.
+        run: The run that `step` and `committed` refer to.
+        step: The step in progress, or None if it is unknown or none was reached.
+        committed: The newest committed step at the time.
+        asked_to_end: The job had already received a stop signal.
+        is_mistake: This launch has completed no step, and every rank raised an error that would recur, such as a wrong name or argument or
+            a missing module or file.
+        place: The smallest part that has all ranks with this error. None if they are on several nodes, or only waited for another (I20).
+        evicted: A part was evicted or set aside after this failure.
+        message: The full error, if `error` is only its first line.
+        node: The name of the node of `rank`, in a job with several nodes.
+        kind, summary, line, batch: See `diagnosis.causes.Cause`, whose `error` is `summary` here.
+        broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error does. Most errors prove nothing.
+        index: The node index of `rank`.
+        is_shared: Other ranks of that node have the same error.
+        is_skippable: The script allows `step` to be left out.
+        ran_s: How long the attempt has lasted.
+        failed_test: How `place` has failed the test that followed.
+        move, culprit, skips: See `restart_policy.Verdict`.
+    """
+
+    at_s: float
+    codes: tuple[tuple[int, int], ...]
+    rank: int
+    error: str
+    run: str = ""
+    step: int | None = None
+    committed: int | None = None
+    asked_to_end: bool = False
+    is_mistake: bool = False
+    place: Place | None = None
+    evicted: bool = False
+    message: str = ""
+    node: str = ""
+    kind: CauseKind = "unknown"
+    summary: str = ""
+    line: str = ""
+    batch: str = ""
+    broken: Part = ""
+    index: int = 0
+    is_shared: bool = False
+    is_skippable: bool = False
+    ran_s: float = 0.0
+    failed_test: str = ""
+    move: Move | None = None
+    culprit: Place | None = None
+    skips: bool = False
+
+    @property
+    def what(self) -> str:
+        """The failure, as a clause."""
+        who = f"rank {self.rank}" if self.rank >= 0 else "the workers"
+        return f"{who} ended with {self.error}"
+
+    @property
+    def is_node_lost(self) -> bool:
+        return self.error == NODE_LOST
+
+    def is_like(self, other: Failure) -> bool:
+        """Return True for the same symptom. The text of a hang varies with where the other ranks wait."""
+        if self.kind != other.kind:
+            return False
+        return self.kind in HANGS or fingerprint(self.error) == fingerprint(other.error)
+
+
+def describe(code: int) -> str:
+    """Describe an exit code."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:
+        return f"signal {-code}"
+
+
+def fingerprint(error: str) -> str:
+    """Mask numbers that vary between attempts, such as ports and addresses. Exit codes and signal numbers are kept."""
+    head, _, text = error.partition(":")
+    return head + re.sub(r"0x[0-9a-fA-F]+|\d+", "#", text)

@@ -1,0 +1,33 @@
+"""How fast a rank computes, apart from the time for which it waits for other ranks."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec import Struct
+
+TOLERANCE = 0.2
+SHARE_TOLERANCE = 0.05
+
+
+class Pace(Struct, frozen=True, array_like=True):
+    """One rank's measurements over the last `window_s`.
+
+    Attributes:
+        forward_share: The share of its steps' time in which the host ran the model's own code.
+        units: Its micro-batches per step.
+        probe_s: The time that its accelerator needs for a fixed matrix product, or 0 on a CPU.
+        left_s: The time until the run's last step, if that is known.
+    """
+
+    window_s: float
+    forward_share: float
+    units: int = 1
+    probe_s: float = 0.0
+    left_s: float | None = None
+
+    def is_close_to(self, other: Pace) -> bool:
+        """Return True if the leader need not hear of the difference."""
+        times = ((self.window_s, other.window_s), (self.probe_s, other.probe_s), (self.left_s or 0, other.left_s or 0))
+        is_same_share = abs(self.forward_share - other.forward_share) <= SHARE_TOLERANCE and self.units == other.units
+        return is_same_share and all(math.isclose(first, second, rel_tol=TOLERANCE) for first, second in times)
