@@ -11,6 +11,7 @@ from unbroken.cluster.leader.membership import Membership, Rules
 from unbroken.core.errors import Transient
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options
+from unbroken.diagnosis.errors import kind_of
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.memory import MemoryTier
 
@@ -135,7 +136,8 @@ class VirtualJob:
 
     def fail(self, name, code, error):
         rank = 2 * self.launchers[name].node.index
-        self.set(name, status="waiting", failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error))
+        kind = kind_of(error.partition(": ")[2]) if code > 0 else "unknown"
+        self.set(name, status="waiting", failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind))
 
     def reaches(self, source, target):
         return (source, target) not in self.cut

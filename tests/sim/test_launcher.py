@@ -1,5 +1,6 @@
 """The launcher's loop on one node and on several: restarts, budgets, stop signals, evictions and replacements."""
 
+import errno
 import signal
 from collections import Counter
 
@@ -162,7 +163,7 @@ def fails_on(node, device):
 @pytest.mark.parametrize(
     ("flags", "names", "devices", "after"),
     [
-        ("--nproc-per-node 3", "a", "w,x,y,z", "wyz"),
+        ("--nproc-per-node 3", "a", "w,x,y,z", "wzy"),
         ("--nproc-per-node 1:3", "a", "w,x,y", "wy"),
         ("--nnodes 2 --nproc-per-node 2", "ab", "w,x,y", "wxwy"),
         ("--nnodes 3 --nproc-per-node 1:2", "abc", "w,x", "wxwxw"),
@@ -175,7 +176,7 @@ def test_B36_a_device_that_fails_twice_is_left_out_on_its_own_node(tmp_path, fla
     assert "".join(worker.device for worker in last) == after
     assert [(worker.rank, worker.env["WORLD_SIZE"]) for worker in last] == [(rank, str(len(after))) for rank in range(len(after))]
     for node in job.launchers.values():
-        assert [str(failure.place) for failure in node.launcher.history if failure.evicted] == [f"device x of host-{names[-1]}"]
+        assert [str(failure.move.part) for failure in node.launcher.history if failure.evicted] == [f"device x of host-{names[-1]}"]
 
 
 def test_B36_each_node_has_its_own_spare_devices(tmp_path):
@@ -188,11 +189,44 @@ def test_B36_each_node_has_its_own_spare_devices(tmp_path):
 
 
 @both_sizes
-def test_B36_where_nothing_can_take_its_place_the_budget_decides_and_that_is_said(tmp_path, flags, names):
+def test_a_device_that_nothing_can_replace_is_named_when_the_job_stops(tmp_path, flags, names):
+    def script(worker):
+        yield from ticks(12)
+        if (worker.node.name, worker.device) == ("a", "x"):
+            raise RuntimeError("words that nobody knows")
+        yield from ticks(24)
+
     devices = {"CUDA_VISIBLE_DEVICES": "w,x" if names == "ab" else "w,x,y,z"}
-    with simulated(tmp_path, fails_on("a", "x"), f"{flags} --max-restarts 2", names, devices) as job:
-        assert job.finish().exit_code == 5
-    assert "and nothing can take its place" in said(job) and "is left out" not in said(job)
+    with simulated(tmp_path, script, flags, names, devices) as job:
+        end = job.finish()
+    assert end.exit_code == 5 and "device x of host-a is at fault" in end.reason and "nothing can take its place" in end.reason
+    assert [worker.env["LOCAL_RANK"] for worker in job.started(2)] == [worker.env["LOCAL_RANK"] for worker in job.started(0)]
+
+
+@both_sizes
+def test_a_bug_that_one_rank_always_meets_first_is_no_parts_fault(tmp_path, flags, names):
+    def script(worker):
+        yield from ticks(12 if (worker.node.name, worker.device) == ("a", "x") else 15)
+        raise RuntimeError("wrong shape")
+
+    with simulated(tmp_path, script, flags, names, {"CUDA_VISIBLE_DEVICES": "w,x,y,z,v"}) as job:
+        assert "failed 3 times before any step" in job.finish().reason
+    assert [worker.device for worker in job.started(2)] == [worker.device for worker in job.started(0)]
+
+
+@both_sizes
+def test_a_script_without_a_run_outlasts_an_outage(tmp_path, flags, names):
+    def script(worker):
+        yield from ticks(4)
+        if worker.rank == 1 and worker.node.world.now_s < 100:
+            raise OSError(errno.ESTALE, "Stale file handle", "/data/shard")
+        yield from ticks(8)
+
+    with simulated(tmp_path, script, f"{flags} --max-restarts 1", names) as job:
+        job.run(50)
+        assert job.launchers["a"].launcher._around.launches.launch.board.waiting.subject == "storage"
+        assert job.finish().exit_code == 0
+    assert 10 < starts(job)[0] < 25
 
 
 def survivor(worker, answer_after=1):

@@ -110,8 +110,13 @@ def advance(timer: Timer | None, stalls: Sequence[Stall], since_s: float) -> Tim
     return Timer(marks, timer.stalled_s + since_s, 0.0 if "working" in states else timer.quiet_s + since_s)
 
 
-def allowed(one: RankStall, step_s: float, *, is_given: bool) -> float:
-    """Return how long the job may wait for this rank. `step_s` is the limit for a part of a step."""
+def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = False) -> float:
+    """Return how long the job may wait for this rank.
+
+    Args:
+        step_s: The limit for a part of a step.
+        has_hung: The job was restarted after a hang, and has not got past it. A device that stays broken hangs in the first step.
+    """
     evidence, long_s = one.evidence, max(STEP_TIMEOUT_S, step_s)
     if evidence.state == "frozen":
         return step_s
@@ -120,7 +125,8 @@ def allowed(one: RankStall, step_s: float, *, is_given: bool) -> float:
     is_working, is_between_steps = evidence.state == "working", one.phase == Phase.BODY
     if evidence.task == "evaluating" or (is_working and is_between_steps):
         return max(EVAL_TIMEOUT_S, step_s)
-    if evidence.task or one.is_warming_up or one.phase == Phase.COLLECTIVE:
+    is_warming_up = one.is_warming_up and (is_working or not has_hung)
+    if evidence.task or is_warming_up or one.phase == Phase.COLLECTIVE:
         return long_s
     if not is_given and (is_working or is_between_steps):
         return long_s
@@ -133,12 +139,13 @@ def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judge
     world_size = max(stall.world_size for stall in stalls)
     diagnosis = diagnose({one.rank: one.evidence for one in ranks}, world_size)
     is_given = any(stall.is_given for stall in stalls)
-    step_s = max(stall.limit_s for stall in stalls)
+    learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]  # a spare has timed no steps yet
+    step_s = max(learned, default=STEP_TIMEOUT_S)
     if diagnosis.kind == "mismatch":  # more time cannot resolve it
         limit_s = min(step_s, HANG_FLOOR_S)
     else:
         step_s *= 1.0 if is_given else patience
-        limit_s = max(allowed(one, step_s, is_given=is_given) for one in _timed(ranks))
+        limit_s = max(allowed(one, step_s, is_given=is_given, has_hung=patience > 1) for one in _timed(ranks))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     is_working = any(one.evidence.state == "working" for one in ranks)

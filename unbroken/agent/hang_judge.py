@@ -86,7 +86,8 @@ class HangJudge:
         self._timer = timer
         step = min(stall.step for stall in stalls)
         earlier_alarms = self._slow[1] if step == self._slow[0] else 0
-        judgement = judge(stalls, timer, HANG_PATIENCE**earlier_alarms)
+        is_behind_hang = step < self._slow[0] and any(one.is_warming_up for stall in stalls for one in stall.ranks)
+        judgement = judge(stalls, timer, HANG_PATIENCE ** max(earlier_alarms, is_behind_hang))
         diagnosis = judgement.diagnosis
         self._late, self._late_s = Late.of(diagnosis, timer.stalled_s), self._looked_s
         if judgement.is_overdue and self.alarm is None:

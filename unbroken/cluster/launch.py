@@ -55,7 +55,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     """How a launch ended. `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by global rank.
 
     `log_dir` is where the workers' output and error files and the list of failures are, or None if nothing failed. `end_signal` is
-    the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the devices and nodes left out.
+    the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the parts left out.
     """
 
     exit_code: int

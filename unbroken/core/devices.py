@@ -45,7 +45,7 @@ class Devices(Struct, frozen=True):
 
 
 def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str) -> tuple[str, ...]:
-    """Return a node's devices as the moves leave them. A spare takes the position of the device that it replaces, so no other rank moves."""
+    """Return a node's devices as the moves leave them. A spare takes the replaced device's position, so no other rank moves."""
     order = list(names)
     for move in moves:
         old, new = move.part.device, move.to.device if move.to is not None else ""

@@ -88,7 +88,7 @@ class Failure(Struct, frozen=True, kw_only=True):
         asked_to_end: The job had already received a stop signal.
         is_mistake: This launch has completed no step, and every rank raised an error that would recur, such as a wrong name or argument or
             a missing module or file.
-        place: The smallest part that has all ranks with this error. None if they are on several nodes, or only waited for another (I20).
+        place: The smallest part that has all ranks with this error. None if most nodes have it, or only waited for another (I20).
         evicted: A part was evicted or set aside after this failure.
         message: The full error, if `error` is only its first line.
         node: The name of the node of `rank`, in a job with several nodes.
@@ -138,6 +138,11 @@ class Failure(Struct, frozen=True, kw_only=True):
     @property
     def is_node_lost(self) -> bool:
         return self.error == NODE_LOST
+
+    @property
+    def is_from_outside(self) -> bool:
+        """True for a kill or a lost node, which the script has probably not caused."""
+        return self.is_node_lost or (self.kind == "unknown" and (self.rank, -signal.SIGKILL) in self.codes)
 
     def is_like(self, other: Failure) -> bool:
         """Return True for the same symptom. The text of a hang varies with where the other ranks wait."""

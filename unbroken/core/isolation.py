@@ -6,7 +6,6 @@ is that part's. One that moves with the rank is the script's, the data's or an o
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
@@ -115,10 +114,10 @@ def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -
     if len(case) == 1:
         # A new error right after an exchange may be caused by it, as with data on a node's own disk.
         return Finding(undone=exchanges if last.kind in ("script", "data") else (), is_open=True)
-    is_stuck = len(streak) > 1 and case[-2].at_s >= streak[0].at_s and case[-2] in streak
-    if not _is_settled(followed, last, room, is_stuck=is_stuck):
-        if move := _experiment(case, room, tried, may_exchange=may_exchange and is_stuck, is_stuck=is_stuck):
-            return Finding(move=move, is_open=True)
+    is_stuck = any(one is case[-2] for one in streak)
+    is_settled = _is_settled(followed, last, room, is_stuck=is_stuck)
+    if not is_settled and (move := _experiment(case, room, tried, may_exchange=may_exchange and is_stuck, is_stuck=is_stuck)):
+        return Finding(move=move, is_open=True)
     return Finding(undone=tuple(move for move in followed if move in room.moves))
 
 
@@ -211,8 +210,7 @@ def _experiment(case: Sequence[Failure], room: Room, tried: Sequence[Place], *, 
         may_be_device = may_be_device and last.kind == "network" and lasted_s >= DEVICE_OUTAGE_S and is_stuck
         may_be_node = len(case) >= NODE_FAILURES and lasted_s >= NODE_OUTAGE_S
         may_exchange = may_exchange and room.may_lose_node  # otherwise the job waits whatever the result
-    # SIGKILL comes from outside, and an exchange would only take the ranks away from their snapshots.
-    may_exchange = may_exchange and (last.rank, -signal.SIGKILL) not in last.codes
+    may_exchange = may_exchange and not last.is_from_outside  # it would only take the ranks away from their snapshots
     has_tried_devices = any(one.move is not None and one.move.part.device for one in case)
     tries_device_first = not has_other_nodes or not is_stuck or (last.kind not in ("script", "data") and not has_tried_devices)
 

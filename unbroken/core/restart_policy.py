@@ -173,7 +173,7 @@ def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
     last = history[-1]
     recent = history if last.step is not None else streaks(history)[-1]
     found = [one for one in _on_present_parts(recent, moves) if (one.run, one.step) == (last.run, last.step) and one.is_like(last)]
-    return [one for one in found if one.rank == last.rank] if last.is_node_lost else found
+    return [one for one in found if one.rank == last.rank] if last.is_from_outside else found
 
 
 def _on_present_parts(failures: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:

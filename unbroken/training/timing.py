@@ -29,7 +29,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     Args:
         origin: The checkpoint that the run was created from, if any.
     """
-    facts = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
+    facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, OwnLoopData) and context.source.max_steps and not is_imported:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from unbroken.core.devices import Devices, visible
+from unbroken.core.devices import Devices, after_moves, visible
+from unbroken.core.failures import Move, Place
 
 
 @pytest.mark.parametrize(
     ("environment", "num_workers", "num_accelerators", "expected"),
     [
         ({}, 2, 0, Devices()),
-        ({}, 2, 8, Devices("CUDA_VISIBLE_DEVICES", ("0", "1"))),
+        ({}, 2, 8, Devices("CUDA_VISIBLE_DEVICES", ("0", "1"), tuple("234567"))),
         ({}, 4, 2, Devices()),
         ({"CUDA_VISIBLE_DEVICES": "3, 5,7"}, 2, 0, Devices("CUDA_VISIBLE_DEVICES", ("3", "5", "7"))),
         ({"CUDA_VISIBLE_DEVICES": "GPU-8a,MIG-1b"}, 2, 0, Devices("CUDA_VISIBLE_DEVICES", ("GPU-8a", "MIG-1b"))),
@@ -29,13 +30,19 @@ def test_the_devices_of_a_host(environment: dict[str, str], num_workers: int, nu
     assert visible(environment, num_workers, num_accelerators, "cuda") == expected
 
 
-@pytest.mark.parametrize(("kind", "expected"), [("npu", Devices("ASCEND_RT_VISIBLE_DEVICES", ("0", "1"))), ("standin", Devices())])
+@pytest.mark.parametrize(("kind", "expected"), [("npu", Devices("ASCEND_RT_VISIBLE_DEVICES", ("0", "1"), ("2",))), ("standin", Devices())])
 def test_devices_that_torch_finds_are_hidden_by_the_variable_of_their_kind(kind: str, expected: Devices) -> None:
-    assert visible({}, 2, 8, kind) == expected
+    assert visible({}, 2, 3, kind) == expected
 
 
-def test_those_behind_move_up() -> None:
-    devices = Devices("CUDA_VISIBLE_DEVICES", ("3", "5", "7"))
-    left = devices.without("5")
-    assert [devices.of(1), left.of(1), left.of(2)] == ["5", "7", None]
-    assert left.environment() == {"CUDA_VISIBLE_DEVICES": "3,7"}
+@pytest.mark.parametrize(
+    ("kind", "to", "launcher", "expected"),
+    [("evict", None, "a", "wyz"), ("set_aside", "z", "a", "wzy"), ("exchange", "w", "a", "xwyz"), ("evict", "z", "b", "wxyz")],
+)
+def test_a_move_changes_the_list_of_its_own_node(kind, to, launcher, expected):
+    move = Move(kind=kind, part=Place("host", "x", launcher), to=to and Place("host", to, launcher))
+    assert "".join(after_moves(tuple("wxyz"), [move], "a")) == expected
+
+
+def test_devices_without_a_rank_stay_visible():
+    assert Devices("CUDA_VISIBLE_DEVICES", ("1", "0"), ("2",)).environment() == {"CUDA_VISIBLE_DEVICES": "1,0,2"}

@@ -9,7 +9,7 @@ from msgspec import to_builtins
 from torch.utils.data import DataLoader
 
 from unbroken.cluster.launcher.progress import Progress
-from unbroken.cluster.launcher.root_cause import explain, may_be_device, root_cause
+from unbroken.cluster.launcher.root_cause import explain, root_cause
 from unbroken.core.cgroups import oom_kills
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options, decide
@@ -109,27 +109,27 @@ WHERE = "in step 90 (batch 7 of epoch 1)"
 def test_I20_the_first_cause_is_named_and_no_device_is_blamed_for_it(tmp_path, ends, more, kind, text):
     failure = explained(tmp_path, ends, **more)
     assert (failure.rank, failure.kind, Cause.of(failure, "n1").text) == (1, kind, text)
-    assert not may_be_device(failure)
+    assert not failure.broken
 
 
-def test_a_crash_has_its_line_and_counts_against_the_device(tmp_path):
+def test_a_crash_has_its_line(tmp_path):
     failure = explained(tmp_path, {2: signal.SIGSEGV}, Progress(late=STUCK), was_oom_kill=True, stacks={2: 30})
     assert Cause.of(failure, "n1").text == "Rank 2 on n1 failed at train.py:30 (read) in step 90: SIGSEGV."
-    assert may_be_device(failure)
+    assert failure.kind == "unknown"
 
 
 @pytest.mark.parametrize(
     ("kind", "rank", "counts"), [("device", 1, True), ("stuck", 1, False), ("mismatch", 1, False), ("unknown", -1, False)]
 )
-def test_I20_only_a_hang_on_the_device_counts_against_it(tmp_path, kind, rank, counts):
+def test_I20_only_a_hang_on_the_device_is_the_devices(tmp_path, kind, rank, counts):
     failure = explained(tmp_path, {0: LOST_PEER}, Progress(hang="hang: words", late=Late(kind=kind, rank=rank, text="words")))
-    assert (failure.rank, may_be_device(failure)) == (rank, counts)
+    assert (failure.rank, failure.kind == "device_hang") == (rank, counts)
 
 
 @pytest.mark.parametrize("prefix", ["", "node 1 (n1): "])
 def test_giving_up_says_the_rule_and_the_cause_once(tmp_path, prefix):
     failure = explained(tmp_path, {1: "KeyError: 'dog'"})
-    _, reason = decide(0, [failure] * 3, Options())
+    reason = decide(0, [failure] * 3, Options()).reason
     gave_up = parse(to_builtins(Surrender.of(prefix + reason, failure, "n1")), Surrender)
     assert gave_up.text == f"The launcher gave up: step 90 failed 3 times with the same error. {gave_up.cause.text}"
     assert gave_up.remedy.startswith("Fix the error first") and "skip_bad_steps" in gave_up.remedy

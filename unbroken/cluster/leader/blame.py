@@ -48,8 +48,10 @@ def _without_report(job: JobState, lost: Sequence[int], *, is_alone: bool) -> Fa
 def _located(cause: Failure, causes: Sequence[Failure], job: JobState, members: Sequence[NodeState]) -> Failure:
     """Add the smallest part that has all ranks with this error (I20)."""
     index = job.index_of_rank(cause.rank)
-    is_elsewhere_too = any(other.rank != cause.rank and other.is_like(cause) for other in causes)
-    if index is None or cause.kind in _NOT_A_PLACE or is_elsewhere_too:
+    num_alike = sum(other.is_like(cause) for other in causes)
+    # Two parts may break at once, but not most of them. A bad link is reported by both of its ends.
+    is_spread = num_alike > 1 and not cause.broken and (cause.kind == "network" or 2 * num_alike > len(members))
+    if index is None or cause.kind in _NOT_A_PLACE or is_spread:
         return cause
     if cause.is_shared:
         return replace(cause, place=place_of(members[index]))

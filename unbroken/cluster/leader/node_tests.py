@@ -13,7 +13,7 @@ from unbroken.cluster.leader.job_state import NODE_TEST_S, JobState, NodeState, 
 from unbroken.cluster.leader.placement import place_of, with_workers
 from unbroken.core.failures import Failure, Place
 
-MAX_TESTS = 3
+MAX_TESTS = 4
 MAX_DOUBTED = 32
 """If more nodes fail, they have a cause in common."""
 
@@ -82,8 +82,8 @@ class NodeTests:
                 continue
             elif error := next((result.error for result in results.values() if result.error), ""):
                 self.has_failures = True
-                for name in group:
-                    self._failed_with[name] |= dict.fromkeys(set(group) - {name}, error)
+                for name in group:  # in a group of three, it is not known with whom
+                    self._failed_with[name] |= dict.fromkeys(set(group) - {name} if len(group) == 2 else (), error)
             else:
                 self._passed.update(group)
         self._doubted = [name for name in self._failed_with if name not in self._passed and name in idle]

@@ -86,7 +86,7 @@ def test_one_node_that_cannot_stay_restarts_all_and_counts_once():
 def test_the_restart_policy_holds_for_replacements():
     job = job_of()
     for _ in range(3):
-        lose_worker(job, "b", "exit code 1: ValueError", 1)
+        lose_worker(job, job.order[1], "exit code 1: ValueError", 1)
         state = job.run(3)
     assert (state.phase, state.exit_code) == ("ended", 5) and "step 7 failed 3 times" in state.reason
 
