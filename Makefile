@@ -36,7 +36,7 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-rescue campaign-integrations bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-integrations bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -88,7 +88,7 @@ monitoring: ## Install Chromium and Prometheus (needs root and apt) for the long
 	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(MONITORING); \
 	else echo "The dashboard's tests need these packages: $(MONITORING)"; fi
 
-demo: $(BASE) ## Train a small GPT through six faults, and certify the result. Under 3 minutes on 2 cores.
+demo: $(BASE) ## Train a small GPT through seven faults, and certify the result. Under 3 minutes on 2 cores.
 	rm -rf $(DEMO_DIR)
 	$(BIN)/unbroken demo --dir $(DEMO_DIR) $(DEMO_ARGS)
 
@@ -150,6 +150,12 @@ campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the
 campaign-integrations: $(STAMP) ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks; about 15 minutes.
 	$(BIN)/python -W ignore -m bench.integration_kills > bench/results/integration_kills.json.new || (cat bench/results/integration_kills.json.new; exit 1)
 	mv bench/results/integration_kills.json.new bench/results/integration_kills.json
+
+campaign-fleet: $(STAMP) $(ENGINES) ## 100 lasting faults in a ZeRO 3 job, 20 jobs with a bug, and a pretrained model through a broken node and an outage. An hour.
+	for part in faults bugs model; do \
+		$(BIN)/python -W ignore -m bench.fleet $$part > bench/results/fleet_$$part.json.new || { cat bench/results/fleet_$$part.json.new; exit 1; }; \
+		mv bench/results/fleet_$$part.json.new bench/results/fleet_$$part.json; \
+	done
 
 campaign-diagnosis: $(STAMP) ## 132 hangs, mismatches and errors, the hangs again on a simulated device, and 20 healthy jobs.
 	$(BIN)/python -W ignore -m bench.diagnosis faults

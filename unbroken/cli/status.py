@@ -60,7 +60,33 @@ def command(
             with contextlib.suppress(KeyboardInterrupt):
                 many_runs.status(many_runs.fleet_of(parent, runs, options), watch=watch, as_json=as_json)
             return
-    with errors_as_exit_codes(as_json), contextlib.suppress(KeyboardInterrupt), planning.opened(directory, lineage) as repository:
+        with contextlib.suppress(KeyboardInterrupt):
+            if not _show_wait_before_run(parent, watch=watch, as_json=as_json):
+                _show_run(directory, lineage, total_steps, planning.price_and_budget(price, budget), watch=watch, as_json=as_json)
+
+
+def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
+    """Show a job that waits although it has no run yet. Returns True if nothing is left to show."""
+    from unbroken.planner.status import status_before_run
+    from unbroken.store.logs.lease import RENEW_S
+    from unbroken.store.tiers.choose import tier_at
+
+    clock, tier = SystemClock(), tier_at(folder)
+    while (status := status_before_run(tier, unix_time(clock))) is not None:
+        if as_json:
+            print_json(asdict(status) | {"health": None, "outlook": None, "cost": None})
+        else:
+            _print(status, None, clear=watch)
+        if not watch:
+            return True
+        clock.sleep(RENEW_S)
+    return False
+
+
+def _show_run(
+    directory: str, lineage: str, total_steps: int | None, prices: tuple[Money | None, Money | None], *, watch: bool, as_json: bool
+) -> None:
+    with planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
         from unbroken.planner.status import read_status
         from unbroken.store.logs.lease import RENEW_S, read_lease
@@ -70,7 +96,7 @@ def command(
         clock, folder = SystemClock(), name_of(repository.tier)
         if is_object(folder) and not repository.tier.list(writer_register(repository.lineage)):
             say("a copy in a bucket does not show whether the run is alive; give the run folder for that")
-        per_hour, limit = planning.price_and_budget(price, budget)
+        per_hour, limit = prices
         cost, priced_s = None, -math.inf
         while True:
             now_s = unix_time(clock)
@@ -144,6 +170,8 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
         out.print(styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow"))
     if status.unprotected is not None:
         out.print(styled(str(status.unprotected), "bold red"))
+    for move in status.excluded:
+        out.print(styled(move.standing, "bold yellow", f": {move.reason}"))
     out.print(", ".join(progress))
     names = status.node_names or status.hosts
     out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(names)})" if names else ""))

@@ -67,12 +67,16 @@ class Move(Struct, frozen=True, kw_only=True):
     reason: str = ""
 
     @property
+    def standing(self) -> str:
+        """What is held against a part that is left out, as a clause."""
+        return f"{self.part} is {'evicted' if self.kind == 'evict' else 'set aside'}"
+
+    @property
     def outcome(self) -> str:
         """What happens to the part, as a clause."""
         if self.kind == "exchange":
             return f"{self.part} and {self.to} exchange their ranks, to see what the failure follows"
-        verb = "is evicted" if self.kind == "evict" else "is set aside"
-        return f"{self.part} {verb}, and " + (f"{self.to} takes its place" if self.to else "the job continues without it")
+        return f"{self.standing}, and " + (f"{self.to} takes its place" if self.to else "the job continues without it")
 
 
 class Failure(Struct, frozen=True, kw_only=True):

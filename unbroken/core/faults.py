@@ -57,6 +57,8 @@ class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_
         target, seed: Which bit a flip changes.
         persistent: Flip another bit at every pass from `step` on.
         trigger: A file that must exist first, for a fault whose step is not known in advance.
+        device: Strike only while the rank has this entry of CUDA_VISIBLE_DEVICES.
+        error: The text that "raise" raises.
     """
 
     at: str
@@ -69,6 +71,8 @@ class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_
     seed: Count = 0
     persistent: bool = False
     trigger: str = ""
+    device: str = ""
+    error: str = ""
 
     def __post_init__(self) -> None:
         if self.at not in FAILPOINTS and self.at != DRAIN:
@@ -193,7 +197,7 @@ class Injector:
         )
         record_strike(self._log, struck)
         if fault.action == "raise":
-            raise InjectedFault(f"injected at {fault.at} of step {position[0]} on rank {fault.rank}")
+            raise InjectedFault(fault.error or f"injected at {fault.at} of step {position[0]} on rank {fault.rank}")
         if fault.action == "preempt":
             os.kill(int(environment("UNBROKEN_LAUNCHER_PID", str(os.getpid()))), signal.SIGTERM)
         elif fault.action != "flip":
@@ -210,7 +214,8 @@ class Injector:
 
 def arm_from_environment(rank: int, generation: int, phase: Callable[[], str] | None = None, flip: Flip | None = None) -> None:
     """Install the faults that `UNBROKEN_FAULTS` lists for this rank and generation."""
-    faults = tuple(
-        fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank and fault.generation in (None, generation)
-    )
+    visible = dict(enumerate(environment("CUDA_VISIBLE_DEVICES").split(",")))
+    planned = [fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank]
+    planned = [fault for fault in planned if not fault.device or fault.device == visible.get(int(environment("LOCAL_RANK", "0")))]
+    faults = tuple(fault for fault in planned if fault.generation in (None, generation))
     Injector(faults, log=environment("UNBROKEN_FAULT_LOG"), phase=phase, flip=flip).arm()

@@ -20,9 +20,9 @@ from unbroken.core.os import current_pid, process_age_s
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import EventRecord, Generation
 from unbroken.diagnosis.causes import GAVE_UP, Surrender
-from unbroken.planner.board import RENEW_S, advanced
+from unbroken.planner.board import RENEW_S, advanced, current
 from unbroken.planner.ledger import Ledger, account
-from unbroken.planner.status import State, Status
+from unbroken.planner.status import State, Status, with_board
 from unbroken.planner.timeline import Attempt
 
 FOLDER = "launches"
@@ -148,7 +148,9 @@ def launch_status(launch: Launch, now_s: float) -> Status:
     else:
         state, detail = "dead", f"its launcher ended with exit code {launch.exit_code}"
     finished = launch.exit_code == 0 and not launch.signal
-    return Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes, gave_up=launch.gave_up, finished=finished)
+    status = Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes, gave_up=launch.gave_up, finished=finished)
+    board = current(launch.board, now_s)
+    return with_board(status, board if launch.exit_code is None else Board(excluded=board.excluded))
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
+from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.core.scheduler_job import stop_in_words
@@ -30,6 +31,7 @@ CAUSES = {
     "queueing": "no job was running",
     "startup": "imports, set-up and warm-up of a launch",
     "detection": "from a failure until it was noticed",
+    "outage": "waiting for storage, the network or a service",
     "restart": "new processes, rendezvous and warm-up",
     "restore": "loading and verifying the state",
     "recomputed": "work that had to be done again",
@@ -46,7 +48,7 @@ _NO_CAUSE = "cause not recorded"
 _CORRUPTIONS_SHOWN = 10
 _NEIGHBOURS = 256
 _TIMELINE_BINS = 480
-_OUTAGE = ("detection", "queueing", "startup", "restart", "restore")
+_OUTAGE = ("detection", "queueing", "startup", "outage", "restart", "restore")
 
 Kind = Literal["failure", "hang", "rollback", "stop"]
 
@@ -56,7 +58,7 @@ class Incident(Struct, frozen=True, kw_only=True):
 
     `node` names the node of the rank that failed, if the job had several. `rescue` tells whether `step` was saved after the failure.
     An incident `is_final` if the run has not resumed since. `ranks` is the world size that it interrupted, and
-    `stop_cause` Slurm's reason for a stop.
+    `stop_cause` Slurm's reason for a stop. `evicted` names the device or node that the job has left because of it.
     """
 
     time: str
@@ -73,16 +75,18 @@ class Incident(Struct, frozen=True, kw_only=True):
     is_final: bool = False
     ranks: int = 0
     stop_cause: str = ""
+    evicted: str = ""
 
     @property
     def text(self) -> str:
         """The cause, with the node and the rescue."""
-        return self._located if self.rescue is None else f"{self._located}; {self.rescue}"
+        remarks = [str(self.rescue or ""), self.evicted and f"{self.evicted} was left out"]
+        return "; ".join([self._located.removesuffix("."), *filter(None, remarks)]) if any(remarks) else self._located
 
     @property
     def _located(self) -> str:
         if self.cause is not None and (self.cause.line or self.cause.kind not in ("unknown", "node")):
-            return self.cause.text if self.rescue is None else self.cause.text.removesuffix(".")
+            return self.cause.text
         if words := stop_in_words(self.stop_cause):
             return f"{words} ({self.detail})"
         if self.detail == _NO_CAUSE:
@@ -187,9 +191,10 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
                 resumed_step=attempt.generation.base_step,
                 outage_s=sum(lost_s[name] for name in _OUTAGE),
                 lost_s={name: seconds for name, seconds in lost_s.items() if seconds},
-                node=_node_of(attempt) if kind in ("failure", "hang") else "",
+                node=_recovery_fact(attempt, "node") if kind in ("failure", "hang") else "",
                 rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
                 cause=_cause_of(before, attempt) if kind in ("failure", "hang") else None,
+                evicted=_recovery_fact(attempt, "evicted"),
                 ranks=before.generation.world_size,
                 stop_cause=str(before.events["stopped"].facts.get("cause", "")) if "stopped" in before.events else "",
             )
@@ -328,6 +333,8 @@ class _Book:
         if kind != "stop":  # the moment of the failure is not recorded; up to one step was in progress
             self._until(min(self.now_s + self._step_s, detected_s or process_s), "recomputed")
             self._until(detected_s, "detection")
+        if kind == "failure" and (cause := _cause_of(before, after)) is not None and cause.kind in OUTAGES:
+            self._until(process_s, "outage")
         if kind == "rollback" or "recovery" in after.events or after.number("start", "attempt"):
             return "restart"
         self._until(launched_s or process_s, "queueing")
@@ -400,9 +407,9 @@ def _final_incident(attempt: Attempt, cause: Cause, now_s: float, start_s: float
     )
 
 
-def _node_of(attempt: Attempt) -> str:
+def _recovery_fact(attempt: Attempt, name: str) -> str:
     recovery = attempt.events.get("recovery")
-    return str(recovery.facts.get("node", "")) if recovery else ""
+    return str(recovery.facts.get(name, "")) if recovery else ""
 
 
 def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[str]:

@@ -9,12 +9,16 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core import unprotected
+from unbroken.core.board import Board, Waiting
+from unbroken.core.failures import Move
 from unbroken.core.os import boot_id, hostname, is_alive
+from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
 from unbroken.core.scheduler_job import stop_in_words
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import GAVE_UP, Surrender, parse
 from unbroken.diagnosis.hangs import Late
+from unbroken.planner.board import read_board
 from unbroken.planner.timeline import RECENT_STEPS, Attempt, entries_of, has_steps, journal_end_s, outline_of, to_unix
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
@@ -44,6 +48,8 @@ class Status(Struct, frozen=True, kw_only=True):
         finished: The state is "stopped" because the script has reached its end.
         job: The scheduler and its job at the last start, such as "slurm 4711".
         stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
+        waiting: What a job that is "recovering" waits for.
+        excluded: The moves that have left a device or node out of the job.
     """
 
     state: State
@@ -65,6 +71,8 @@ class Status(Struct, frozen=True, kw_only=True):
     finished: bool = False
     job: str = ""
     stop_cause: str = ""
+    waiting: Waiting | None = None
+    excluded: tuple[Move, ...] = ()
 
     @property
     def text(self) -> str:
@@ -100,6 +108,28 @@ def read_status(
         total_steps: Overrides the length that the run recorded.
         attempt: The newest generation's journal, if the caller has already read it.
     """
+    return with_board(_read_run(repository, lease, now_s, total_steps, attempt), read_board(repository.tier, now_s))
+
+
+def status_before_run(tier: Tier, now_s: float) -> Status | None:
+    """Return the status of a job that has met an outage before it could create its run, or None."""
+    board = read_board(tier, now_s)
+    if board.waiting is None or Repository.exists(tier):
+        return None
+    return with_board(Status(state="recovering", detail="", step=0), board)
+
+
+def with_board(status: Status, board: Board) -> Status:
+    """Add what the launcher says. While it waits, the job is alive, even if no agent is."""
+    status = msgspec.structs.replace(status, excluded=board.excluded)
+    if board.waiting is None:
+        return status
+    return msgspec.structs.replace(
+        status, state="recovering", detail=str(board.waiting), waiting=board.waiting, gave_up=None, finished=False
+    )
+
+
+def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None, attempt: Attempt | None) -> Status:
     generation, is_live = newest_generation(repository.log.state), lease is not None and _is_live(lease, now_s)
     if generation is None:
         return Status(state="running" if is_live else "stopped", detail="nothing has been recorded yet", step=0)

@@ -26,6 +26,7 @@ KINDS: dict[str, Level] = {
     "unprotected": "act",
     "save_failed": "act",
     "node_failing": "act",
+    "outage": "watch",
     "late": "watch",
     "recovering": "watch",
     "stopped": "watch",
@@ -36,6 +37,7 @@ KINDS: dict[str, Level] = {
     "diverged": "watch",
     "copy_failed": "watch",
     "data_bound": "watch",
+    "evicted": "watch",
     "node_repair": "watch",
     "node_suspect": "watch",
     "link": "watch",
@@ -68,12 +70,14 @@ def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern
     found = list(_about_reading(view, now_s))
     if view.status is not None:
         found += [*_about_state(view, view.status), *_about_checkpoints(view), *_about_nodes(view, view.status, nodes)]
+        found += _about_excluded(view.status)
     if view.history is not None:
         found += _about_corruption(view, view.history.ledger, nodes)
     if view.is_live and view.health is not None and (wait := view.health.data_wait()):
         found.append(Concern("data_bound", wait, DATA_REMEDY))
     if view.history is not None and view.is_live:
-        found += _about_failures(view, view.history.ledger)
+        if view.status is None or view.status.waiting is None:  # an outage's retries are no crash loop
+            found += _about_failures(view, view.history.ledger)
         if view.history.cost and view.history.cost.warning:
             found.append(Concern("budget", view.history.cost.warning))
     return sorted(found, key=lambda concern: list(KINDS).index(concern.kind))
@@ -105,6 +109,8 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
     restart = "Start the same command again." + (f" The newest checkpoint is of step {disk.step:,}." if disk else "")
     if status.gave_up is not None:
         yield Concern("dead", status.gave_up.text, status.gave_up.remedy)
+    elif status.waiting is not None:
+        yield Concern("outage", f"The job is {status.waiting}.", "It continues by itself once that is there.")
     elif status.state == "dead":
         since = "" if idle_s is None else f" Its last step was {duration(idle_s)} ago."
         yield Concern("dead", f"The run is down: {status.detail}.{since}", restart)
@@ -118,6 +124,17 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
     elif status.state == "stopped" and not status.finished and status.step < (status.total_steps or 0):
         yield Concern("stopped", f"The run ended before its last step: {status.text}.", restart)
+
+
+def _about_excluded(status: Status) -> Iterator[Concern]:
+    if not status.excluded:
+        return
+    newest, others = status.excluded[-1], [str(move.part) for move in status.excluded[-2::-1]]
+    text = f"{newest.standing[0].upper()}{newest.standing[1:]}" if newest.part.device else newest.standing
+    text += f": {newest.reason.rstrip('.')}."
+    if others:
+        text += f" Also left out: {', '.join(others[:_NODES_NAMED])}{' and more' * (len(others) > _NODES_NAMED)}."
+    yield Concern("evicted", text, "Test or repair it. A node gets all its devices back when its launcher is started again.")
 
 
 def _about_checkpoints(view: View) -> Iterator[Concern]:

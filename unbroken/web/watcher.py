@@ -23,7 +23,7 @@ from unbroken.planner.clocks import memory_clock
 from unbroken.planner.launches import Launch, launch_status, ledger_of, read_launches
 from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
-from unbroken.planner.status import Status, read_status
+from unbroken.planner.status import Status, read_status, status_before_run
 from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, journal_end_s, outline_of, to_unix
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
@@ -75,6 +75,9 @@ class Watcher:
             self.view = replace(self._empty, read_s=now_s, status=launch_status(launches[-1], now_s), history=history)
             return self.view
         with naming(folder):
+            if self._run is None and (status := status_before_run(self._tier, self._now_s())) is not None:
+                self.view = replace(self._empty, read_s=self._now_s(), status=status)
+                return self.view
             if self._run is None or not self._run.repository.is_there():
                 self._run = None
                 self._run = _Run(Repository.open(self._tier, options.lineage), options, self._clock)

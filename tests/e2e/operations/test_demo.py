@@ -34,7 +34,7 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     assert result["losses_equal"] and result["state_root_equal"] and result["samples_exactly_once"]
     assert result["kills"] == 3
     assert result["steps_lost_total"] > 0
-    assert result["world_sizes"] == [ranks] * 7
+    assert result["world_sizes"] == [ranks] * 9
     assert result["problems"] == []
     assert Path(result["report"]).read_text().startswith("<!doctype html>")
     for spread in (result["capture_s"], result["stall_s"]):
@@ -50,10 +50,11 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     worker, _, power = result["recovery_s"]
     assert (worker["source"], power["source"]) == ("memory", "disk")
     assert power["kills"] >= ranks * len(("launcher", "fork server", "worker", "agent"))
-    killed, frozen, node_lost, damaged, drained, flipped = (fault["steps_redone"] for fault in result["faults"])
-    assert damaged and flipped and not (killed or frozen or node_lost or drained)
+    killed, frozen, node_lost, damaged, drained, flipped, broken = (fault["steps_redone"] for fault in result["faults"])
+    assert damaged and flipped and not (killed or frozen or node_lost or drained or broken)
     assert all(fault["lost_s"] > 0 for fault in result["faults"]) and 0 < result["ettr"] < 1 and result["cost"]["spent"] > 0
-    flip, (found,) = read_strikes(str(folder / "interrupted-faults.jsonl"))[-1], result["corruptions"]
+    (*_, flip, first, second), (found,) = read_strikes(str(folder / "interrupted-faults.jsonl")), result["corruptions"]
+    assert (first.action, second.step) == ("raise", first.step) and "device 0 of node0 is set aside" in " ".join(done.stderr.split())
     assert (flip.action, found["kind"]) == ("flip", "state")
     assert found["ranks"] == [flip.rank] or (ranks, found["ranks"]) == (2, [])
     assert "synthetic" in done.stderr

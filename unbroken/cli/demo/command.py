@@ -26,7 +26,7 @@ def command(
     policy: Annotated[str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")] = "barrier",
     as_json: JsonOption = False,
 ) -> None:
-    """Train a small GPT through six kinds of fault, and certify that the result has the same bits as without them."""
+    """Train a small GPT through seven kinds of fault, and certify that the result has the same bits as without them."""
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it
             raise MissingExtra("torch", "torch")

@@ -59,13 +59,16 @@ class Job(ExitStack):
         (self._scratch / "unbroken.toml").touch()
         self.callback(lambda: self.kill(self.nodes))
 
-    def start(self, node: str, flags: Sequence[str], faults: Sequence[Fault] = (), settings: Mapping[str, str] | None = None) -> None:
-        """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings."""
+    def start(
+        self, node: str, flags: Sequence[str], faults: Sequence[Fault] = (), settings: Mapping[str, str] | None = None, devices: str = ""
+    ) -> None:
+        """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings. `devices` names its simulated GPUs."""
         (self._scratch / node).mkdir(mode=0o700, exist_ok=True)
         given = {"faults": msgspec.json.encode(faults).decode(), "fault_log": self.fault_log, "config": self._scratch / "unbroken.toml"}
         environment = {name: value for name, value in whole_environment().items() if not name.startswith(_USER_SETTINGS)}
         environment |= {f"UNBROKEN_{name.upper()}": str(value) for name, value in {**given, **(settings or {})}.items()}
         environment |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR"), str(self._scratch / node)) | {"OMP_NUM_THREADS": "1"}
+        environment["CUDA_VISIBLE_DEVICES"] = devices
         command = [sys.executable, "-c", _DIE_WITH_DEMO, sys.executable, "-m", "unbroken", "run", *flags, *self._script]
         with open(self.output, "ab") as output:
             self.nodes[node] = subprocess.Popen(

@@ -31,7 +31,7 @@ class DemoResult(Struct, frozen=True, kw_only=True):
     Attributes:
         kills: The faults that killed processes. `recovery_s` has the recovery from each.
         report: The path of report.html.
-        faults: What each of the six faults cost.
+        faults: What each of the seven faults cost.
         cost: The run's cost at `PRICE`.
     """
 
@@ -74,7 +74,7 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
     root, plan = require_empty(directory), plan_faults(seed, ranks)
     root.mkdir(parents=True, exist_ok=True)
     script_args = ["--seed", str(seed), "--lose-at-most", f"{INTERVAL_STEPS} steps"]
-    tell(Told("act", f"A small GPT trains on {ranks} nodes, simulated on this machine, while six things go wrong."))
+    tell(Told("act", f"A small GPT trains on {ranks} nodes, simulated on this machine, while seven things go wrong."))
     with serving() as exporter, Job(root / "interrupted", [*script_args, "--steps", "0"], tell) as job:
         scenario = Scenario(job, plan, exporter, tell)
         steps = scenario.play()

@@ -56,7 +56,7 @@ def claims(certificate: Certificate) -> dict[str, bool | None]:
 def render(pages: Pages) -> str:
     """Return the page as HTML text."""
     certificate = pages.certificate
-    verdict = "Six faults, and the same bits as without them" if certificate.certified else "The two runs are not shown to be equal"
+    verdict = "Seven faults, and the same bits as without them" if certificate.certified else "The two runs are not shown to be equal"
     intro = (
         f"A small GPT trained for {certificate.steps} steps on {certificate.world_sizes[0]} nodes, which were simulated on one machine. "
         "The reference is the same script on one node with 2 ranks, without faults. "

@@ -1,4 +1,4 @@
-"""The demo's six faults. Each one waits for the recovery from the previous one, so the length of the run depends on the machine."""
+"""The demo's seven faults. Each one waits for the recovery from the previous one, so the length of the run depends on the machine."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from unbroken.core.corruption import Corruption, collect
 from unbroken.core.faults import Fault, Struck, record_strike
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.health.drains import read_drains, read_roster
+from unbroken.planner.board import read_board
 
 STEPS_BETWEEN_FAULTS = 2 * INTERVAL_STEPS
 HEALTH_INTERVAL_S = 1
 HANG_TIMEOUT = "8s"
+BROKEN_GPU = "CUDA error: unspecified launch failure"
+"""The text does not prove that the device is at fault, so the launcher has to find that out."""
 
 
 class Scenario:
@@ -44,6 +47,7 @@ class Scenario:
             ("A checkpoint is damaged", self._damage_checkpoint),
             ("A node begins to fail", self._fail_node),
             ("A bit flips", self._flip_bit),
+            ("A GPU stays broken", self._break_device),
         ):
             self.episodes.append(Episode(title=title))
             self._tell(Told("act", f"{len(self.episodes)}. {title}"))
@@ -90,7 +94,8 @@ class Scenario:
         step = damage_newest(self._job, self._plan.seed)
         self._say("strike", f"All nodes lose power in step {struck.step}, and one byte of checkpoint {step} changes on disk.")
         noticed_s = self._clock.monotonic()
-        self._launch(migrate=True)
+        broken = Fault(at="step.forward", step=0, rank=0, action="raise", trigger=str(self._trigger), device="0", error=BROKEN_GPU)
+        self._launch([broken], migrate=True)
         recovery = self._await_recovery(struck, kills, noticed_s)
         skipped = "".join(f"rejects checkpoint {entry.step} and " for entry in self._job.repository().log.state.condemned)
         self._say("good", f"Started again, the job {skipped}{_resumed(recovery)}.")
@@ -117,6 +122,16 @@ class Scenario:
         named = "".join(f", and rank {rank} is blamed" for one in found for rank in one.ranks)
         self._say("good", f"The replicas' hashes differ{named}. The job rolls back to step {after.base_step}.")
 
+    def _break_device(self) -> None:
+        job = self._job
+        self._train()
+        self._trigger.touch()
+        struck = self._await_strike("raise")
+        self._say("strike", f"From step {struck.step} on, a simulated GPU of {self._names[0]} fails in every step: {BROKEN_GPU}.")
+        after = self._await_generation(struck.generation)
+        move = job.until("an eviction", lambda: next(iter(read_board(job.repository().tier, unix_time(self._clock)).excluded), None))
+        self._say("good", f"A restart does not help, so {move.outcome}. The job resumes from step {after.base_step}.")
+
     def _launch(self, faults: Sequence[Fault] = (), *, migrate: bool = False) -> None:
         self._port = free_port()
         for index, name in enumerate(self._names):
@@ -134,7 +149,7 @@ class Scenario:
         flags = f"--nnodes {size}:{size} --node-rank {index} --master-addr 127.0.0.1 --master-port {self._port} --rdzv-conf on_signal=stop"
         health = {"node": name, "interval_s": HEALTH_INTERVAL_S, "dcgm": self._exporter.url(name), "migrate": migrate}
         settings = {f"health_{key}": str(value) for key, value in health.items()} | {"failure_domain": name, "hang_timeout": HANG_TIMEOUT}
-        self._job.start(name, flags.split(), faults, settings)
+        self._job.start(name, flags.split(), faults, settings, devices="0,1" if index == 0 and migrate else "")
 
     def _train(self) -> None:
         """Wait until the job is some steps past the last fault."""

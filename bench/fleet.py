@@ -1,0 +1,259 @@
+"""Faults that last, injected from outside into real jobs on simulated nodes. Prints JSON, and exits with 1 if a promise is broken.
+
+faults  The interruptions of Llama 3's pre-training, in their proportions, hit a Trainer job with ZeRO 3 on three nodes with spares.
+bugs    Twenty jobs have a bug or a bad sample, and must blame no hardware.
+model   A pretrained model is fine-tuned while a node breaks for good, and then its data is unreadable for a minute.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from pathlib import Path
+
+from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
+from tests.rigs.faulty_hardware import INFINIBAND, cuda
+from tests.rigs.nodes import signal_all
+from tests.rigs.warm import CHECKOUT, search_path
+
+JOB = Path(__file__).with_name("fleet_job.py")
+PAUSE_S = 0.15
+FOREVER = 1_000_000
+NODES, SPARES, DEVICES = 3, 2, "0,1,2,3"
+OVERLAP = 0.1
+"""The share of the faults that strike while the job recovers from the previous one."""
+
+ECC = [{"how": how, "text": cuda("uncorrectable ECC error encountered")} for how in ("raise", "abort")]
+LAUNCH = [{"how": how, "text": cuda("unspecified launch failure")} for how in ("raise", "abort")]
+OTHER = [{"how": "raise", "text": cuda(text)} for text in ("unknown error", "uncorrectable NVLink error detected during the execution")]
+LINK = [{"how": "abort", "text": INFINIBAND}]
+
+# Table 5 of "The Llama 3 Herd of Models" (2024) gives the counts. It gives no symptoms and no durations, so those are our choice.
+# Each kind has what it belongs to, how long it lasts, and its symptoms.
+KINDS = {
+    "Faulty GPU": (148, "device", "for good", [*LAUNCH, *OTHER, {"how": "raise", "text": "backend returned status 719"}]),
+    "GPU HBM3 memory": (72, "device", "for good", ECC),
+    "Software bug": (54, "device", "once", [{"how": "SIGSEGV"}, {"how": "raise", "text": "an internal assertion failed"}]),
+    "Network switch or cable": (35, "node", (5, 40), LINK),
+    "Host maintenance": (32, "host", "for good", [{"how": "SIGKILL"}]),
+    "GPU SRAM memory": (19, "device", "for good", [*ECC, *LAUNCH]),
+    "GPU system processor": (17, "device", "for good", [{"how": "hang"}]),
+    "NIC": (7, "node", "for good", LINK),
+    "NCCL watchdog timeout": (7, "device", "once", [{"how": "SIGSTOP"}]),
+    "Silent data corruption": (6, "device", "for good", [{"how": "nan", "where": "loss"}]),
+    "GPU thermal interface": (6, "device", "for good", [{"how": "slow"}]),
+    "SSD": (3, "node", "for good", [{"how": "EIO", "where": "data"}]),
+    "Power supply": (3, "host", "for good", [{"how": "SIGSTOP"}]),
+    "Server chassis": (2, "host", "for good", [{"how": "SIGSTOP"}]),
+    "IO expansion board": (2, "node", "for good", [{"how": "raise", "text": cuda("system not yet initialized"), "where": "start"}]),
+    "Dependency": (2, "job", (30, 60), [{"how": "http", "text": "503 Server Error: Service Unavailable", "where": "data"}]),
+    "CPU": (2, "node", "for good", [{"how": "SIGILL"}]),
+    "System memory": (2, "node", "for good", [{"how": "SIGBUS"}]),
+}
+
+
+def environment(**more: str) -> dict[str, str]:
+    engines = Path(sys.executable).parents[1] / "engines"
+    return {"DS_ACCELERATOR": "cpu", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": f"{search_path()}:{engines}"} | more
+
+
+class Campaign:
+    """A running job, and an operator who repairs the nodes that it has left. The job itself is never touched."""
+
+    def __init__(self, cluster: FaultyCluster, seed: int) -> None:
+        self._cluster, self._dice, self._ids = cluster, random.Random(seed), itertools.count()
+        self._down: set[str] = set()
+        self._retired: set[str] = set()  # the launchers of nodes that have been rebooted since
+        self.blamed: dict[str, str] = {}
+        cluster.start_all(f"node{index}" for index in range(NODES + SPARES))
+        cluster.until(lambda: cluster.step >= 30, "the first steps")
+        ends_s = [step.time_s for step in cluster.steps if step.rank == 0]
+        self.step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s[-10:]))
+
+    def strike(self, kinds: list[str]) -> float:
+        """Inject faults at a random moment, each during the recovery from the one before. Returns the time lost."""
+        cluster = self._cluster
+        time.sleep(self._dice.uniform(1, 3))
+        first, began_s, faults = cluster.step, time.time(), []
+        for kind, seat in zip(kinds, self._dice.sample(cluster.seats, len(kinds)), strict=True):
+            time.sleep(self._dice.uniform(0, 3) * bool(faults))
+            faults.append(self._inject(kind, seat))
+        cluster.until(lambda: all(map(self._is_over, faults)), f"the end of {kinds}")
+        since_s, furthest = time.time(), cluster.step
+        cluster.until(lambda: all(seat.time_s > since_s and seat.number > furthest for seat in cluster.seats), f"progress after {kinds}")
+        return time.time() - began_s - (cluster.step - first) * self.step_s
+
+    def _inject(self, kind: str, seat) -> dict:
+        _, scope, duration, symptoms = KINDS[kind]
+        fault = {"id": next(self._ids), "where": "device"} | self._dice.choice(symptoms)
+        fault |= {} if scope == "job" else {"node": seat.node}
+        fault |= {"device": seat.device} if scope == "device" else {}
+        if duration != "for good":
+            fault |= {"once": True} if duration == "once" else {"until_s": time.time() + self._dice.uniform(*duration)}
+        if scope == "host":  # a stopped node closes no connection, as after a loss of power
+            node = self._cluster.nodes[seat.node]
+            signal_all(node.freeze(), signal.Signals[fault["how"]])
+            self._down.add(seat.node)
+        else:
+            self._cluster.add_fault(**fault)
+        if fault["where"] == "start":  # the board's loss ends the worker, and its devices then do not come up
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(seat.pid, signal.SIGKILL)
+        return fault
+
+    def _is_over(self, fault: dict) -> bool:
+        """A fault that lasts for good is over when no rank trains on its part."""
+        if "until_s" in fault:
+            return time.time() > fault["until_s"]
+        if fault.get("once") and (self._cluster.folder / f"struck-{fault['id']}").exists():
+            return True
+        return not any(seat.node == fault["node"] and fault.get("device", seat.device) == seat.device for seat in self._cluster.seats)
+
+    def repair(self) -> None:
+        """Note any healthy part that is left out. Then reboot the broken nodes that have no ranks, so that there are spares again."""
+        cluster = self._cluster
+        lasting = [fault for fault in cluster.faults if "until_s" not in fault and not fault.get("once")]
+        for move in cluster.board.excluded:
+            own = [fault for fault in lasting if fault["node"] == move.part.node]
+            is_broken = any(not move.part.device or fault.get("device", move.part.device) == move.part.device for fault in own)
+            is_current = move.part.launcher not in self._retired
+            if is_current and not is_broken and move.part.node not in self._down:
+                self.blamed[f"{move.part} ({move.part.launcher[:6]})"] = move.kind
+        broken = ({fault["node"] for fault in lasting} | self._down) - {seat.node for seat in cluster.seats}
+        self._retired |= {move.part.launcher for move in cluster.board.excluded if move.part.node in broken}
+        for name in sorted(broken):
+            cluster.nodes[name].close()
+            cluster.repair(name)
+        self._down -= broken
+        cluster.start_all(sorted(broken))
+
+
+def plan(count: int, dice: random.Random) -> list[list[str]]:
+    """Return at least `count` faults in groups that strike together. Each kind occurs at least once."""
+    total = sum(kind[0] for kind in KINDS.values())
+    kinds = [name for name, kind in KINDS.items() for _ in range(max(1, round(count * kind[0] / total)))]
+    dice.shuffle(kinds)
+    groups: list[list[str]] = []
+    for kind in kinds:
+        if groups and len(groups[-1]) == 1 and dice.random() < OVERLAP:
+            groups[-1].append(kind)
+        else:
+            groups.append([kind])
+    return groups
+
+
+def skipped_steps(cluster: FaultyCluster) -> list[int]:
+    return [int(path.name.partition("-")[0]) for path in cluster.folder.glob("run/runs/main/skipped/*-skip.json")]
+
+
+def faults(folder: Path, count: int, seed: int) -> dict:
+    groups, lost_s = plan(count, random.Random(seed)), defaultdict(list)
+    env = environment(PAUSE_S=str(PAUSE_S), UNBROKEN_SKIP_BAD_STEPS="10", HF_HUB_OFFLINE="1")
+    script, size = [JOB, folder / "job", "zero3", FOREVER], f"{NODES}:{NODES}"
+    with FaultyCluster(folder / "job", script, size=size, workers=1, devices=DEVICES, attach=True, env=env) as cluster:
+        campaign, began_s = Campaign(cluster, seed), time.time()
+        for number, kinds in enumerate(groups, 1):
+            seconds = campaign.strike(kinds)
+            lost_s[kinds[0] if len(kinds) == 1 else "Two at once"].append(round(seconds, 1))
+            print(f"{number} of {len(groups)}, step {cluster.step}: {' and '.join(kinds)} cost {seconds:.1f} s", flush=True)
+            campaign.repair()
+        steps = cluster.step + 50
+        (cluster.folder / "stop.new").write_text(str(steps))
+        (cluster.folder / "stop.new").rename(cluster.folder / "stop")
+        code, wall_s, skipped = cluster.finish(), time.time() - began_s, skipped_steps(cluster)
+    expected = plain_weights(folder / "plain", [JOB, folder / "plain", "zero3", steps], NODES, environment(HF_HUB_OFFLINE="1"))
+    evicted = [part for part, kind in campaign.blamed.items() if kind == "evict"]
+    same_bits = cluster.weights() == expected and len(expected) == NODES
+    return {
+        "passed": code == 0 and same_bits and not skipped and not evicted,
+        "seed": seed,
+        "faults": sum(map(len, groups)),
+        "steps": steps,
+        "step_s": round(campaign.step_s, 3),
+        "wall_s": round(wall_s),
+        "same_bits": same_bits,
+        "skipped": skipped,
+        "healthy_evicted": evicted,
+        "healthy_set_aside": [part for part in campaign.blamed if part not in evicted],
+        "at_once": [kinds for kinds in groups if len(kinds) > 1],
+        "lost_s": {kind: {"median": round(statistics.median(all_s), 1), "all": all_s} for kind, all_s in lost_s.items()},
+    }
+
+
+def bugs(folder: Path) -> dict:
+    """A bug stops its job with exit code 5. With `skip_bad_steps`, an exception or a NaN skips step 6 and no other."""
+    stopping = ("sample", "shape", "assert", "kernel", "memory", "segfault")
+    jobs = [(bug, 0) for bug in stopping] + [(bug, 2) for bug in ("sample", "assert", "memory", "nan")]
+    layouts = {"a spare device": ({"workers": 3, "devices": "0,1,2,3"}, "a"), "a spare node": ({"size": "2:2", "workers": 1}, "abc")}
+    found = []
+    for number, ((bug, skips), (layout, (shape, names))) in enumerate(itertools.product(jobs, layouts.items())):
+        own = folder / str(number)
+        with FaultyCluster(own, [LOOP, own, 10, bug], **shape, env={"UNBROKEN_SKIP_BAD_STEPS": str(skips), "PAUSE_S": "0.2"}) as cluster:
+            cluster.start_all(names)
+            code, skipped, left_out = cluster.finish(), skipped_steps(cluster), [str(move.part) for move in cluster.board.excluded]
+            after_s = time.time() - next(step.time_s for step in cluster.steps if step.number == 5)
+        is_right = (code, skipped) == ((0, [6]) if skips else (5, [])) and not left_out
+        outcome = {"exit_code": code, "skipped": skipped, "left_out": left_out, "seconds_to_end": round(after_s, 1), "right": is_right}
+        found.append({"bug": bug, "skip_bad_steps": skips, "layout": layout} | outcome)
+        print(found[-1], flush=True)
+    return {"passed": all(job["right"] for job in found), "jobs": found}
+
+
+def model(folder: Path, name: str, steps: int = 12) -> dict:
+    text = "\n".join(path.read_text() for path in sorted((CHECKOUT / "docs").glob("*.md")))
+    for arm in ("plain", "job"):
+        (folder / arm).mkdir()
+        (folder / arm / "text").write_text(text)
+    env = {"HF_HUB_DISABLE_TELEMETRY": "1"}
+    expected = plain_weights(folder / "plain", [JOB, folder / "plain", name, steps], 2, env)
+    script, env = [JOB, folder / "job", name, steps], env | {"UNBROKEN_SKIP_BAD_STEPS": "10"}
+    with FaultyCluster(folder / "job", script, size="2:2", workers=1, devices="0", attach=True, env=env) as cluster:
+        cluster.start_all(["node0", "node1", "node2"])
+        cluster.until(lambda: cluster.step >= 3, "the first steps")
+        cluster.add_fault(node="node1", where="device", **LAUNCH[0])
+        cluster.until(lambda: cluster.step >= 7, "steps on the spare")
+        # The kernel answers a read of this file with EIO, as it does for a file server that is gone.
+        data = cluster.folder / "text"
+        data.rename(data.with_name("kept"))
+        data.symlink_to("/proc/self/mem")
+        began_s, waits = time.time(), set()
+        while time.time() < began_s + 60:
+            waits |= {cluster.board.waiting.subject} if cluster.board.waiting else set()
+            time.sleep(1)
+        data.with_name("kept").replace(data)
+        code, left_out = cluster.finish(), [move.standing for move in cluster.board.excluded]
+    same_bits, skipped = cluster.weights() == expected and len(expected) == 2, skipped_steps(cluster)
+    result = {"model": name, "exit_code": code, "same_bits": same_bits, "skipped": skipped, "left_out": left_out, "waited_for": list(waits)}
+    return {"passed": code == 0 and same_bits and not skipped and left_out == ["node1 is set aside"]} | result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=("faults", "bugs", "model"))
+    parser.add_argument("--count", type=int, default=100)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--dir", type=Path, help="Keep the jobs' files in this empty folder.")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
+        folder = (args.dir or Path(scratch)).resolve()
+        if args.part == "faults":
+            result = faults(folder, args.count, args.seed)
+        else:
+            result = bugs(folder) if args.part == "bugs" else model(folder, args.model)
+    print(json.dumps(result, indent=1))
+    sys.exit(not result["passed"])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,120 @@
+"""Real workers on simulated hardware whose faults outlast a restart. `tests/sim/test_lasting_faults.py` has all the decisions."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
+from tests.rigs.faulty_hardware import INFINIBAND, cuda
+from unbroken.cli.app import app
+
+pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(600)]
+
+STEPS = 40
+ENV = {"UNBROKEN_SKIP_BAD_STEPS": "5", "PAUSE_S": "0.1"}
+UNKNOWN = {"where": "device", "how": "raise", "text": "backend returned status 719"}
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    return plain_weights(folder, [LOOP, folder, STEPS], 3)
+
+
+def job(folder, steps=STEPS, bug="", **shape):
+    return FaultyCluster(folder, [LOOP, folder, steps, bug], **{"workers": 3, "devices": "0,1,2,3", "env": ENV} | shape)
+
+
+def ask(command, folder):
+    return json.loads(CliRunner().invoke(app, [command, str(folder / "run"), "--json"]).stdout)
+
+
+def skipped(folder):
+    return [path.name for path in folder.glob("run/runs/main/skipped/*-skip.json")]
+
+
+@pytest.mark.parametrize("fault", [UNKNOWN, {"where": "loss", "how": "nan"}], ids=["unknown words", "nan"])
+def test_a_broken_device_is_replaced_and_none_of_its_steps_is_skipped(tmp_path, expected, fault):
+    with job(tmp_path) as cluster:
+        cluster.start_all("a")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(device="1", **fault)
+        assert cluster.finish() == 0
+    assert (cluster.weights(), skipped(tmp_path), [seat.device for seat in cluster.seats]) == (expected, [], ["0", "3", "2"])
+    assert ask("status", tmp_path)["excluded"][0]["part"]["device"] == "1"
+    assert ask("report", tmp_path)["incidents"][-1]["evicted"] == "device 1 of a"
+
+
+def test_a_broken_node_0_is_replaced_and_the_report_has_the_cause(tmp_path, expected):
+    with job(tmp_path, size="3:3", workers=1, devices="0") as cluster:
+        cluster.start_all("abcd")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(node="a", where="device", how="abort", text=cuda("uncorrectable ECC error encountered"))
+        assert cluster.finish() == 0
+    assert (cluster.weights(), [seat.node for seat in cluster.seats]) == (expected, ["d", "b", "c"])
+    (incident,) = ask("report", tmp_path)["incidents"]
+    assert (incident["cause"]["kind"], incident["evicted"]) == ("device", "a")
+
+
+def test_without_a_spare_the_nodes_exchange_their_ranks_and_the_job_names_the_broken_one(tmp_path):
+    with job(tmp_path, size="2", workers=1, devices="") as cluster:
+        cluster.start_all("ab")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(node="b", **UNKNOWN)
+        assert cluster.finish() == 5
+        assert "Repair or replace b, or give the job a spare." in cluster.output and not skipped(tmp_path)
+
+
+@pytest.mark.parametrize("bug", ["sample", "nan"])
+def test_a_bad_sample_follows_its_rank_to_another_node_and_is_skipped(tmp_path, bug):
+    with job(tmp_path, 10, bug, size="2", workers=1, devices="") as cluster:
+        cluster.start_all("ab")
+        assert cluster.finish() == 0 and "exchange their ranks" in cluster.output
+    assert (skipped(tmp_path), cluster.board.excluded, [seat.node for seat in cluster.seats]) == (
+        ["000000000006-skip.json"],
+        (),
+        ["a", "b"],
+    )
+
+
+def test_status_says_what_the_job_waits_for_before_and_after_its_run_exists(tmp_path, expected):
+    with job(tmp_path, attach=True) as cluster:
+        for subject, fault in (
+            ("a service", {"where": "start", "how": "http", "text": "429 Client Error: Too Many Requests"}),
+            ("storage", {"where": "data", "how": "ESTALE"}),
+            ("the network", {"where": "device", "how": "abort", "text": INFINIBAND}),
+        ):
+            cluster.add_fault(node="a", **fault)
+            cluster.start_all("a" if not cluster.nodes else "")
+            cluster.until(lambda: (waiting := cluster.board.waiting) and waiting.lasted_s > 3, "a wait")
+            status, step = ask("status", tmp_path), cluster.step
+            assert (status["state"], status["waiting"]["subject"]) == ("recovering", subject)
+            cluster.repair("a")
+            cluster.until(lambda step=step: cluster.step > step + 2 and cluster.board.waiting is None, "more steps")
+        assert cluster.finish() == 0
+    assert (cluster.weights(), skipped(tmp_path), cluster.board.excluded) == (expected, [], ())
+    assert ask("report", tmp_path)["lost_s"]["outage"] > 0
+
+
+def test_a_spare_whose_collectives_fail_is_found_before_it_gets_ranks(tmp_path):
+    with job(tmp_path, 200, size="2:2", workers=1, devices="0") as cluster:
+        cluster.start_all("ab")
+        spare = cluster.start("c", GLOO_SOCKET_IFNAME="missing0")
+        cluster.until(lambda: "as a spare" in spare.stderr, "the first spare")
+        cluster.start_all("d")
+        cluster.nodes.pop("b").close()
+        assert cluster.finish() == 0
+    assert "c" not in {step.node for step in cluster.steps}
+    assert [move.standing for move in cluster.board.excluded] == ["c is set aside"]
+
+
+def test_a_slow_device_is_replaced_without_repeating_a_step(tmp_path):
+    with job(tmp_path, 5000, workers=2, devices="0,1,2", env={"PAUSE_S": "0.02"}) as cluster:
+        cluster.add_fault(device="1", where="device", how="slow")
+        cluster.start_all("a")
+        cluster.until(lambda: [seat.device for seat in cluster.seats] == ["0", "2"], "steps on the spare")
+        numbers = [step.number for step in cluster.steps if step.rank == 0]
+        assert numbers == list(range(1, len(numbers) + 1))
+        cluster.until(lambda: cluster.board.excluded, "the board")
+        assert "times as long as its peers" in cluster.board.excluded[0].reason
