@@ -247,7 +247,8 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     os.environ.update(command.policy.environment())
     if command.attachment is not None:
         os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
-    monitor, attached = ProgressMonitor(links), command.attachment.directory if command.attachment is not None else ""
+    monitor, attachment = ProgressMonitor(links), attachment_in_force()
+    attached = "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
     return Surroundings(
         monitor=monitor,
         bulletin=Bulletin(lambda: monitor.directory or attached, command.health.notify if command.health else None, clock),
