@@ -18,9 +18,9 @@ import torch
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup, WorkerPool, as_stop_signal
+from unbroken.core.failures import Failure
 from unbroken.core.os import pidfd, processes_with, signal_process, wait_any
 from unbroken.core.ports import Clock, environment
-from unbroken.core.restart_policy import Failure
 from unbroken.worker.forkserver.server import THREADS_VARIABLE
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
