@@ -155,7 +155,6 @@ def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, re
     assert weights(job.finish()) == reference
     assert job.steps() == list(range(1, 13)) and unbroken.open(job.run).certify().certified
     assert job.outcome["restarts"] == 1 and "had not opened an unbroken run" not in job.errors
-    assert "1 failure" in job.errors.splitlines()[-1]
     assert launcher != "shell" or (tmp_path / "merged").read_text() == "merged\n"
 
 
@@ -173,6 +172,34 @@ def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, 
         for job in jobs:
             job.process.kill()
     assert weights(jobs[0]) == reference and len(jobs[0].steps()) <= 12 + 2 * 2
+
+
+def test_the_leader_comes_back_if_it_dies_before_a_run_is_open(tmp_path):
+    (tmp_path / "worker.sh").write_text("echo $PPID >> starts$RANK; until [ -e done ]; do sleep 0.2; done")
+    torchrun = ["torchrun", "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={reserve_port()}", "--no-python"]
+    jobs = [Job(tmp_path, [*torchrun, f"--node-rank={n}", "sh", "worker.sh"], attach=["--preload="], name=f"node{n}") for n in range(2)]
+
+    def starts():
+        return [path.read_text().split() for path in sorted(tmp_path.glob("starts*"))]
+
+    try:
+        jobs[0].wait_for(lambda: list(map(len, starts())) == [1, 1], "the workers run")
+        os.kill(int(starts()[0][0]), signal.SIGKILL)
+        jobs[1].wait_for(lambda: list(map(len, starts())) == [2, 2], "the workers run again")
+        (tmp_path / "done").touch()
+        assert [job.finish().outcome["restarts"] for job in jobs] == [1, 1]
+    finally:
+        for job in jobs:
+            job.process.kill()
+
+
+def test_a_launchers_death_is_reported_as_a_failure(tmp_path):
+    job = Job(tmp_path, ["torchrun", UNMODIFIED / "light_trainer.py"], attach=["--preload="], kills="step:3:0:hold")
+    job.wait_until_held()
+    psutil.Process(job.events()[-1][3]).parent().kill()
+    job.wait_for(lambda: "has died" in job.errors, "the supervisor notices")
+    job.release()
+    assert "1 failure" in job.finish().errors and job.steps() == list(range(1, 13))
 
 
 def test_a_launcher_that_dies_at_random_moments_is_started_again(tmp_path):

@@ -186,6 +186,19 @@ def test_a_job_is_requeued_at_its_time_limit(tmp_path, sbatch, limit):
         assert slurm.output(job).count("committed") >= 2
 
 
+def test_the_example_requeues_itself_once_at_the_time_limit(tmp_path):
+    (tmp_path / "worker.sh").write_text(WORKER)
+    with slurm_cluster(2) as slurm:
+        example = [ROOT / "examples/slurm/train.sbatch", "--preload=", "--no-python", "sh", "worker.sh"]
+        job = slurm.submit("--nodes=2", "--gpus-per-node=1", f"--chdir={tmp_path}", *example)
+        slurm.until(lambda: slurm.output(job).count("training") == 2, "the workers run", job)
+        slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3")
+        slurm.until(lambda: slurm.show("job", job)["Restarts"] == "1", "the requeue", job)
+        slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+        ended = slurm.wait(job)
+    assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "1")
+
+
 @pytest.mark.parametrize(("flags", "state"), [([], "CANCELLED"), (["--signal=USR1"], "FAILED")], ids=["cancelled", "signalled"])
 def test_a_job_is_not_requeued_after_scancel(tmp_path, flags, state):
     with slurm_cluster(2) as slurm:
