@@ -39,10 +39,11 @@ def leveldb_records(path: str) -> Iterator[bytes]:
                 yield record
 
 
-def tf_records(path: str, masked_crc: Callable[[bytes], int]) -> Iterator[tuple[bytes, int]]:
+def tf_records(path: str, masked_crc: Callable[[bytes], int] | None) -> Iterator[tuple[bytes, int]]:
     """Yield each record of an event file with its end offset, stopping at the first torn one.
 
     Only the last complete record's checksum is verified, because a crash tears only the end and the checksum is slow in Python.
+    Without `masked_crc`, only its length is.
     """
     with open(path, "rb") as file:
         at, last = 0, b""
@@ -51,7 +52,7 @@ def tf_records(path: str, masked_crc: Callable[[bytes], int]) -> Iterator[tuple[
             length = int.from_bytes(head[:8], "little")
             body = file.read(length + 4) if len(head) == 12 and length <= _MAX_RECORD_BYTES else b""
             is_whole = len(body) == length + 4
-            if last and (is_whole or masked_crc(last[:-4]) == int.from_bytes(last[-4:], "little")):
+            if last and (is_whole or masked_crc is None or masked_crc(last[:-4]) == int.from_bytes(last[-4:], "little")):
                 yield last[:-4], at
             if not is_whole:
                 return

@@ -22,11 +22,28 @@ PATCHES = {
     "torch.optim.optimizer": "trainers:patch_optimizer",
     "llamafactory.train.callbacks": "outputs:patch_llamafactory",
     "swift.utils.utils": "outputs:patch_swift",
+    "keras.src.optimizers.base_optimizer": "trainers:patch_keras",
+    "torch.serialization": "own_checkpoints:patch_torch_save",
+    "safetensors.torch": "own_checkpoints:patch_safetensors",
+    "transformers.modeling_utils": "outputs:patch_pretrained",
+    "transformers.integrations.integration_utils": "log_files:patch_trainer_folder",
+    "lightning.fabric.loggers.csv_logs": "log_files:patch_lightning_logger",
+    "lightning.fabric.loggers.tensorboard": "log_files:patch_lightning_logger",
+    "lightning.pytorch.loggers.tensorboard": "log_files:patch_lightning_logger",
+    "lightning_fabric.loggers.csv_logs": "log_files:patch_lightning_logger",
+    "lightning_fabric.loggers.tensorboard": "log_files:patch_lightning_logger",
+    "pytorch_lightning.loggers.tensorboard": "log_files:patch_lightning_logger",
+    "torch.utils.tensorboard.writer": "log_files:patch_tensorboard",
+    "tensorboardX.writer": "log_files:patch_tensorboard",
+    "wandb": "trackers:patch_wandb",
+    "mlflow.tracking.client": "trackers:patch_mlflow",
 }
 """For each module, the function in this package that gets it after its import."""
 
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
+
+_NEEDED = (".trainer", ".run", ".launch", ".runner")
 
 
 class PatchingFinder:
@@ -79,10 +96,10 @@ def _patch(name: str, module: ModuleType) -> None:
     try:
         patches = importlib.import_module(f"unbroken.worker.attach.{where}")
     except ImportError as error:
-        if name != "torch.optim.optimizer":  # any use of torch imports that one
+        if name.endswith(_NEEDED):  # a tool of the command may import the others without training
             print(f"unbroken: WARNING: not attached to {name} ({error}). Install unbroken for {sys.executable}", file=sys.stderr)
         return
     try:
         getattr(patches, function)(module)
-    except AttributeError as error:  # a version that we do not know must still be able to train
+    except Exception as error:  # noqa: BLE001  a version that we do not know must still be able to train
         print(f"unbroken: WARNING: not attached to this version of {name} ({error})", file=sys.stderr)

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import json
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -34,6 +35,28 @@ def patch_llamafactory(module: ModuleType) -> None:
         return delete_log(*args, **kwargs)
 
     module.LogCallback.on_init_end = on_init_end
+
+
+def patch_pretrained(module: ModuleType) -> None:
+    """Give `save_pretrained` the storage to itself."""
+    give_way_to(module.PreTrainedModel, "save_pretrained")
+
+
+def give_way_to(kind: type, *names: str) -> None:
+    """Pause the writing of our checkpoints while one of these methods runs."""
+
+    def pausing(save: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(save)
+        def save_first(*args: Any, **kwargs: Any) -> Any:
+            gate = sys.modules.get("unbroken.agent.write_gate")  # a process that has opened no run need not import it
+            with contextlib.nullcontext() if gate is None else gate.own_save():
+                return save(*args, **kwargs)
+
+        return save_first
+
+    for name in names:
+        if hasattr(kind, name):
+            setattr(kind, name, pausing(getattr(kind, name)))
 
 
 def patch_swift(module: ModuleType) -> None:

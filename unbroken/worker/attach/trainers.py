@@ -10,24 +10,31 @@ from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
-from unbroken.worker.attach.outputs import forget_later_steps
+from unbroken.worker.attach.outputs import forget_later_steps, give_way_to
+from unbroken.worker.attach.own_checkpoints import stepped_unprotected
 from unbroken.worker.attach.trainings import has_trained, is_continued, training
 from unbroken.worker.link import Ask, tell
 
 NOT_ATTACHED = """\
 WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure reports, but no snapshots: a restart begins \
-at the script's first line. Five lines protect it:
+at the script's first line, and is stopped if it does not load the checkpoints that the script has saved. Five lines protect it:
     import unbroken
     run = unbroken.follow({directory!r}, model=model, optimizer=optimizer, loader=loader)
     for epoch in run.epochs(num_epochs):  # was: range(num_epochs)
         for batch in run.batches():       # was: loader
             run.step(loss)                # after optimizer.step()"""
 
+KERAS = """\
+WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \
+the script's first line. Add keras.callbacks.BackupAndRestore, so that it resumes by itself."""
+
 _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
 _has_skipped = False
+_cutting = OptionalPart("the removal of repeated steps from the logs")
 
 
 def patch_transformers(module: ModuleType) -> None:
@@ -68,10 +75,11 @@ def patch_transformers(module: ModuleType) -> None:
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
             if args.should_save and not self.is_done:
-                forget_later_steps(args.output_dir, state.global_step)
+                _cutting.call(lambda: forget_later_steps(args.output_dir, state.global_step))
             self.is_done = True
 
     module.Trainer.train = attached_train
+    give_way_to(module.Trainer, "_save_checkpoint", "save_model")
 
 
 def patch_lightning(module: ModuleType) -> None:
@@ -100,6 +108,7 @@ def patch_lightning(module: ModuleType) -> None:
                 trainer.callbacks = [other for other in trainer.callbacks if other is not callback]
 
     module.Trainer._fit_impl = _fit_impl
+    give_way_to(module.Trainer, "save_checkpoint")
 
 
 def patch_torchtitan(module: ModuleType) -> None:
@@ -136,15 +145,30 @@ def patch_optimizer(module: ModuleType) -> None:
         module.Optimizer._optimizer_step_code = after_first_step
 
 
-def _warn_if_unprotected() -> None:
+def patch_keras(module: ModuleType) -> None:
+    """Look at the first step of a Keras optimizer, which is none of torch's."""
+    apply = module.BaseOptimizer.apply
+
+    @functools.wraps(apply)
+    def apply_first(*args: Any, **kwargs: Any) -> Any:
+        module.BaseOptimizer.apply = apply
+        _warn_if_unprotected(KERAS)
+        return apply(*args, **kwargs)
+
+    module.BaseOptimizer.apply = apply_first
+
+
+def _warn_if_unprotected(warning: str = NOT_ATTACHED) -> None:
     attachment = attachment_in_force()
     if attachment is None or has_trained() or _has_skipped:
         return
     is_first = environment("RANK", "0") == "0" and environment("LOCAL_RANK", "0") == "0"
-    launch = tell(Ask()) if is_first else None
-    has_run = launch is not None and bool(launch.runs)  # opened by `follow`, `Run` or `dcp_memory`
-    if is_first and not has_run:
-        logger.warning(NOT_ATTACHED.format(directory=attachment.directory))
+    launch = tell(Ask())
+    if launch is not None and launch.runs:  # opened by `follow`, `Run` or `dcp_memory`
+        return
+    if is_first:
+        logger.warning(warning.format(directory=attachment.directory))
+    stepped_unprotected()
 
 
 def _skip(what: str, rank: int) -> None:

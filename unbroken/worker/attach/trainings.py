@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
@@ -17,12 +18,30 @@ from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.link import Ask, Joined, Trained, tell
 
+
+class Training(NamedTuple):
+    """One training of the command, counted from 1, and its run folder."""
+
+    attachment: Attachment
+    number: int
+    directory: str
+
+
 _last_number: int | None = None
+_current: Training | None = None
 
 
 def has_trained() -> bool:
     """Return True if this process has started a training."""
     return _last_number is not None
+
+
+def nearest_training() -> Training | None:
+    """Return the training in progress, or else the one that this process starts next. None if it is not attached."""
+    attachment = attachment_in_force()
+    if attachment is None:
+        return _current
+    return Training(attachment, _next_number(attachment), next_directory(attachment))
 
 
 def next_directory(attachment: Attachment) -> str:
@@ -65,7 +84,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     Raises:
         Refused: The flags ask for more processes than the command has started.
     """
-    global _last_number
+    global _last_number, _current
     attachment = attachment_in_force()
     assert attachment is not None, "the patches check this first"
     if not attachment.is_rank:
@@ -78,9 +97,11 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     elif rank == 0:
         logger.info(f"Attached to {trainer}.")
     del os.environ[ATTACHMENT]
+    _current = Training(attachment, number, directory)
     try:
         yield directory
     finally:
+        _current = None
         os.environ[ATTACHMENT] = attachment.encoded()
     if environment("LOCAL_RANK", "0") == "0":
         tell(Trained(number), attachment.link)

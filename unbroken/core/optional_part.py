@@ -1,0 +1,70 @@
+"""Turn a part of unbroken off after an unexpected error in it, so that a bug of ours does not end a job that works (I23)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import traceback
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from unbroken.core.errors import describe
+from unbroken.core.log import logger
+
+T = TypeVar("T")
+
+REPORT = "This is probably a bug in unbroken: please report it"
+
+PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+
+
+class OptionalPart:
+    """Something that training can do without. Its first unexpected error turns it off for the rest of the process.
+
+    Args:
+        name: The subject of the warning, such as "hang detection".
+        is_own: Tells which errors count. The others pass through unchanged. By default all count.
+        on_off: Gets the explanation, and tells the user. By default it is logged as a warning.
+    """
+
+    def __init__(
+        self, name: str, *, is_own: Callable[[Exception], bool] = lambda error: True, on_off: Callable[[str], None] | None = None
+    ) -> None:
+        self.name = name
+        self.is_off = False
+        self.on_off = on_off or _warn
+        self._is_own = is_own
+
+    def call(self, action: Callable[[], T]) -> T | None:
+        """Return the result of `action`, or None if the part is off or goes off."""
+        if not self.is_off:
+            with self.guard():
+                return action()
+        return None
+
+    @contextlib.contextmanager
+    def guard(self) -> Iterator[None]:
+        """Run the block, also if the part is off already, and turn the part off if the block fails."""
+        try:
+            yield
+        except Exception as error:
+            if not self._is_own(error):
+                raise
+            self._turn_off(error)
+
+    def _turn_off(self, error: Exception) -> None:
+        if self.is_off:
+            return
+        self.is_off = True
+        logger.debug("".join(traceback.format_exception(error)))
+        self.on_off(f"{self.name} is turned off after an unexpected error{_place(error)} ({describe(error)})")
+
+
+def _warn(text: str) -> None:
+    logger.warning(f"WARNING: {text}. Training continues. {REPORT}")
+
+
+def _place(error: Exception) -> str:
+    """Name the innermost line of this package."""
+    ours = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(PACKAGE)]
+    return f" at {ours[-1].filename.removeprefix(PACKAGE)}:{ours[-1].lineno}" if ours else ""

@@ -1,0 +1,142 @@
+"""Keep a run's CSV and TensorBoard logs in one folder, with each step once.
+
+A restart keeps what the earlier starts have logged, and leaves out the values that are there already. A repeated step has the same values.
+"""
+
+from __future__ import annotations
+
+import csv
+import functools
+import io
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from unbroken.core.optional_part import OptionalPart
+from unbroken.loggers.recordio import tf_records
+from unbroken.worker.attach.remembered import choice, own_rank
+
+_logs = OptionalPart("the continuation of log files")
+
+_LOGGED = "_unbroken_logged"
+"""The attribute of a writer that has the keys of what earlier starts have logged."""
+
+
+def patch_lightning_logger(module: ModuleType) -> None:
+    """Make the module's `CSVLogger` or `TensorBoardLogger` stay in its first `version_N`."""
+    kind = getattr(module, "CSVLogger", None) or module.TensorBoardLogger
+    new_version = kind._get_next_version
+
+    @functools.wraps(new_version)
+    def _get_next_version(logger: Any) -> Any:
+        return _first_value(new_version(logger), "version", kind.__name__)
+
+    kind._get_next_version = _get_next_version
+    if kind.__name__ == "CSVLogger":
+        _patch_csv_writer(module._ExperimentWriter)
+
+
+def patch_trainer_folder(module: ModuleType) -> None:
+    """Make the Trainer's TensorBoard callback stay in its first `runs/<time>_<host>`."""
+    new_folder: Callable[[], str] = module.default_logdir
+    vars(module)["default_logdir"] = lambda: _first_value(new_folder(), "folder")
+
+
+def _first_value(new: Any, *names: str) -> Any:
+    def decide() -> Any:
+        if (made := choice(*names)) is None:
+            return None
+        if made.earlier is None and own_rank() == 0:
+            made.keep(new)
+        return made.earlier
+
+    earlier = _logs.call(decide)
+    return new if earlier is None else earlier
+
+
+def _patch_csv_writer(writer_class: Any) -> None:
+    delete_file, log_metrics = writer_class._check_log_dir_exists, writer_class.log_metrics
+
+    def _check_log_dir_exists(writer: Any) -> None:
+        if not _logs.call(lambda: _continue_csv(writer)):
+            delete_file(writer)
+
+    @functools.wraps(log_metrics)
+    def log_new_metrics(writer: Any, metrics_dict: Mapping[str, Any], step: int | None = None) -> None:
+        logged = getattr(writer, _LOGGED, None)
+        if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
+            log_metrics(writer, metrics_dict, step)
+
+    writer_class._check_log_dir_exists, writer_class.log_metrics = _check_log_dir_exists, log_new_metrics
+
+
+def _continue_csv(writer: Any) -> bool:
+    """Make a new writer append to the file of an earlier start. Returns False if there is none."""
+    path, files = writer.metrics_file_path, writer._fs
+    if (made := choice("csv", path)) is None:
+        return False
+    made.keep(True)
+    if made.earlier is None or not files.isfile(path):
+        return False
+    content = files.cat_file(path)
+    whole = content[: content.rfind(b"\n") + 1]  # the kill may have torn the last row
+    if not whole:
+        return False
+    if whole != content:
+        files.pipe_file(path, whole)
+    rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
+    setattr(writer, _LOGGED, {_row_key({name: value for name, value in row.items() if value != ""}) for row in rows})
+    writer.metrics_keys = list(rows.fieldnames or ())
+    return True
+
+
+def _row_key(row: Mapping[str, Any]) -> tuple[str, frozenset[str]]:
+    return str(row.get("step")), frozenset(row)
+
+
+def patch_tensorboard(module: ModuleType) -> None:
+    """Patch the writers of `torch.utils.tensorboard` or tensorboardX."""
+    add_summary, create = module.FileWriter.add_summary, module.SummaryWriter.__init__
+
+    @functools.wraps(add_summary)
+    def add_new_summary(writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any) -> None:
+        if not _logs.call(lambda: _is_logged(writer, module.event_pb2.Event, summary, global_step)):
+            add_summary(writer, summary, global_step, *args, **kwargs)
+
+    @functools.wraps(create)
+    def create_in_first_folder(writer: Any, *args: Any, **kwargs: Any) -> None:
+        has_folder = any(args[:1]) or kwargs.get("log_dir") or kwargs.get("logdir")
+        made = None if has_folder else _logs.call(lambda: choice("default folder", own_rank()))
+        if made is not None and made.earlier is not None:
+            args, kwargs = (made.earlier, *args[1:]), {name: value for name, value in kwargs.items() if name not in ("log_dir", "logdir")}
+        create(writer, *args, **kwargs)
+        if made is not None:
+            _logs.call(lambda: made.keep(writer.file_writer.get_logdir()))
+
+    module.FileWriter.add_summary, module.SummaryWriter.__init__ = add_new_summary, create_in_first_folder
+
+
+def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
+    if not hasattr(writer, _LOGGED):
+        setattr(writer, _LOGGED, _earlier_events(os.fspath(writer.get_logdir()), event_class))
+    logged = getattr(writer, _LOGGED)
+    return bool(logged and summary.value) and all((value.tag, int(step or 0)) in logged for value in summary.value)
+
+
+def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
+    """Return the tags and steps that earlier starts have logged. The folder may also hold the files of other jobs."""
+    if (made := choice("events", folder, own_rank())) is None:
+        return set()
+    paths = [path for path in Path(folder).glob("*tfevents*") if path.is_file()]
+    if made.earlier is None:
+        made.keep([path.name for path in paths if _has_summaries(path, event_class)])
+        return set()
+    ours = [path for path in paths if path.name not in made.earlier]
+    events = (event_class.FromString(data) for path in ours for data, _ in tf_records(str(path), None))
+    return {(value.tag, event.step) for event in events for value in event.summary.value}
+
+
+def _has_summaries(path: Path, event_class: Any) -> bool:
+    return any(event_class.FromString(data).HasField("summary") for data, _ in tf_records(str(path), None))

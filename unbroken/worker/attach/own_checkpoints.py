@@ -1,0 +1,160 @@
+"""Keep a restart of an unprotected loop from overwriting the checkpoints that its earlier attempt saved.
+
+From its first optimizer step on, such a loop lists what it saves in the launcher's folder. A restart that has read one of those files has
+resumed by itself. One that has read none by its first step, or by the time that it would overwrite one, begins at step 0 and is stopped.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from unbroken.core.errors import Refused
+from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.ports import SystemClock, environment, unix_time
+from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
+
+SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack", ".tar")
+"""The files that count as checkpoints, besides whatever `torch.save` and safetensors write."""
+
+STOPPED = """\
+stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it has saved. The loop is not protected, \
+and has not loaded that file. Make the script resume from it, or protect the loop with unbroken.follow"""
+
+_part = OptionalPart("the guard of the script's own checkpoints")
+
+
+class SavedFiles:
+    """The list of one node's launch, as one attempt sees it. All processes of the node append to it."""
+
+    def __init__(self, path: Path, attempt: int) -> None:
+        self.is_training = False
+        self._path, self._attempt = path, attempt
+        self._resumed = path.with_suffix(f".resumed-{attempt}")
+        lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+        entries = [entry for entry in map(json.loads, lines) if entry["attempt"] < attempt]
+        self.earlier = {entry["path"]: entry["since"] for entry in entries if os.path.exists(entry["path"])}
+        """The files of earlier attempts, each with the time at which that attempt began to train."""
+        self._folders = {os.path.dirname(path): since for path, since in self.earlier.items()}
+        self._listed: set[str] = set()
+        self._since = 0.0
+
+    def stepped(self) -> None:
+        """Record the first optimizer step. Raises SystemExit if this attempt has begun anew."""
+        if self.earlier:
+            self._require_resumed(max(self.earlier, key=_modified))
+        self.is_training, self._since = True, unix_time(SystemClock())
+
+    def saving(self, path: str) -> None:
+        """Record that the script is about to write a checkpoint. Raises SystemExit instead of letting step 0 replace an earlier one."""
+        if path in self.earlier:
+            self._require_resumed(path)
+        if self.is_training and path not in self._listed:
+            self._listed.add(path)
+            with open(self._path, "a") as file:
+                file.write(json.dumps({"attempt": self._attempt, "path": path, "since": self._since}) + "\n")
+
+    def renaming(self, old: str, new: str) -> None:
+        """Follow a checkpoint that was written under a temporary name, or in a temporary folder."""
+        moved = [new + path[len(old) :] for path in self._listed if path == old or path.startswith(old + os.sep)]
+        for path in moved or ([new] if new.endswith(SUFFIXES) else []):
+            self.saving(path)
+
+    def reading(self, path: str) -> None:
+        """Record a read. Libraries load some formats without Python, but then read an index or a configuration next to them."""
+        if not self.earlier or self.is_training:
+            return
+        since = self._folders.get(os.path.dirname(path))
+        is_sibling = since is not None and path.endswith(".json") and _modified(path) >= since
+        if path in self.earlier or os.path.realpath(path) in self.earlier or is_sibling:
+            self._resumed.touch()
+
+    def _require_resumed(self, path: str) -> None:
+        if self.is_training or self._resumed.exists() or not os.path.exists(path):
+            return
+        logger.error(STOPPED.format(path=path))
+        raise SystemExit(Refused.exit_code)  # the launcher does not restart after it, and `except Exception` does not catch it
+
+
+def _modified(path: str) -> float:
+    return os.path.getmtime(path) if os.path.exists(path) else 0.0
+
+
+_files: SavedFiles | None = None
+
+
+def watch_restart() -> None:
+    """Call when a process starts. A job that has never stepped without protection is not watched."""
+    path = _list_path()
+    if _files is not None or environment(ATTEMPT_VARIABLE, "0") == "0" or path is None or not path.exists():
+        return
+    launch = tell(Ask())
+    if launch is not None and not launch.runs:  # else the loop was only the prelude to a protected training
+        _part.call(functools.partial(_watch, path))
+
+
+def stepped_unprotected() -> None:
+    """Call after the first optimizer step of a loop that has no run."""
+    if (path := _list_path()) is not None:
+        with _part.guard():
+            (_files or _watch(path)).stepped()
+
+
+def _list_path() -> Path | None:
+    link = environment(LAUNCH_FILE)
+    return Path(link).with_name("own-checkpoints.jsonl") if link else None
+
+
+def _watch(path: Path) -> SavedFiles:
+    global _files
+    _files = SavedFiles(path, int(environment(ATTEMPT_VARIABLE, "0")))
+    sys.addaudithook(_audit)
+    return _files
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event == "open":
+        if not args[2] & (os.O_WRONLY | os.O_RDWR):
+            _tell(SavedFiles.reading, args[0])
+        elif str(args[0]).endswith(SUFFIXES):
+            _tell(SavedFiles.saving, args[0])
+    elif event == "os.rename":
+        _tell(SavedFiles.renaming, *args[:2])
+
+
+def _tell(method: Callable[..., None], *paths: Any) -> None:
+    files = _files
+    if files is not None and all(isinstance(path, str | bytes | os.PathLike) for path in paths):
+        _part.call(lambda: method(files, *(os.path.abspath(os.fsdecode(path)) for path in paths)))
+
+
+def _report_calls(module: ModuleType, name: str, method: Callable[..., None], position: int) -> None:
+    """Wrap a function that opens its file outside Python, where no audit event is raised."""
+    theirs = getattr(module, name)
+
+    @functools.wraps(theirs, updated=())
+    def reporting(*args: Any, **kwargs: Any) -> Any:
+        target = args[position] if len(args) > position else kwargs.get("filename")
+        _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
+        return theirs(*args, **kwargs)
+
+    setattr(module, name, reporting)
+
+
+def patch_torch_save(module: ModuleType) -> None:
+    """Patch what `torch.save` calls, because other modules hold that function itself."""
+    _report_calls(module, "_open_zipfile_writer", SavedFiles.saving, 0)
+    watch_restart()
+
+
+def patch_safetensors(module: ModuleType) -> None:
+    """Patch what `save_file` and `load_file` call."""
+    _report_calls(module, "serialize_file", SavedFiles.saving, 1)
+    _report_calls(module, "safe_open", SavedFiles.reading, 0)

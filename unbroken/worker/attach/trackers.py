@@ -1,0 +1,126 @@
+"""Make the script's W&B and MLflow runs continue after a restart, however it opens them."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.ports import environment
+from unbroken.worker.attach.remembered import Choice, choice, own_rank
+
+_wandb = OptionalPart("the continuation of W&B runs")
+_mlflow = OptionalPart("the continuation of MLflow runs")
+
+_OWN_RESUME = ("resume_from", "fork_from")
+
+
+def patch_wandb(module: ModuleType) -> None:
+    """Give `wandb.init` the id that the same call had at the run's first start."""
+    init = module.init
+
+    @functools.wraps(init)
+    def continuing_init(*args: Any, **kwargs: Any) -> Any:
+        made = _wandb.call(lambda: _wandb_choice(kwargs))
+        if made is not None and made.earlier is not None:
+            # A script may derive its id from the time, so the earlier one counts even if it gives one.
+            kwargs |= {"id": made.earlier, "resume": "allow"}
+        run = init(*args, **kwargs)
+        if made is not None:
+            _wandb.call(lambda: None if run.disabled else made.keep(run.id))
+        return run
+
+    vars(module)["init"] = continuing_init
+
+
+def _wandb_choice(given: dict[str, Any]) -> Choice | None:
+    is_our_sink = given.get("reinit") == "create_new" and given.get("id") and given.get("resume") == "allow"
+    if is_our_sink or environment("WANDB_SWEEP_ID") or any(given.get(name) for name in _OWN_RESUME):
+        return None
+    return choice("wandb", given.get("project"), own_rank())
+
+
+class _ContinuedRun:
+    """What earlier starts have logged to an MLflow run."""
+
+    def __init__(self, client: Any, run: Any) -> None:
+        self.parameters = set(run.data.params)
+        self._client, self._id = client, run.info.run_id
+        self._metrics = set(run.data.metrics)
+        self._steps: dict[str, set[int]] = {}
+
+    def has_metric(self, key: str, step: int | None) -> bool:
+        """A metric without a step has step 0 each time, so those are never left out."""
+        if key not in self._metrics or not step:
+            return False
+        if key not in self._steps:
+            self._steps[key] = {metric.step for metric in self._client.get_metric_history(self._id, key)}
+        return step in self._steps[key]
+
+
+_continued: dict[str, _ContinuedRun] = {}
+
+
+def patch_mlflow(module: ModuleType) -> None:
+    """Patch the client, which `mlflow.start_run`, the Trainer and Lightning all use."""
+    kind = module.MlflowClient
+    create_run = kind.create_run
+
+    @functools.wraps(create_run)
+    def continue_run(client: Any, *args: Any, **kwargs: Any) -> Any:
+        is_our_sink = any(str(tag).startswith("unbroken") for tag in kwargs.get("tags") or ())
+        made = None if is_our_sink else _mlflow.call(lambda: choice("mlflow", own_rank()))
+        if made is not None and made.earlier is not None and (run := _mlflow.call(lambda: _reopen(client, made.earlier))):
+            return run
+        run = create_run(client, *args, **kwargs)
+        if made is not None:
+            _mlflow.call(lambda: made.keep(run.info.run_id))
+        return run
+
+    kind.create_run = continue_run
+    for name, is_left in (("log_metric", _is_new_metric), ("log_param", _is_new_parameter), ("log_batch", _trim_batch)):
+        setattr(kind, name, _without_repeats(getattr(kind, name), is_left))
+
+
+def _reopen(client: Any, run_id: str) -> Any:
+    if client.get_run(run_id).info.lifecycle_stage != "active":  # the user has deleted it
+        return None
+    client.update_run(run_id, status="RUNNING")
+    run = client.get_run(run_id)
+    _continued[run_id] = _ContinuedRun(client, run)
+    return run
+
+
+def _without_repeats(log: Callable[..., Any], is_left: Callable[[_ContinuedRun, dict[str, Any]], bool]) -> Callable[..., Any]:
+    """`is_left` removes from the arguments what is logged already, and returns False if nothing is left."""
+    signature = inspect.signature(log)
+
+    @functools.wraps(log)
+    def log_new(*args: Any, **kwargs: Any) -> Any:
+        if not _continued:
+            return log(*args, **kwargs)
+        given = signature.bind(*args, **kwargs)
+        run = _continued.get(given.arguments["run_id"])
+        if run is not None and _mlflow.call(lambda: is_left(run, given.arguments)) is False:
+            return None
+        return log(*given.args, **given.kwargs)
+
+    return log_new
+
+
+def _is_new_metric(run: _ContinuedRun, given: dict[str, Any]) -> bool:
+    return not run.has_metric(given["key"], given.get("step"))
+
+
+def _is_new_parameter(run: _ContinuedRun, given: dict[str, Any]) -> bool:
+    """MLflow refuses a second value, and a parameter such as the start time has one."""
+    return given["key"] not in run.parameters
+
+
+def _trim_batch(run: _ContinuedRun, given: dict[str, Any]) -> bool:
+    given["metrics"] = [metric for metric in given.get("metrics", ()) if not run.has_metric(metric.key, metric.step)]
+    given["params"] = [parameter for parameter in given.get("params", ()) if parameter.key not in run.parameters]
+    return True
