@@ -30,6 +30,7 @@ from unbroken.core.messages import (
     Verdict,
     Welcome,
 )
+from unbroken.core.optional_part import TURNED_OFF, warn_of
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -373,6 +374,8 @@ class AgentClient:
             if message.diverged and self.compares_replicas and sum(one.diverged for one in self.failures) == 1:
                 return  # likewise. A second one shows that no rollback has followed
             warnings.warn(f"checkpoint of step {message.step} not saved, training continues: {message.text}", SaveWarning, stacklevel=4)
+        elif isinstance(message, Note) and message.name == TURNED_OFF:
+            warn_of(str(message.facts["reason"]))
         elif isinstance(message, Note):
             self._wants_snapshot |= bool(message.facts.get("snapshot"))
         elif isinstance(message, DamageFound):

@@ -110,7 +110,7 @@ class Coordinator(NodeAgent):
         self._registry.sync_if_due()
         self._arbiter.turn()
         facts = self._registry.facts()
-        self._judge.look(facts["last_applied"] if facts["last_applied"] != facts["base"] else None)
+        self._diagnosis.call(lambda: self._judge.look(facts["last_applied"] if facts["last_applied"] != facts["base"] else None))
         self._watchdog.obey(self._judge.alarm, is_default=True)
         self._followers.publish(self._judge)
         self._folder.publish(facts | self._node_facts() | self._judge.facts())

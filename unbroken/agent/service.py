@@ -29,6 +29,7 @@ from unbroken.agent.write_gate import lock_path
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, Refused, UnbrokenError
 from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, LINGER_S
+from unbroken.core.optional_part import TURNED_OFF, OptionalPart
 from unbroken.core.os import hostname, is_alive
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
@@ -62,6 +63,7 @@ class NodeAgent(ABC):
         self._lonely_since: float | None = self._clock.monotonic()
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
+        self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             m.NeedSlots: self._need_slots,
             m.OldSlots: self._old_slots,
@@ -112,7 +114,7 @@ class NodeAgent(ABC):
         while not self._is_over():
             self._server.turn(self._patience_s())
             self._keep_place()
-            self._watchdog.look()
+            self._diagnosis.call(self._watchdog.look)
             self._rescue.turn()
             self._turn()
         self._rescue.close()
@@ -183,6 +185,12 @@ class NodeAgent(ABC):
         return False
 
     # Clients
+
+    def _warn(self, text: str) -> None:
+        """Report a part that is turned off. Only workers write to the user's terminal."""
+        say(text)
+        for rank in self._server.ranks[:1]:
+            self._server.tell(m.Note(name=TURNED_OFF, at={}, facts={"reason": f"on {hostname()}, {text}"[:MAX_TEXT_CHARS]}), rank)
 
     def _answer(self, client: Client, message: m.Message) -> None:
         began_s = time.thread_time()

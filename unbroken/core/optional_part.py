@@ -15,6 +15,9 @@ T = TypeVar("T")
 
 REPORT = "This is probably a bug in unbroken: please report it"
 
+TURNED_OFF = "turned_off"
+"""Names the note in which an agent tells a worker of it."""
+
 PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
@@ -32,7 +35,7 @@ class OptionalPart:
     ) -> None:
         self.name = name
         self.is_off = False
-        self.on_off = on_off or _warn
+        self.on_off = on_off or warn_of
         self._is_own = is_own
 
     def call(self, action: Callable[[], T]) -> T | None:
@@ -60,7 +63,8 @@ class OptionalPart:
         self.on_off(f"{self.name} is turned off after an unexpected error{_place(error)} ({describe(error)})")
 
 
-def _warn(text: str) -> None:
+def warn_of(text: str) -> None:
+    """Log the warning about a part that is turned off."""
     logger.warning(f"WARNING: {text}. Training continues. {REPORT}")
 
 

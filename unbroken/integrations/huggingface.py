@@ -39,6 +39,7 @@ from unbroken.training.held.walk import Roots, named_by_class
 from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
+from unbroken.training.session.safeguard import guarded
 
 VERSIONS = (5, 3), (6,)
 """Supported versions of transformers: the lowest, and the first untested one."""
@@ -120,15 +121,16 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.stepped()
+            with self._loop.own_loop.safeguard.guard():
+                self._loop.stepped()
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any] | None = None, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.own_loop.log({k: v for k, v in (logs or {}).items() if isinstance(v, int | float)})
+            self._loop.log(logs or {})
 
     def on_save(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.own_loop.save(milestone=self._milestones)
+            self._loop.save(milestone=self._milestones)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
@@ -228,6 +230,16 @@ class TrainerLoop:
         self._skipping.close()
         self._progress.updates += 1
         self.own_loop.step(skipped=bool(self._trainer.accelerator.optimizer_step_was_skipped))
+
+    @guarded
+    def log(self, logs: Mapping[str, Any]) -> None:
+        """Record the numbers among the Trainer's logs."""
+        self.own_loop.log({name: value for name, value in logs.items() if isinstance(value, int | float)})
+
+    @guarded
+    def save(self, *, milestone: bool) -> None:
+        """Request a snapshot at the end of this step."""
+        self.own_loop.save(milestone=milestone)
 
     def close(self) -> None:
         """Unwrap the Trainer and close the run."""
@@ -415,10 +427,11 @@ class TrainerLoop:
         return [{} for _ in batches], None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
-        digest, samples = digest_later(inputs), num_samples(inputs)
-        self.own_loop.computing()
+        safeguard = self.own_loop.safeguard
+        digest, samples = safeguard.call(lambda: (digest_later(inputs), num_samples(inputs))) or ("", 0)
+        safeguard.call(self.own_loop.computing)
         loss = self._theirs["training_step"](model, inputs, *args, **given)
-        self.own_loop.unit(digest, samples, loss)
+        safeguard.call(lambda: self.own_loop.unit(digest, samples, loss))
         return loss
 
     def _load_rng_state(self, checkpoint: Any) -> None:

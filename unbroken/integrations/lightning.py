@@ -38,6 +38,7 @@ from unbroken.training.held.walk import Roots, named_by_class
 from unbroken.training.identity.job import Job
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
+from unbroken.training.session.safeguard import guarded
 
 VERSIONS = (2, 5), (3,)
 """Supported versions of lightning: the lowest, and the first untested one."""
@@ -184,9 +185,12 @@ class FittedLoop:
 
     def computing(self, batch: Any) -> None:
         """Record the start of a batch."""
-        self._digest, self._samples = digest_later(loaded(batch)), num_samples(batch)
-        self.own_loop.computing()
+        batch = loaded(batch)  # raises the loader's error
+        with self.own_loop.safeguard.guard():
+            self._digest, self._samples = digest_later(batch), num_samples(batch)
+            self.own_loop.computing()
 
+    @guarded
     def computed(self, outputs: Any) -> None:
         """Record the end of a batch, and of the step if an optimizer was called."""
         self.own_loop.unit(self._digest, self._samples, outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
@@ -196,11 +200,13 @@ class FittedLoop:
             self.own_loop.step(skipped=self._scale < before or has_overflowed)
             self._is_inside = False
 
+    @guarded
     def save(self, *, milestone: bool) -> None:
         """Request a snapshot at the end of this step."""
         if hasattr(self, "own_loop"):
             self.own_loop.save(milestone=milestone)
 
+    @guarded
     def finish(self) -> None:
         """Commit the final state."""
         self._end_pass(last=True)
@@ -304,6 +310,7 @@ class FittedLoop:
             return None  # the epoch is not one whole pass over the present loader
         return self._placed.resplit(saved["place"], self._progress.epoch, self._progress.batches)
 
+    @guarded
     def _end_pass(self, *, last: bool = False) -> None:
         """End the last step of an epoch, which includes the end-of-epoch hooks."""
         if self._is_inside:  # there were no more data

@@ -15,6 +15,7 @@ from torch import nn
 from unbroken.agent.client import AgentClient
 from unbroken.core.messages import Plan, Status, StatusReply
 from unbroken.core.once import check_key
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.order.ledger import SKIPS
 from unbroken.core.policy_options import PolicyOptions, policy_in_force
 from unbroken.core.ports import Clock
@@ -29,6 +30,7 @@ from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import RunConfig
 from unbroken.training.differences.comparison import Differences
 from unbroken.training.own_data import OwnLoopData
+from unbroken.training.own_faults import is_own_fault
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.moved_folder import agree_on_folder
 from unbroken.training.recovery.nodes import Nodes
@@ -80,6 +82,7 @@ class RunContext:
     Attributes:
         moments: When each phase of the newest recovery ended.
         num_units, clip_version, stored_interleave, lr_factor: Taken from the options that the run was created with.
+        saving, recording: The parts of a boundary that use no collective, so that one rank may turn them off alone.
         room: The free disk space at the first start, on rank 0.
     """
 
@@ -109,6 +112,8 @@ class RunContext:
         self.use_group(Exchange(self.device, self.config.collective_timeout))
         self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, probe=stream_probe(self.device))
         self.differences = Differences(self.stack)
+        self.saving = OptionalPart("saving", is_own=is_own_fault)
+        self.recording = OptionalPart("the recording of metrics and timings", is_own=is_own_fault)
 
     @property
     def is_followed(self) -> bool:

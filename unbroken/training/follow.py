@@ -295,7 +295,10 @@ class FollowedRun(Controls):
         return True
 
     def close(self) -> None:
-        """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent."""
+        """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent.
+
+        Without `lose_at_most`, a write that takes more than 10 s is awaited only when the process exits.
+        """
         self._updates.close()
         self._loop.close()
         self._evaluation.remove()
@@ -362,7 +365,7 @@ class FollowedRun(Controls):
         """Hash a batch that has just been fetched, or return "" if that can wait until the accelerator is busy with it."""
         is_compared = self._loader is not None and bool(self._loader.inexact)  # a restart compares a stream's batch as it was fetched
         can_wait = self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
-        return "" if can_wait else content_digest(batch)
+        return "" if can_wait else self._loop.safeguard.call(lambda: content_digest(batch)) or ""
 
     def _add_batch_digest(self) -> None:
         if self._batch_digest:

@@ -55,6 +55,7 @@ from unbroken.training.replica_buffers import track_buffers
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.checkpointer import SaveRequest
 from unbroken.training.session.generation import Generation
+from unbroken.training.session.safeguard import Safeguard, guarded
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.facts import Flags, bits
 from unbroken.training.step.update import Applied
@@ -151,6 +152,7 @@ class OwnLoop:
         self._session = Session(context, hooks)
         seeded = self.streams.read()
         self._session.open()
+        self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
         self._bad_steps, self._anomalies = context.bad_steps, OwnAnomalies(self._session, self._stop_saving)
         self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
@@ -240,6 +242,7 @@ class OwnLoop:
         """Whether the next step is left out. The driver then passes its batches to `drop` and calls `step`, without computing."""
         return bool(self._bad_steps.reason(self.completed + 1))
 
+    @guarded
     def on_any_shard(self, found: bool) -> bool:
         """Return True if any rank has found something in its part of the weights. Call on all ranks. Replicas need no collective."""
         if not self.is_sharded or self._joins.is_inside:
@@ -247,6 +250,7 @@ class OwnLoop:
         with _as_lost(f"in step {self.completed + 1},"):
             return any(self._session.exchange.share(found, bool))
 
+    @guarded
     def report_unprotected(self, reason: str, remedy: str) -> None:
         """Report that the work in progress cannot be saved. Raises GaveUp if the run must stop then."""
         protection = self._session.checkpointer.protection
@@ -280,7 +284,7 @@ class OwnLoop:
         if not self.is_resumed and not self.completed:
             self._boundary_open = True
             self.boundary()
-        self._session.stop_if_requested()
+        self.safeguard.call(self._session.stop_if_requested)
 
     def has_data(self, look_ahead: Callable[[], bool]) -> bool:
         """Call a function that fetches the next step's data before the boundary. Its time counts for that step."""
@@ -293,6 +297,7 @@ class OwnLoop:
             heartbeat.mark(Phase.BODY)
         return self._has_data
 
+    @guarded
     def begin(self) -> None:
         """Begin a step. Call before fetching its data."""
         self._require_open()
@@ -304,6 +309,7 @@ class OwnLoop:
         self._has_data = False
         self._session.heartbeat.mark(Phase.DATA)
 
+    @guarded
     def no_data(self) -> bool:
         """Record that the data is exhausted. Returns True if no step is in progress, so the state is that of the last boundary."""
         if not self._units and not self._boundary_open:
@@ -312,12 +318,14 @@ class OwnLoop:
             self._session.heartbeat.mark(Phase.BODY)
         return not self._is_inside
 
+    @guarded
     def computing(self) -> None:
         """Record that the forward pass of a micro-batch begins."""
         self._has_computed = True
         self._session.heartbeat.mark(Phase.UNIT, len(self._units))
         failpoint("step.forward")
 
+    @guarded
     def unit(self, digest: str | PendingDigest, samples: int, loss: Any = None) -> None:
         """Record a micro-batch after its backward pass.
 
@@ -329,6 +337,7 @@ class OwnLoop:
         failpoint("step.backward")
         self._units.append((digest, samples, sharded.local(loss.detach()) if torch.is_tensor(loss) else loss))
 
+    @guarded
     def drop(self, batches: Sequence[Any]) -> None:
         """Record the batches of a step that is left out."""
         self._bad_steps.keep(self.completed + 1, batches)
@@ -342,6 +351,12 @@ class OwnLoop:
             StepLost: Another rank has failed, or the replicas differ.
             GaveUp: An earlier state was non-finite.
         """
+        number = self.completed + 1
+        self.safeguard.call(lambda: self._step(skipped=skipped))
+        if self.safeguard.is_off:  # drivers count their steps with `completed`
+            self._session.counters.step, self._uneven_steps = number, []
+
+    def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
         step, self._units, self._early_metrics = _Step(self._units, skipped or self.skips_step, self._early_metrics), [], {}
@@ -391,11 +406,13 @@ class OwnLoop:
         with _as_lost(f"after step {self.completed},"):
             return all(self._session.exchange.share(goes_on, bool))
 
+    @guarded
     def _leaving_join(self) -> None:
         self._session.heartbeat.mark(Phase.BODY)
         if self._boundary_open:
             self._all_go_on(goes_on=False)
 
+    @guarded
     def _left_join(self) -> None:
         """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
         steps, self._uneven_steps = self._uneven_steps, []
@@ -455,6 +472,7 @@ class OwnLoop:
             reason=self._bad_steps.reason(self._session.counters.step + 1),
         )
 
+    @guarded
     def boundary(self, *, last: bool = False) -> None:
         """Take a snapshot if one is due. Call after the step's logging and evaluation.
 
@@ -482,11 +500,13 @@ class OwnLoop:
         if stop:
             self._session.stop_and_exit()
 
+    @guarded
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log metrics of the last step, as `Run.log` does. They are dropped if its boundary has passed."""
         if self._boundary_open and not self._session.is_closed and self.completed:
             self._session.checkpointer.log(metrics)
 
+    @guarded
     def log_anytime(self, metrics: Mapping[str, Any]) -> None:
         """Like `log`, but if it is too late for the last step, the metrics go to the next one."""
         if self._session.is_closed:
@@ -508,11 +528,13 @@ class OwnLoop:
         """See `Run.eval`."""
         return self._session.evaluating(self.completed - self._boundary_open)
 
+    @guarded
     def request_save(self, *, milestone: bool, wait: bool) -> None:
         """Like `save`, but a request that misses the last step's boundary is kept for `save_if_requested` or the next boundary."""
         if not self._session.is_closed:
             self._session.checkpointer.want(milestone, wait)
 
+    @guarded
     def save_if_requested(self, *, last: bool = False) -> None:
         """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
         needs_gradients = self._has_computed and not last  # no snapshot holds them
@@ -522,11 +544,13 @@ class OwnLoop:
             with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
                 self._session.checkpointer.save_wanted_late()
 
+    @guarded
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
         if (self._boundary_open or self._uneven_steps) and not self._session.is_closed:
             self._session.checkpointer.want(milestone, False, explicit=False)
 
+    @guarded
     def save_now(self) -> None:
         """Take a snapshot at once, because the loop has ended. Uses no collective."""
         if self._joins.defer(lambda: self.boundary(last=True)):  # where the ranks meet whose loops have ended without `break`
@@ -546,11 +570,12 @@ class OwnLoop:
 
     def rescue(self) -> None:
         """Have the last boundary saved, because an exception is leaving the loop. The script's handlers may change the state."""
-        self._session.rescuer.rescue()
+        self.safeguard.call(self._session.rescuer.rescue)
 
     def leave(self, error: BaseException) -> None:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
-        self._session.leave(error)
+        with self.safeguard.guard():  # a second error must not hide the script's
+            self._session.leave(error)
 
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
@@ -560,7 +585,8 @@ class OwnLoop:
                 f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
                 "its stored result. To train anew, use a new run folder."
             )
-        self._session.close()
+        with self.safeguard.guard():
+            self._session.close()
 
     def abandon(self) -> None:
         """Close without another snapshot. Earlier snapshots still become durable. Idempotent."""
@@ -583,6 +609,11 @@ class OwnLoop:
         self._session.leave_corruption()
         step = self._session.generation.plan.step
         raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {step}")
+
+    def _turn_off(self) -> None:
+        self._bad_steps.computing = 0
+        self._joins.stop()
+        self._stop_saving()
 
     def _stop_saving(self) -> None:
         self._is_inside = self._gave_up = True

@@ -46,6 +46,7 @@ from unbroken.training.session.grace import GraceCheck
 from unbroken.training.session.interval_tuner import SLOW_WRITE_S, IntervalTuner
 from unbroken.training.session.last_write import wait_later
 from unbroken.training.session.memory_schedule import MemorySchedule, idle_cores
+from unbroken.training.session.safeguard import REMEDY, has_turned_off
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.facts import Flags
@@ -101,6 +102,7 @@ class Checkpointer:
         self.reporter = Reporter(context, plan, self._rank)
         self.integrity = IntegrityMonitor(context, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
         self.protection = Protection(context, plan.step)
+        context.saving.on_off = lambda reason: self.protection.reject(self._counters.step + 1, reason, REMEDY)
         self.evaluations = LongEvaluations()
         self._timer = EvaluationTimer(context.watchdog.heartbeat, clock.monotonic())
         self._tuner = IntervalTuner(context, plan, counters, self._schedule, lambda event: self._journal.write(event))  # noqa: PLW0108
@@ -191,7 +193,7 @@ class Checkpointer:
             replica_sum=replica_sum,
             verify_ppm=steering.verify_ppm if steering else 0,
             distrusted=steering.distrusted if steering else 0,
-            memory_deferred=not (self.memory_schedule.can_afford() and self._snapshots.has_spare_slot()),
+            memory_deferred=self._context.saving.is_off or not (self.memory_schedule.can_afford() and self._snapshots.has_spare_slot()),
             storage_slow=self._rank == 0 and is_slow,
         )
 
@@ -199,11 +201,17 @@ class Checkpointer:
         """Journal a step that all ranks applied. Raises Refused if a step of `unbroken materialize` differs from its record."""
         if self._replay is not None:
             self._replay.stepped(self._counters.step, applied, self._context.exchange.world_size)
+        self._context.recording.call(lambda: self._time_step(now_s))
+        self._context.saving.call(lambda: self._journal.step(self._counters.step, attempt, applied, now_s))
+        self._schedule.step_done()
+        self._context.recording.call(lambda: self._compare_recomputed(applied))
+
+    def _time_step(self, now_s: float) -> None:
+        self._tuner.timings.ends_s.append(now_s)
         if seconds := self._timer.lap(now_s):
             self._journal.write(EventRecord(name="evaluation", step=self._counters.step, facts={"seconds": seconds}))
-        self._tuner.timings.ends_s.append(now_s)
-        self._journal.step(self._counters.step, attempt, applied, now_s)
-        self._schedule.step_done()
+
+    def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is not None and (difference := self._recomputed.compare(self._counters.step, applied)):
             self._journal.event("diverged", self._counters.step, reason=difference)
             logger.warning(
@@ -239,10 +247,7 @@ class Checkpointer:
             put_off = put_off or not self._replay.keeps(self._counters.step)
         self._context.link.poll()
         self._settle(wait=False)
-        self.reporter.send(self._journal, self._counters.step, wait=False)
-        self.reporter.committed(self._context.link.committed)
-        if self._rank == 0:
-            self._grace.review(self._context.link.committed, self._tuner.timings)
+        self._context.recording.call(self._report)
         self._tuner.pace(self._grace.growth, self.generation)
         first, stop = self._counters.step == 0, any(rank.stop for rank in told)
         milestone = self._context.config.is_milestone(self._counters.step)
@@ -271,6 +276,12 @@ class Checkpointer:
         self.protection.stop_if_asked()
         return stop
 
+    def _report(self) -> None:
+        self.reporter.send(self._journal, self._counters.step, wait=False)
+        self.reporter.committed(self._context.link.committed)
+        if self._rank == 0:
+            self._grace.review(self._context.link.committed, self._tuner.timings)
+
     def can_store(self) -> bool:
         """Return False if any rank's state holds a value that cannot be stored. Call on all ranks.
 
@@ -286,7 +297,7 @@ class Checkpointer:
 
         exchange = self._context.exchange
         with as_step_lost(f"the ranks could not meet after step {self._counters.step}"):
-            return all(exchange.share(together(exchange, can_flatten), bool))
+            return all(exchange.share(together(exchange, lambda: bool(self._context.saving.call(can_flatten))), bool))
 
     def pass_over(self, told: list[Flags]) -> None:
         """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""
@@ -296,11 +307,11 @@ class Checkpointer:
         """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
         if self._saved_step == self._counters.step:
             raise RuntimeError(f"step {self._counters.step} has been saved already: call run.log() before run.save()")
-        self.reporter.add(self._counters.step, metrics)
+        self._context.recording.call(lambda: self.reporter.add(self._counters.step, metrics))
 
     def journal_metrics(self) -> None:
         """Journal the metrics of the step just completed, even if that must wait for the device."""
-        self.reporter.send(self._journal, self._counters.step, wait=True)
+        self._context.recording.call(lambda: self.reporter.send(self._journal, self._counters.step, wait=True))
 
     @property
     def wanted(self) -> SaveRequest | None:
@@ -384,7 +395,7 @@ class Checkpointer:
 
     def handover(self) -> Handover:
         """Return what the next checkpointer needs, on this rank or on one that receives its state."""
-        self.reporter.send(self._journal, self._counters.step, wait=True)
+        self.journal_metrics()
         return Handover(self._journal.backlog, self._saved_step, self._schedule.saved_s, self._clock.monotonic(), boot_id())
 
     def take_over(self, handover: Handover, owed: Owed, *, is_attached: bool) -> None:
@@ -431,6 +442,8 @@ class Checkpointer:
             with contextlib.suppress(ExchangeFailed):
                 self._attach_group()
         whole = whole and self._has_slots
+        if self._context.is_followed and has_turned_off(self._context.exchange):  # the newest snapshot may lack that rank's part
+            whole, self._unconfirmed = False, None
         self._tuner.close()
         try:
             self._settle(wait=True)
@@ -511,6 +524,10 @@ class Checkpointer:
     def _snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False) -> bool:
         """Take a snapshot. Returns True if this step is now in memory or durable."""
         self._attach_group()
+        capture = partial(self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap)
+        return bool(self._context.saving.call(capture))
+
+    def _capture(self, *, milestone: bool, wait_s: float, explicit: bool, overlap: bool) -> bool:
         if not self._has_slots:
             return False
         self._settle(wait=True)
@@ -518,7 +535,7 @@ class Checkpointer:
             return True
         if self._replay is not None and not self._replay.keeps(self._counters.step):
             return False
-        self.reporter.send(self._journal, self._counters.step, wait=True)
+        self.journal_metrics()
         began_s = self._clock.monotonic()
         try:
             pieces = self._pieces(cautious=not overlap and not self.integrity.is_compared)
@@ -552,11 +569,14 @@ class Checkpointer:
         if self._journal.is_muted:  # the other replicas are the copies meanwhile
             return
         self._attach_group()
+        self._context.saving.call(self._capture_in_memory)
+
+    def _capture_in_memory(self) -> None:
         self._settle(wait=True)
         step, began_s = self._counters.step, self._clock.monotonic()
         if step in (self._saved_step, self._memory_step) or not self._snapshots.has_spare_slot():
             return
-        self.reporter.send(self._journal, step, wait=True)
+        self.journal_metrics()
         try:
             pieces = self._outlined_pieces() or self._pieces()
         except TypeError:  # the next checkpoint reports what cannot be stored
@@ -603,6 +623,9 @@ class Checkpointer:
         try:
             answers = set(self._context.exchange.share(has_snapshot, bool))
         except ExchangeFailed:  # a rank has exited, and the agent fails the checkpoint with that rank's error
+            if has_turned_off(self._context.exchange):  # that rank stays connected, so no outcome would come
+                self._unconfirmed = None
+                raise
             return False
         if len(answers) == 1:
             return False

@@ -1,0 +1,102 @@
+"""Train once plainly, and once for each function of unbroken with a bug injected into it on one rank: `own_faults.py STACK FOLDER`.
+
+Rank 0 prints a line of JSON for each function, and all ranks compare their own weights.
+"""
+
+import json
+import logging
+import os
+import pkgutil
+import sys
+
+import torch
+import torch.distributed as dist
+
+SHARED = [
+    *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_report", "_applied", "_require_sound", "_require_open")),
+    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "_look_again", "close")),
+    "training.session.checkpointer:Checkpointer._pieces",
+    "training.session.checkpointer:Checkpointer._drops_incomplete_snapshot",
+    "training.recovery.snapshots:Snapshots.take",
+    "training.reporter:Reporter.send",
+    "training.integrity.monitor:IntegrityMonitor.inspect",
+    "agent.heartbeat:Heartbeat.begin",
+]
+OWN = {
+    "trainer": ["integrations.huggingface:TrainerLoop.stepped", "integrations.huggingface:digest_later", "training.own_loop:OwnLoop.unit"],
+    "lightning": ["integrations.lightning:_updates", "integrations.lightning:digest_later", "training.own_loop:OwnLoop.computing"],
+}
+
+
+class Net(torch.nn.Sequential):
+    def __init__(self, arm):
+        super().__init__(torch.nn.Linear(4, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
+        self.arm = arm
+
+    def forward(self, x):
+        self.arm()
+        return {"loss": super().forward(x).square().mean()}
+
+
+def with_trainer(net, folder):
+    import transformers
+
+    from unbroken.integrations.huggingface import UnbrokenCallback
+
+    options = {"per_device_train_batch_size": 2, "logging_steps": 1, "save_strategy": "no", "ddp_backend": "gloo"}
+    args = transformers.TrainingArguments(f"{sys.argv[2]}/out", max_steps=6, report_to=[], use_cpu=True, disable_tqdm=True, **options)
+    callbacks = [UnbrokenCallback(folder, lose_at_most="2 steps")] if folder else []
+    transformers.Trainer(net, args, train_dataset=[{"x": x} for x in torch.randn(24, 4)], callbacks=callbacks).train()
+
+
+def with_lightning(net, folder):
+    import lightning
+
+    from unbroken.integrations.lightning import UnbrokenCallback
+
+    class Model(lightning.LightningModule):
+        def training_step(self, batch, _):
+            return self.net(batch)["loss"]
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    model = Model()
+    model.net = net
+    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_checkpointing", "enable_model_summary"), False)
+    callbacks = [UnbrokenCallback(folder, lose_at_most="2 steps")] if folder else []
+    trainer = lightning.Trainer(max_steps=6, accelerator="cpu", devices=dist.get_world_size(), strategy="ddp", callbacks=callbacks, **quiet)
+    trainer.fit(model, torch.utils.data.DataLoader(torch.randn(24, 4), batch_size=2, shuffle=True))
+
+
+def train(folder, arm):
+    torch.manual_seed(0)
+    net = Net(arm)
+    {"trainer": with_trainer, "lightning": with_lightning}[sys.argv[1]](net, folder)
+    return [parameter.tolist() for parameter in net.parameters()]
+
+
+def main():
+    dist.init_process_group("gloo")
+    warnings, handler = [], logging.Handler()
+    handler.emit = lambda record: warnings.append(record.getMessage())
+    plain = train(None, lambda: None)
+    logging.getLogger("unbroken").addHandler(handler)
+    for number, target in enumerate(SHARED + OWN[sys.argv[1]]):
+        module, _, path = target.partition(":")
+        owner, _, name = path.rpartition(".")
+        owner = pkgutil.resolve_name(f"unbroken.{module}:{owner}")
+        theirs = getattr(owner, name)
+        is_struck = number % dist.get_world_size() == dist.get_rank()
+        faulty = (lambda *_, **__: {}["injected"]) if is_struck else theirs
+        warnings.clear()
+        weights = train(os.path.join(sys.argv[2], f"run{number}"), lambda: setattr(owner, name, faulty))  # noqa: B023
+        setattr(owner, name, theirs)
+        counts = torch.tensor([weights == plain, sum("is turned off" in text for text in warnings)])
+        dist.all_reduce(counts)
+        if dist.get_rank() == 0:
+            print(json.dumps({"target": target, "equal": int(counts[0]), "warnings": int(counts[1])}), flush=True)
+
+
+if __name__ == "__main__":
+    main()

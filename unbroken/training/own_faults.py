@@ -1,0 +1,52 @@
+"""Tell a bug of unbroken from an error that belongs to the script, the device or another rank."""
+
+from __future__ import annotations
+
+import dis
+import signal
+from collections.abc import Iterator
+from types import TracebackType
+
+from unbroken.core.errors import StepLost, UnbrokenError
+from unbroken.core.optional_part import PACKAGE
+from unbroken.core.ports import failpoint
+from unbroken.diagnosis.errors import kind_of_exception
+from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.worker.attach.trainings import has_trained
+
+_OTHERS_KINDS = ("device", "device_memory", "host_memory", "peer", "network", "timeout")
+
+_STATE_METHODS = ("state_dict", "get_extra_state", "__getstate__")
+
+
+def is_own_fault(error: Exception) -> bool:
+    """Return True for an error inside unbroken's code that nobody has raised on purpose."""
+    if isinstance(error, UnbrokenError | StepLost | ExchangeFailed | Warning | MemoryError):
+        return False
+    if kind_of_exception(error) in _OTHERS_KINDS:
+        return False
+    frames = list(_frames(error.__traceback__))
+    codes = [frame.tb_frame.f_code for frame in frames]
+    if failpoint.__code__ in codes or any(code in codes for code in _signal_handlers()):
+        return False
+    if has_trained():  # an attached script has passed us no arguments, and would not have been asked for its state
+        return True
+    is_in_scripts_state = any(code.co_name in _STATE_METHODS and not code.co_filename.startswith(PACKAGE) for code in codes)
+    is_bad_argument = type(error) in (ValueError, TypeError, RuntimeError) and _is_our_raise(frames[-1])
+    return not (is_in_scripts_state or is_bad_argument)
+
+
+def _frames(frame: TracebackType | None) -> Iterator[TracebackType]:
+    while frame is not None:
+        yield frame
+        frame = frame.tb_next
+
+
+def _signal_handlers() -> list[object]:
+    """A handler runs wherever the main thread is, so its error may surface in our frames."""
+    return [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+
+
+def _is_our_raise(frame: TracebackType) -> bool:
+    code = frame.tb_frame.f_code
+    return code.co_filename.startswith(PACKAGE) and dis.opname[code.co_code[frame.tb_lasti]] == "RAISE_VARARGS"

@@ -1,0 +1,97 @@
+"""Let an external loop train on without unbroken after a bug in one of its hooks (I23).
+
+The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error says so in the store, and then drops
+our private process group. Its peers' next collective fails, they find the notice, and turn off too. The script's groups are untouched.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import signal
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+
+from unbroken.core.errors import GaveUp, StepLost
+from unbroken.core.optional_part import REPORT, OptionalPart
+from unbroken.training.own_faults import is_own_fault
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.worker.restarting import StoreThread
+
+if TYPE_CHECKING:
+    from unbroken.training.session.session import Session
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+REMEDY = f"Training continues without snapshots until the job restarts. {REPORT}"
+
+STORE_WAIT_S = 2.0
+"""The store may have been on a node that is lost, and the error about that must not be held up."""
+
+_NOTICE = "turned off"
+
+
+def has_turned_off(exchange: Exchange) -> bool:
+    """Return True if any rank has left the group on purpose."""
+    found: list[bool] = []
+
+    def look() -> None:
+        with contextlib.suppress(RuntimeError):
+            found.append(exchange.store.check([_NOTICE]))
+
+    if exchange.store is not None:
+        thread = StoreThread(look, name="unbroken-notice")
+        thread.start()
+        thread.join(STORE_WAIT_S)
+    return any(found)
+
+
+class Safeguard(OptionalPart):
+    """All that unbroken does between an external loop's restore and its end.
+
+    Args:
+        session: An open session.
+        has_given_up: Returns True once the loop is known to be unsound, as during a rollback. Any error then ends the job.
+        stop_driver: Makes the driver save nothing more.
+    """
+
+    def __init__(self, session: Session, has_given_up: Callable[[], bool], stop_driver: Callable[[], None]) -> None:
+        super().__init__("unbroken", is_own=self._counts, on_off=self._leave)
+        self._session, self._has_given_up, self._stop_driver = session, has_given_up, stop_driver
+
+    def _counts(self, error: Exception) -> bool:
+        if self._has_given_up() and not self.is_off:
+            return False
+        if isinstance(error.__cause__ if isinstance(error, StepLost) else error, ExchangeFailed):
+            return self.is_off or has_turned_off(self._session.exchange)
+        return is_own_fault(error)
+
+    def _leave(self, reason: str) -> None:
+        session, context = self._session, self._session.context
+        store = session.exchange.store
+        is_first = store is None or store.add(_NOTICE, 1) == 1  # before the group is dropped, or peers would take it for a failure
+        steps = [session.exchange.abandon, context.watchdog.stop, self._stop_driver, session.stop.remove]
+        steps.append(lambda: context.launcher.report("leaves"))
+        if is_first:
+            steps.append(lambda: session.checkpointer.protection.reject(session.counters.step + 1, reason, REMEDY))
+        for step in steps:
+            with contextlib.suppress(Exception):  # the bug may be in any of them
+                step()
+        if context.config.if_unprotected == "stop":
+            raise GaveUp(reason)
+        if session.stop.requested:  # no boundary will obey it
+            signal.raise_signal(signal.Signals[session.stop.name])
+
+
+def guarded(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a hook of an object that has a `safeguard`, or an `own_loop` with one. It does nothing once that is off."""
+
+    @functools.wraps(method)
+    def hook(*args: P.args, **kwargs: P.kwargs) -> T:
+        owner: Any = getattr(args[0], "own_loop", args[0])
+        if not hasattr(owner, "safeguard"):  # the run is not open yet
+            return method(*args, **kwargs)
+        return cast(T, owner.safeguard.call(lambda: method(*args, **kwargs)))
+
+    return hook
