@@ -122,7 +122,9 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
     if not hasattr(writer, _LOGGED):
         setattr(writer, _LOGGED, _earlier_events(os.fspath(writer.get_logdir()), event_class))
     logged = getattr(writer, _LOGGED)
-    return bool(logged and summary.value) and all((value.tag, int(step or 0)) in logged for value in summary.value)
+    if step is None or not (logged and summary.value):  # values without a step cannot be told apart
+        return False
+    return all((value.tag, int(step)) in logged for value in summary.value)
 
 
 def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:

@@ -12,7 +12,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import environment
 from unbroken.core.trial import trial_in_force
 from unbroken.store.tiers.choose import local_folder
-from unbroken.worker.attach.trainings import Training, is_continued, nearest_training
+from unbroken.worker.attach.trainings import Training, is_resumed, nearest_training
 
 FOLDER = ".trackers"
 """In the run folder of the command's first training. Deleting the run therefore also starts new logs."""
@@ -31,7 +31,7 @@ class Choice:
         _times_asked[training.number, name] += 1
         key = text_digest(str(training.number), name, str(_times_asked[training.number, name]))[:32]
         self._path = Path(local_folder(training.attachment.directory, FOLDER), FOLDER, key)
-        is_kept = self._path.exists() and is_continued(training.directory)
+        is_kept = self._path.exists() and is_resumed(training.directory)
         self.earlier: Any = json.loads(self._path.read_bytes()) if is_kept else None
 
     def keep(self, value: Any) -> None:
