@@ -29,11 +29,19 @@ def patch_wandb(module: ModuleType) -> None:
             # A script may derive its id from the time, so the earlier one counts even if it gives one.
             kwargs |= {"id": made.earlier, "resume": "allow"}
         run = init(*args, **kwargs)
+        if made is not None and made.earlier is not None:
+            _wandb.call(lambda: _allow_changes(run.config))
         if made is not None:
             _wandb.call(lambda: None if run.disabled else made.keep(run.id))
         return run
 
     vars(module)["init"] = continuing_init
+
+
+def _allow_changes(config: Any) -> None:
+    """A resumed run has its old configuration, and would refuse a value such as the start time that the script sets again."""
+    sanitize = config._sanitize
+    object.__setattr__(config, "_sanitize", lambda key, value, *_, **__: sanitize(key, value, allow_val_change=True))
 
 
 def _wandb_choice(given: dict[str, Any]) -> Choice | None:
