@@ -173,6 +173,9 @@ class Checkpointer:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._context.link
         is_writing = self._snapshots.is_writing()
+        if self._rank == 0 and self._context.config.is_paced and self._schedule.due_after(boundary):
+            link.poll()  # a write that has just ended may lengthen the interval. The agent reports it before it releases the slot
+            self._tuner.pace(self._grace.growth, self.generation)
         is_slow = self._tuner.is_slow(is_writing=is_writing)
         due = self._schedule.due_after(boundary) or (self.evaluations.expected_after(boundary) and not is_slow)
         due = due and not self._tuner.must_wait(is_writing=is_writing)

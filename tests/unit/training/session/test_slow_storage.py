@@ -1,6 +1,7 @@
 """Without `lose_at_most`, the speed of the storage sets the interval, and the script never waits for a write."""
 
 import logging
+import select
 import threading
 
 import pytest
@@ -101,6 +102,23 @@ def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatc
     job.train(6, lambda step: job.is_waiting.wait(30) and let_time_pass(step))
     last_write.wait_now(job.session.context.run_key)
     assert (saved, job.exit()) == ([0] * 6, [6])
+
+
+def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[0])
+
+    def end_write_in_step_4(*_):
+        if job.run.completed == 3:
+            job.session.checkpointer._schedule.saved_s -= 100
+            job.held.clear()
+            assert select.select([job.session.context.link._channel], [], [], 30)[0], "the commit is reported"
+            job.session.checkpointer._snapshots.is_writing = lambda: False  # as once the agent has released the slot
+
+    job.optimizer.register_step_post_hook(end_write_in_step_4)
+    saved = set()
+    job.train(8, lambda step: saved.add(job.session.checkpointer._saved_step))
+    job.exit()
+    assert saved == {0}
 
 
 def test_the_last_checkpoint_cancels_an_older_write(tmp_path, monkeypatch):
