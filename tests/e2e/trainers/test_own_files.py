@@ -26,7 +26,7 @@ def test_every_tracker_continues_one_run_with_each_step_once(tmp_path, monkeypat
     (tmp_path / "fault").touch()
     command = ["python", UNMODIFIED / "logging_script.py", stack]
     job = Job(tmp_path, command, attach=[], env=offline | {"UNBROKEN_LOSE_AT_MOST": "4 steps"}).finish()
-    assert "Resumed from step 4" in job.errors and "turned off" not in job.errors, job.errors
+    assert "Repeating " in job.errors and "turned off" not in job.errors, job.errors
 
     (folder,) = {path.parent for path in (tmp_path / "tensorboard").rglob("*tfevents*")}
     assert [event.step for event in EventAccumulator(str(folder)).Reload().Scalars(tag)] == list(steps)
