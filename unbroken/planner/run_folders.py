@@ -47,6 +47,8 @@ def _is_run(tier: Tier, name: str, folders: list[str]) -> bool:
     """A run that has lost its run.json counts too, so that it is reported as damaged."""
     if paths.RUNS in folders and "log" in _folders(tier, _below(name, f"{paths.RUNS}/{paths.MAIN}")):
         return True
+    if name and paths.BOARD in folders:  # a job can wait before it has created its run
+        return True
     if is_object(root := name_of(tier)):
         return False
     # Other tools also write a run.json, so below the top it does not count alone.

@@ -87,6 +87,8 @@ def state_of(view: View, concerns: Sequence[Concern]) -> str:
     """Return the word for a run's state that people see. It is finer than `Status.state`."""
     if view.status is None:
         return "unreadable" if view.error else "waiting"
+    if view.status.waiting is not None:
+        return "waiting"
     if view.status.finished:
         return "finished"
     return "stalled" if any(concern.kind == "stalled" for concern in concerns) else view.status.state

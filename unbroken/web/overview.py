@@ -17,8 +17,8 @@ from unbroken.web.view import View
 Rows = list[list[str]]
 
 _STATES = ("unreadable", "dead", "stalled", "recovering", "running", "waiting", "stopped", "finished")
-_MAY_BE_THE_NODE = ("device", "device_hang", "node", "network", "unknown")
-"""The causes that count for the node where they happened. An error of the script or the storage would have happened anywhere."""
+_MAY_BE_THE_NODE = ("device", "device_hang", "node", "unknown")
+"""The causes that count for the node where they happened. Any other counts only if the launcher has traced it to a part."""
 
 
 class RunSummary(Struct, frozen=True, kw_only=True):
@@ -134,7 +134,8 @@ def _node_at_fault(failure: Incident, ledger: Ledger) -> str:
         return devices[0].partition(" ")[0] if devices else ""
     if failure.cause is None:
         return failure.node
-    return (failure.node or failure.cause.node) if failure.cause.kind in _MAY_BE_THE_NODE else ""
+    is_its_fault = failure.cause.part or failure.cause.kind in _MAY_BE_THE_NODE
+    return (failure.node or failure.cause.node) if is_its_fault else ""
 
 
 def figures(run: RunSummary) -> list[str]:

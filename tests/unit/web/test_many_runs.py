@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -12,10 +13,13 @@ from tests.rigs.many_runs import MARKUP, write_run
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli import many_runs
 from unbroken.cli.app import app
+from unbroken.core.board import Board, Waiting
 from unbroken.core.ports import SystemClock
 from unbroken.planner import run_folders
+from unbroken.planner.board import write_board
 from unbroken.planner.run_folders import find_runs
 from unbroken.store.logs.journal import read_outline
+from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.object import ObjectTier
 from unbroken.web.fleet import key_of
 from unbroken.web.server import make_app
@@ -70,7 +74,7 @@ def test_the_totals_are_the_sums_of_the_single_reports(team):
 def test_an_error_of_the_script_does_not_count_for_its_node(tmp_path):
     run = TimedRun(tmp_path / "run")
     run.start()
-    for kind in ("script", "storage", "device"):
+    for kind in ("script", "storage", "network", "device"):
         run.train(3)
         run.start(run.step, after_s=9)
         run.event("recovery", rank=1, node=kind, cause={"kind": kind, "rank": 1, "node": kind})
@@ -99,6 +103,16 @@ def test_one_server_has_each_run_its_metrics_and_their_curves(team):
 
     panel = client.get("/charts/metrics", params={"runs": f"{key_of('live')},{key_of('stopped')}", "search": "loss"}).json()
     assert [(line["name"], line["x"][-1]) for line in panel["charts"][0]["lines"]] == [("live", 40), ("stopped", 40)]
+
+
+def test_a_job_in_an_outage_is_listed_as_waiting_even_before_its_first_step(tmp_path):
+    write_run(tmp_path / "old", "dead")
+    waiting = Waiting(subject="storage", error="Stale file handle", lasted_s=5, limit_s=600)
+    for name in ("new", "old"):
+        write_board(DiskTier(str(tmp_path / name)), Board(time_s=time.time(), waiting=waiting))
+    runs = json.loads(output("status", tmp_path, "--json"))["runs"]
+    assert [(run["name"], run["state"]) for run in runs] == [("new", "waiting"), ("old", "waiting")]
+    assert all("waiting for storage" in run["concerns"][0]["text"] for run in runs)
 
 
 def test_runs_come_and_go(tmp_path):

@@ -20,6 +20,7 @@ from unbroken.core.hosts import dashboard_token
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.web.markup import ASSETS
+from unbroken.web.metrics import FleetCollector
 from unbroken.web.server import make_app
 from unbroken.web.watcher import Options, Watcher
 
@@ -99,7 +100,9 @@ def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
     assert {key: values[key] for key in expected} == expected
     names = {one.name for one in samples}
     used = (ROOT / "examples/monitoring/alerts.yml").read_text() + str(json.loads((ROOT / "examples/monitoring/grafana.json").read_text()))
-    assert set(re.findall(r"unbroken_\w+", used)) <= names == set(re.findall(r"unbroken_\w+", (ROOT / "docs/dashboard.md").read_text()))
+    assert set(re.findall(r"unbroken_\w+", used)) <= names
+    of_folder = {one.name for family in FleetCollector({"run": watcher.view}, watcher.view.read_s).collect() for one in family.samples}
+    assert names < of_folder == set(re.findall(r"unbroken_\w+", (ROOT / "docs/dashboard.md").read_text()))
 
 
 def test_it_waits_for_a_run_and_says_when_it_cannot_read(tmp_path, monkeypatch) -> None:
