@@ -1,7 +1,7 @@
 """Things that a script keeps beside its model, and the same small training under each trainer with one of them.
 
 A *keeper* has `begin(model)`, `loss(model, x)` and `stepped(model)`. The trainers' callbacks hold it, and know nothing of unbroken.
-`python held_state.py DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
+`python -m tests.rigs.held_state DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
 """
 
 import copy
@@ -167,17 +167,21 @@ class LateAverage(Keeper):
 class Several(Keeper):
     """For kills from outside. Each forward pass lists the worker, and waits as if a device were computing."""
 
+    kinds = Reference, Average, Queue
+
     def __init__(self, model):
-        self.keepers, self.step = [kind(model) for kind in (Reference, Average, Queue)], 0
+        self.keepers, self.step = [kind(model) for kind in self.kinds], 0
+
+    def optimized(self):
+        return [parameter for keeper in self.keepers for parameter in keeper.optimized()]
 
     def begin(self, model):
         for keeper in self.keepers:
             keeper.begin(model)
 
     def loss(self, model, x):
-        import sitecustomize
-
-        sitecustomize.show_worker(self.step + 1)
+        with open(f"worker-{os.environ['RANK']}", "a") as file:
+            file.write(f"{os.getpid()} {self.step + 1}\n")
         out = model(x)
         time.sleep(float(os.environ.get("FORWARD_S", "0")))
         return sum(keeper.loss(Computed(model, out), x) for keeper in self.keepers)
@@ -186,6 +190,38 @@ class Several(Keeper):
         self.step += 1
         for keeper in self.keepers:
             keeper.stepped(model)
+
+
+class Heads(Several):
+    """No wrapper reduces their gradients, so each rank trains its own."""
+
+    kinds = Classifier, ValueHead
+
+
+def sharded_net():
+    from torch.distributed.fsdp import fully_shard
+
+    return fully_shard(Net(), reshard_after_forward=True)
+
+
+class ShardedTeacher(Teacher):
+    """Follows an average that a start-up hook creates."""
+
+    def __init__(self, model):
+        self.teacher = sharded_net().requires_grad_(False).eval()
+
+    def begin(self, model):
+        self.average = [parameter.detach().clone() for parameter in model.parameters()]
+
+    def stepped(self, model):
+        for ours, average, theirs in zip(self.teacher.parameters(), self.average, model.parameters(), strict=True):
+            ours.data.lerp_(average.lerp_(theirs.data, 0.5), 0.5)
+
+
+class Sharded(Several):
+    """For Accelerate alone."""
+
+    kinds = (ShardedTeacher,)
 
 
 class Computed:
@@ -213,7 +249,8 @@ def build(kind, make_model):
 
 
 def weights(model):
-    return b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
+    local = (parameter.to_local() if hasattr(parameter, "to_local") else parameter for parameter in model.parameters())
+    return b"".join(parameter.detach().numpy().tobytes() for parameter in local)
 
 
 def fail(*args, **options):
@@ -289,8 +326,9 @@ def accelerate(directory, kind, fails_after=None, *, data=None, make_model=Net, 
     from unbroken.integrations.accelerate import follow
 
     accelerator = Accelerator(cpu=True)
-    net, keeper, optimizer = build(kind, make_model)
-    model, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(data or rows(), 8, shuffle=True))
+    net, keeper, optimizer = build(kind, sharded_net if kind is Sharded else make_model)
+    model = net if kind is Sharded else accelerator.prepare(net)
+    optimizer, loader = accelerator.prepare(optimizer, DataLoader(data or rows(), 8, shuffle=True))
     accelerator.register_for_checkpointing(Registered(keeper))
     parts = {"model": model, "optimizer": optimizer, "loader": loader}
     run = Plain(loader) if directory is None else follow(directory, accelerator, **parts, **EVERY_STEP | options)
@@ -326,7 +364,8 @@ def main(driver, keeper, steps, directory=None):
     options = {} if directory is None else {"lose_at_most": None}
     result = globals()[driver](directory, globals()[keeper], steps=int(steps), **options)
     Path(f"result-{os.environ['RANK']}").write_text(hashlib.sha256(result).hexdigest())
-    torch.distributed.barrier()
+    if RANKS > 1:
+        torch.distributed.barrier()
 
 
 if __name__ == "__main__":

@@ -4,10 +4,8 @@ import os
 import random
 import signal
 import time
-from pathlib import Path
 
-from tests.rigs.attached import UNMODIFIED, Job
-from tests.rigs.forked_ranks import engine
+from tests.rigs.attached import Job
 from tests.rigs.rescues import restarts, results
 from tests.rigs.tiny_run import end_agent
 from tests.stacks import recipes
@@ -17,7 +15,6 @@ FORWARD_S = 0.2
 """Each forward pass waits this long, in place of a device."""
 
 STEPS_PER_KILL = 5
-SCRIPT = Path(__file__).with_name("held_state.py")
 INTEGRATIONS = ("hugging_face", "lightning", "accelerate", "torchtitan")
 TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
 
@@ -28,17 +25,15 @@ def start(folder, integration, steps, *, is_plain, keeper="Several", env=None):
     attach = None if is_plain else []
     if integration != "torchtitan":
         run = ["run"] if integration == "accelerate" and not is_plain else []
-        return Job(folder, [*TORCHRUN, SCRIPT, integration, keeper, steps, *run], attach=attach, env=variables)
+        return Job(folder, [*TORCHRUN, "-m", "tests.rigs.held_state", integration, keeper, steps, *run], attach=attach, env=variables)
     inputs = folder.parent / "inputs"
     if not inputs.exists():
         recipes.make_inputs(inputs)
     options = ["--module", "titan_on_cpu", "--config", "tiny", "--hf_assets_path", inputs / "model"]
     options += ["--dataloader.dataset_path", inputs / "text", "--training.steps", steps, "--checkpoint.interval", steps]
     variables |= {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": variables["FORWARD_S"], "HF_HUB_OFFLINE": "1"}
-    variables |= {"HF_DATASETS_CACHE": str(folder / "cache")}
-    return Job(
-        folder, [*TORCHRUN, "-m", "torchtitan.train", *options], attach=attach, env=variables, path=[UNMODIFIED, engine("torchtitan")]
-    )
+    recipe = recipes.Recipe("torchtitan", [*TORCHRUN, "-m", "torchtitan.train", *options], "")
+    return recipe.start(folder, attach=attach, env=variables)
 
 
 def position(job, rank):
@@ -56,7 +51,7 @@ def strike(job, kills, seed):
         for wanted in (step + 1, step + 2):
             job.wait_for(lambda wanted=wanted: position(job, 0)[1] >= wanted, f"step {wanted}")
             moments.append(time.monotonic())
-        time.sleep(dice.random() * min(moments[1] - moments[0], 2 * FORWARD_S))
+        time.sleep(dice.random() * (moments[1] - moments[0]))
         pid, _ = position(job, dice.randrange(RANKS))
         first = position(job, 0)[0]
         os.kill(pid, signal.SIGKILL)
@@ -74,14 +69,15 @@ def final_state(job, integration, steps):
 def campaign(folder, integration, kills, seed=0, **options):
     """Return whether the killed job ends in the plain command's bits, and its restarts."""
     steps = 4 * ((kills * STEPS_PER_KILL + 7) // 4)
-    plain = start(folder / "plain", integration, steps, is_plain=True, **options).finish()
+    plain = start(folder / "plain", integration, steps, is_plain=True, **options)
     killed = start(folder / "killed", integration, steps, is_plain=False, **options)
     try:
         strike(killed, kills, seed)
-        killed.finish()
+        killed.finish(), plain.finish()
     finally:
-        killed.process.terminate()
-        killed.process.wait()
+        for job in (plain, killed):
+            job.process.terminate()
+            job.process.wait()
         end_agent(killed.run)
     expected = final_state(plain, integration, steps)
     return bool(expected) and final_state(killed, integration, steps) == expected, restarts(killed.run)

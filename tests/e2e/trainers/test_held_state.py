@@ -1,5 +1,7 @@
 """What a trainer, its callbacks or its model hold beside the trained weights survives a restart, or is named."""
 
+import os
+
 import pytest
 import torch
 
@@ -8,6 +10,7 @@ from tests.rigs import held_state as scripts
 from tests.rigs.noisy_loaders import SLOW_DISK
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
+from unbroken.training.check import check
 from unbroken.training.held.changes import Changes
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
@@ -111,3 +114,11 @@ def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(direct
     monkeypatch.setattr(Changes, "among", lambda *_, **__: 1 / 0)
     assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(None, scripts.Reference)
     assert capfd.readouterr().err.count("the state beside the model is no longer saved") == 1
+
+
+@pytest.mark.long
+def test_check_names_a_tensor_that_is_not_saved_although_the_weights_agree(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.getcwd())
+    monkeypatch.chdir(tmp_path)
+    result = check(["-m", "tests.rigs.held_state", "accelerate", "LateAverage", "8", "run"], 4, print)
+    assert result.verdict == "lost-state" and all("keeper.average" in name for name in result.variables)

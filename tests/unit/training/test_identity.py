@@ -1,6 +1,7 @@
 """Which differences in the data and the initial weights show another job."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -59,6 +60,7 @@ def verdict(before, now):
         (Files("/scratch/17"), Files("/scratch/18"), "same"),
         (Files("/data"), Files("/data", seed=1), "shuffled"),
         (Files("/data"), Files("/data", flipped=7), "edited"),
+        (*(SimpleNamespace(rows=tokens(), seeds=random.Random(seed).sample(range(10**9), 200)) for seed in (1, 2)), "unclear"),
         (iter(()), None, "same"),
     ],
 )

@@ -317,7 +317,8 @@ def _outside_models(parts: Parts) -> dict[str, torch.Tensor]:
     if parts.engines or sharded.fsdp1_handles(parts.models):
         return {}
     sharded.reshard(parts.models)
-    known, found = set(names.parameter_names(parts.models)), {}
+    known = set(names.parameter_names(parts.models))
+    found: dict[str, torch.Tensor] = {}
     for key, optimizer in parts.optimizers.items():
         for parameter in (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]):
             if id(parameter) not in known:

@@ -156,7 +156,7 @@ class _Walker:
         visited = set()
         for name, module in self._trained.items():
             is_metric = "_defaults" in vars(module)  # Lightning's integration saves those
-            if is_flat or is_metric or is_library_class(type(module)) or id(module) in visited:
+            if is_flat or is_metric or _is_library_module(module) or id(module) in visited:
                 continue
             visited.add(id(module))
             if id(module) not in outermost:
@@ -190,7 +190,7 @@ class _Walker:
 
     def enter(self, value: Any, name: str, depth: int, *, is_root: bool = False) -> bool:
         """Visit what an object holds. Returns False for an object whose inside is none of the script's business."""
-        kind = type(value)
+        kind: type = type(value)
         if value is None or id(value) in self._seen or issubclass(kind, _DATA_CLASSES) or kind is FunctionType:
             return True
         if depth > MAX_DEPTH or self._num_objects > MAX_OBJECTS:
@@ -214,7 +214,7 @@ class _Walker:
         return True
 
     def _attributes(self, owner: Any, name: str, depth: int) -> None:
-        kind = type(owner)
+        kind: type = type(owner)
         held = self.found.holders[name] = object.__getattribute__(owner, "__dict__")
         theirs = frozenset[str]() if issubclass(kind, _OPEN_CLASSES) else library_attributes(kind)
         is_module = issubclass(kind, nn.Module)
@@ -231,7 +231,7 @@ class _Walker:
 
     def _visit(self, place: _Place, value: Any, depth: int) -> None:
         name, parent, key, owner = place
-        kind = type(value)
+        kind: type = type(value)
         if kind in _SCALARS and (kind is not int or value.bit_length() < 64):
             self.found.slots[name] = Slot(parent, key, owner, value, [], value)
             return
@@ -290,7 +290,7 @@ class _Walker:
             self.found.holders[f"{name} buffers"] = module._buffers
             for key, buffer in list(module._buffers.items()):
                 self._visit(_Place(f"{name}.{key}", f"{name} buffers", key, name), buffer, depth)
-        if not (is_flat or is_library_class(type(module))):
+        if not (is_flat or _is_library_module(module)):
             self._attributes(module, name, depth)
         for key, child in list(module._modules.items()):
             if child is not None and id(child) not in self._seen:
@@ -326,3 +326,8 @@ def _options(group: Mapping[str, Any]) -> dict[str, Any]:
 def _is_dense(tensor: torch.Tensor) -> bool:
     """Return True if the values can be read. FSDP frees the memory of live tensors."""
     return tensors.refusal(tensor) is None and not tensor.is_nested and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
+
+
+def _is_library_module(module: nn.Module) -> bool:
+    kind: type = type(module)
+    return is_library_class(kind)

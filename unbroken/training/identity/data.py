@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Any, Literal
 
 import msgspec
+from torch.utils.data import TensorDataset
 
 from unbroken.core.ports import Clock
 from unbroken.training.identity.columns import Column, columns_of, is_table, row_hash
@@ -46,6 +47,7 @@ class DataSketcher:
     def __init__(self, dataset: Any, clock: Clock) -> None:
         self._clock, self._deadline_s = clock, clock.monotonic() + READING_S
         self._hashes: dict[str, set[int]] = {}
+        self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
         columns = {column.name: self._read(column) for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length}
         self.sketch = Sketch(columns, _source_of(dataset))
 
@@ -68,7 +70,8 @@ class DataSketcher:
         if any(_share_found(before[name].samples, self._hashes[name]) >= 0.25 for name in moved):
             return "shuffled"
         is_drawn_from_same = bool(created.selected_from) and created.selected_from == self.sketch.selected_from
-        return "unclear" if is_drawn_from_same else "replaced"
+        may_be_seeds = not self._has_only_rows and len(moved) < len(keys)  # a class may draw a seed or an offset for each row
+        return "unclear" if is_drawn_from_same or may_be_seeds else "replaced"
 
     def _read(self, column: Column) -> ColumnSketch:
         positions = sorted({number * column.length // NUM_SAMPLES for number in range(NUM_SAMPLES)})
