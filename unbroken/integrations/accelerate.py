@@ -217,7 +217,9 @@ class AcceleratedRun(Controls):
             if self._loop.skips_step:
                 self._skip_step(batch, iterator)
                 continue
-            self._digest, self._samples = digest_later(loaded(batch)), num_samples(batch)
+            loaded(batch)  # raises the loader's error
+            with self._loop.safeguard.guard():
+                self._digest, self._samples = digest_later(batch), num_samples(batch)
             self._batch_index = self._seen
             self._loop.computing()
             try:

@@ -125,7 +125,8 @@ class TitanLoop:
     def _forward_backward(self, *, input_dict: Any, labels: Any, **kwargs: Any) -> Any:
         assert self._loop is not None
         trainer, dims = self._trainer, self._trainer.parallel_dims
-        digest, samples = digest_later([input_dict, labels]), sum(map(len, labels)) if dims.pp_enabled else len(labels)
+        digest = self._loop.safeguard.call(lambda: digest_later([input_dict, labels])) or ""
+        samples = sum(map(len, labels)) if dims.pp_enabled else len(labels)
         self._loop.computing()
         loss = self._theirs["forward_backward_step"](input_dict=input_dict, labels=labels, **kwargs)
         has_loss = not dims.pp_enabled or trainer.pp_has_last_stage

@@ -10,6 +10,7 @@ import unbroken
 from tests.rigs import threaded_agents
 from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.ports import SystemClock
+from unbroken.training.session import session
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher
@@ -26,6 +27,13 @@ UNPROTECTING = [
     "unbroken.agent.heartbeat:Heartbeat.done",
 ]
 HARMLESS = ["unbroken.training.reporter:Reporter.committed", "unbroken.agent.watchdog:Watchdog.look"]
+
+
+@pytest.fixture(autouse=True)
+def no_run_stays_open():
+    yield
+    for one in list(session._open_sessions.values()):
+        one._driver.hand_over()
 
 
 def inject(monkeypatch, target, action):

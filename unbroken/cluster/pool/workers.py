@@ -18,6 +18,7 @@ from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys, Team
 from unbroken.cluster.pool.links import WorkerLinks
+from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
@@ -100,6 +101,7 @@ class WorkerPool:
         self.vacant: set[int] = set()
         self.is_started = self.is_forked = False
         self._clock, self._say = clock, say
+        self._no_run = NoRunWarning(self.links, clock, say)
         self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
         self._envs: dict[int, dict[str, str]] = {}
@@ -163,6 +165,7 @@ class WorkerPool:
 
     def poll(self) -> None:
         """Record the exit codes of workers that have exited."""
+        self._no_run.look()
         for local, process in self.living.items():
             if (code := process.exit_code()) is not None:
                 self.codes[local] = code

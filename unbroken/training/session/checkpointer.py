@@ -445,8 +445,8 @@ class Checkpointer:
             with contextlib.suppress(ExchangeFailed):
                 self._attach_group()
         whole = whole and self._has_slots
-        if self._context.is_followed and has_turned_off(self._context.exchange):  # the newest snapshot may lack that rank's part
-            whole, self._unconfirmed = False, None
+        if self._context.is_followed and not self._is_durable() and has_turned_off(self._context.exchange):
+            whole, self._unconfirmed = False, None  # the newest snapshot may lack that rank's part
         self._tuner.close()
         try:
             self._settle(wait=True)

@@ -25,10 +25,12 @@ from unbroken.core.faults import arm_from_environment
 from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
+from unbroken.training.own_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Rescuer
@@ -152,7 +154,9 @@ class Session:
         self._arm_faults()
         position[:] = [generation.counters.step + 1, generation.plan.generation]
         context.moments["align"] = context.clock.monotonic()
-        announce(context, generation, self.checkpointer.reserve(gradient_bytes))
+        memory = self.checkpointer.reserve(gradient_bytes)
+        with OptionalPart("the start-up message", is_own=is_own_fault).guard():
+            announce(context, generation, memory)
         self.checkpointer.start()
         if not context.policy.continues:  # such a policy handles the launcher's notices itself
             exchange = self.exchange

@@ -34,6 +34,7 @@ _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
 _has_skipped = False
+_noticing = OptionalPart("the check for a loop without a trainer")
 _cutting = OptionalPart("the removal of repeated steps from the logs")
 
 
@@ -139,7 +140,7 @@ def patch_optimizer(module: ModuleType) -> None:
 
     def after_first_step(optimizer: Any) -> None:
         module.Optimizer._optimizer_step_code = after_step
-        _warn_if_unprotected()
+        _noticing.call(_warn_if_unprotected)
 
     if after_step is not None:
         module.Optimizer._optimizer_step_code = after_first_step
@@ -152,7 +153,7 @@ def patch_keras(module: ModuleType) -> None:
     @functools.wraps(apply)
     def apply_first(*args: Any, **kwargs: Any) -> Any:
         module.BaseOptimizer.apply = apply
-        _warn_if_unprotected(KERAS)
+        _noticing.call(lambda: _warn_if_unprotected(KERAS))
         return apply(*args, **kwargs)
 
     module.BaseOptimizer.apply = apply_first

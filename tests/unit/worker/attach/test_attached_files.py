@@ -1,0 +1,78 @@
+"""What a restart does with the logs and checkpoints that the script has written itself."""
+
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from unbroken.core.attachment import ATTACHMENT, Attachment
+from unbroken.worker.attach import log_files, remembered, trainings
+from unbroken.worker.attach.own_checkpoints import SavedFiles
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    def start_process(*, has_run):
+        monkeypatch.setenv(ATTACHMENT, Attachment(directory=str(tmp_path / "run"), is_rank=True).encoded())
+        monkeypatch.setattr(trainings, "_last_number", None)
+        monkeypatch.setattr(trainings, "_has_run", lambda _: has_run)
+        monkeypatch.setattr(remembered, "_times_asked", Counter())
+
+    return start_process
+
+
+def test_the_csv_log_continues_without_its_torn_row_and_with_each_step_once(tmp_path, start):
+    from lightning.fabric.loggers import csv_logs
+
+    class Writer(csv_logs._ExperimentWriter):
+        pass
+
+    def log(steps):
+        writer = Writer(str(tmp_path / "logs"))
+        for step in steps:
+            writer.log_metrics({"loss": step / 2}, step)
+        writer.save()
+
+    log_files._patch_csv_writer(Writer)
+    start(has_run=False)
+    log(range(3))
+    with open(path := tmp_path / "logs" / "metrics.csv", "a") as file:
+        file.write("1.")
+    start(has_run=True)
+    log(range(1, 4))
+    assert path.read_text().split() == ["loss,step", "0.0,0", "0.5,1", "1.0,2", "1.5,3"]
+
+
+def test_a_folder_is_kept_only_while_the_run_exists(start):
+    names = iter("abcdef")
+    module = SimpleNamespace(default_logdir=lambda: next(names))
+    log_files.patch_trainer_folder(module)
+    chosen = []
+    for has_run in (False, True, False):
+        start(has_run=has_run)
+        chosen.append(module.default_logdir() + module.default_logdir())
+    assert chosen == ["ab", "ab", "ef"]
+
+
+@pytest.fixture
+def restarted(tmp_path):
+    """The second attempt of a loop that has saved `checkpoint-8` through a temporary folder."""
+    first = SavedFiles(tmp_path / "list", 0)
+    first.stepped()
+    first.saving(str(tmp_path / "partial" / "weights"))
+    first.renaming(str(tmp_path / "partial"), str(tmp_path / "checkpoint-8"))
+    (tmp_path / "checkpoint-8").mkdir()
+    (tmp_path / "checkpoint-8" / "weights").touch()
+    return SavedFiles(tmp_path / "list", 1)
+
+
+def test_a_restart_that_has_loaded_nothing_is_stopped_before_its_first_save(tmp_path, restarted):
+    restarted.reading(str(tmp_path / "config.json"))
+    with pytest.raises(SystemExit, match="4"):
+        restarted.saving(str(tmp_path / "checkpoint-8" / "weights"))
+
+
+def test_a_restart_continues_if_any_process_of_the_node_has_loaded_the_checkpoint(tmp_path, restarted):
+    SavedFiles(tmp_path / "list", 1).reading(str(tmp_path / "checkpoint-8" / "weights"))
+    restarted.stepped()
+    assert restarted.is_training

@@ -1,0 +1,34 @@
+"""Warn about an attached job that has run for minutes without opening a run. Its framework may have no step that the hooks can see."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from unbroken.cluster.pool.links import WorkerLinks
+from unbroken.core.attachment import attachment_in_force
+from unbroken.core.ports import Clock
+
+PATIENCE_S = 300.0
+
+WARNING = (
+    f"WARNING: the job has opened no run after {PATIENCE_S / 60:g} minutes. If it is training by now, it is not protected: it has no "
+    "snapshots, and a restart begins at its first line. Its loop then needs unbroken.follow"
+)
+
+
+class NoRunWarning:
+    """Says so once for each launch. A launcher inside the command does it for its own workers."""
+
+    def __init__(self, links: WorkerLinks, clock: Clock, say: Callable[[str], None]) -> None:
+        self._links, self._clock, self._say = links, clock, say
+        self._due_s = clock.monotonic() + PATIENCE_S
+
+    def look(self) -> None:
+        """Call while workers run."""
+        if self._clock.monotonic() < self._due_s:
+            return
+        self._due_s = math.inf
+        has_launcher = any(role == "launcher" for _, role in self._links.members)
+        if attachment_in_force() is not None and not self._links.launch.runs and not has_launcher:
+            self._say(WARNING)
