@@ -1,7 +1,8 @@
 """A FUSE file system that caches as Linux's NFS client does by default. Two mounts of one folder stand for two hosts.
 
 Attributes and missing names are cached until they are revalidated, as if `acregmin` and `acdirmin` never ran out. Opening a file
-revalidates its attributes. Opening a folder, or changing it from this mount, forgets the names that were missing in it.
+revalidates its attributes. Opening a folder, or changing it from this mount, forgets the names that were missing in it. While the file
+EXPORT.down exists, every call fails with the errno that it names.
 
 python -m tests.rigs.nfs_like EXPORT MOUNT
 """
@@ -11,10 +12,17 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
 
 from tests.rigs.waiting import wait_until
 
 FIELDS = ("st_mode", "st_ino", "st_nlink", "st_uid", "st_gid", "st_size")
+CALLS = ("getattr", "opendir", "readdir", "open", "create", "read", "write", "truncate", "mkdir", "rmdir", "unlink", "link", "rename")
+
+
+def fail(down, *args, **kwargs):
+    raise OSError(getattr(errno, down.read_text() or "EIO"), "the server is down")
 
 
 @contextmanager
@@ -39,6 +47,11 @@ def serve(export, mount):
 
         def __init__(self):
             self.cache = {}
+
+        def __getattribute__(self, name):
+            if name in CALLS and (down := Path(f"{export}.down")).exists():
+                return partial(fail, down)
+            return super().__getattribute__(name)
 
         def revalidate(self, path):
             for name in [name for name, found in self.cache.items() if found is None and os.path.dirname(name) == path]:
@@ -96,6 +109,17 @@ def serve(export, mount):
 
         def unlink(self, path):
             return self.change(path, os.unlink)
+
+        def rmdir(self, path):
+            return self.change(path, os.rmdir)
+
+        def rename(self, source, target):
+            self.cache.clear()
+            return os.rename(export + source, export + target)
+
+        def statfs(self, path):
+            status = os.statvfs(export)
+            return {field: getattr(status, field) for field in dir(status) if field.startswith("f_") and field != "f_fsid"}
 
         def link(self, target, source):
             self.cache.pop(source, None)

@@ -58,7 +58,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 loader = torch.utils.data.DataLoader(Rows(), batch_size=2, sampler=torch.utils.data.DistributedSampler(Rows(), shuffle=False))
 batches, run = loader, None
 if "UNBROKEN_LAUNCH_FILE" in os.environ:
-    run = unbroken.follow(folder / "run", model=model, optimizer=optimizer, loader=loader)
+    run = unbroken.follow(os.environ.get("RUN", folder / "run"), model=model, optimizer=optimizer, loader=loader)
     batches = (batch for _ in run.epochs(1) for batch in run.batches())
 for indices, values in batches:
     loss = model(indices, values)

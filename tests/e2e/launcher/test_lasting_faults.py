@@ -1,10 +1,12 @@
 """Real workers on simulated hardware whose faults outlast a restart. `tests/sim/test_lasting_faults.py` has all the decisions."""
 
 import json
+import time
 
 import pytest
 from typer.testing import CliRunner
 
+from tests.rigs import nfs_like, powerloss
 from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
 from tests.rigs.faulty_hardware import INFINIBAND, cuda
 from unbroken.cli.app import app
@@ -95,6 +97,23 @@ def test_status_says_what_the_job_waits_for_before_and_after_its_run_exists(tmp_
         assert cluster.finish() == 0
     assert (cluster.weights(), skipped(tmp_path), cluster.board.excluded) == (expected, [], ())
     assert ask("report", tmp_path)["lost_s"]["outage"] > 0
+
+
+@pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
+@pytest.mark.parametrize(("code", "size"), [("EIO", "1"), ("ESTALE", "1"), ("ENOTCONN", "3")])
+def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(tmp_path, expected, code, size):
+    (export := tmp_path / "server").mkdir()
+    down, shape = tmp_path / "server.down", {} if size == "1" else {"size": size, "workers": 1}
+    with nfs_like.mounted(export, tmp_path / "mount") as mount, job(tmp_path, **shape, env=ENV | {"RUN": str(mount / "run")}) as cluster:
+        cluster.start_all("abc"[: int(size)])
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        down.write_text(code)
+        cluster.add_fault(where="data", how="ESTALE", until_s=time.time() + 30)
+        cluster.until(lambda: time.time() > cluster.faults[0]["until_s"], "the end of the outage")
+        down.unlink()
+        assert cluster.finish() == 0
+        assert cluster.weights() == expected and not skipped(mount)
+        assert json.loads(CliRunner().invoke(app, ["certify", str(mount / "run"), "--json"]).stdout)["certified"]
 
 
 def test_a_spare_whose_collectives_fail_is_found_before_it_gets_ranks(tmp_path):
