@@ -9,12 +9,14 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
 from msgspec import Struct, structs
 
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.flags.command import Command, parse
+from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.bulletin import Bulletin
@@ -249,9 +251,10 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
         os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
     attached = "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
+    target = command.health.notify if command.health else None
     return Surroundings(
         monitor=monitor,
-        bulletin=Bulletin(lambda: monitor.directory or attached, command.health.notify if command.health else None, clock),
+        bulletin=Bulletin(lambda: monitor.directory or attached, partial(notify, target) if target else None, clock),
         tester=NodeTester,
         launches=LaunchRecorder(clock, command.log_dir),
         inbox=SignalInbox(end_signals),

@@ -9,7 +9,6 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from unbroken.cluster.health.clients import notify
 from unbroken.core.board import Board
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock, unix_time
@@ -26,11 +25,11 @@ class Bulletin:
 
     Args:
         location: Returns the run's folder or bucket, or "" while there is none.
-        target: The setting `health_notify`.
+        notify: Delivers an alert to `health_notify`, if that is set.
     """
 
-    def __init__(self, location: Callable[[], str], target: str | None, clock: Clock) -> None:
-        self._location, self._target, self._clock = location, target, clock
+    def __init__(self, location: Callable[[], str], notify: Callable[[object], None] | None, clock: Clock) -> None:
+        self._location, self._notify, self._clock = location, notify, clock
         self._board: Board | None = None
         self._is_closed = False
         self._news = threading.Event()
@@ -71,7 +70,7 @@ class Bulletin:
                     written = location, board
 
     def _alert(self, board: Board, before: Board, location: str) -> None:
-        if not self._target:
+        if self._notify is None:
             return
         new = [move for move in board.excluded if move not in before.excluded]
         alerts = [Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False) for move in new]
@@ -79,4 +78,4 @@ class Bulletin:
             alerts.append(Alert(f"The job is {board.waiting}", "suspect", [], snapshot=False))
         facts = {"waiting": board.waiting, "excluded": new, "time": self._clock.utc(), "run": location or None}
         for alert in alerts:
-            notify(self._target, msgspec.to_builtins(alert) | facts)
+            self._notify(msgspec.to_builtins(alert) | facts)
