@@ -29,7 +29,8 @@ from tests.rigs.warm import CHECKOUT, search_path
 JOB = Path(__file__).with_name("fleet_job.py")
 PAUSE_S = 0.15
 FOREVER = 1_000_000
-NODES, SPARES, DEVICES = 3, 2, "0,1,2,3"
+NODES, SPARES, DEVICES = 3, 2, "0,1,2,3,4,5"
+DEEPSPEED = ("deepspeed", "hjson", "cpuinfo", "py_cpuinfo", "einops", "ninja", "msgpack")
 OVERLAP = 0.1
 """The share of the faults that strike while the job recovers from the previous one."""
 
@@ -62,9 +63,13 @@ KINDS = {
 }
 
 
-def environment(**more: str) -> dict[str, str]:
-    engines = Path(sys.executable).parents[1] / "engines"
-    return {"DS_ACCELERATOR": "cpu", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": f"{search_path()}:{engines}"} | more
+def with_deepspeed(folder: Path) -> dict[str, str]:
+    """Return an environment with DeepSpeed and none of the other engines. The fork server preloads only from a `site-packages` folder."""
+    (packages := folder / "site-packages").mkdir()
+    for path in (Path(sys.executable).parents[1] / "engines").iterdir():
+        if path.name.lower().startswith(DEEPSPEED):
+            (packages / path.name).symlink_to(path)
+    return {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "PYTHONPATH": f"{search_path()}:{packages}"}
 
 
 class Campaign:
@@ -158,7 +163,8 @@ def skipped_steps(cluster: FaultyCluster) -> list[int]:
 
 def faults(folder: Path, count: int, seed: int) -> dict:
     groups, lost_s = plan(count, random.Random(seed)), defaultdict(list)
-    env = environment(PAUSE_S=str(PAUSE_S), UNBROKEN_SKIP_BAD_STEPS="10", HF_HUB_OFFLINE="1")
+    plain = with_deepspeed(folder)
+    env = plain | {"PAUSE_S": str(PAUSE_S), "UNBROKEN_SKIP_BAD_STEPS": "10"}
     script, size = [JOB, folder / "job", "zero3", FOREVER], f"{NODES}:{NODES}"
     with FaultyCluster(folder / "job", script, size=size, workers=1, devices=DEVICES, attach=True, env=env) as cluster:
         campaign, began_s = Campaign(cluster, seed), time.time()
@@ -171,7 +177,7 @@ def faults(folder: Path, count: int, seed: int) -> dict:
         (cluster.folder / "stop.new").write_text(str(steps))
         (cluster.folder / "stop.new").rename(cluster.folder / "stop")
         code, wall_s, skipped = cluster.finish(), time.time() - began_s, skipped_steps(cluster)
-    expected = plain_weights(folder / "plain", [JOB, folder / "plain", "zero3", steps], NODES, environment(HF_HUB_OFFLINE="1"))
+    expected = plain_weights(folder / "plain", [JOB, folder / "plain", "zero3", steps], NODES, plain)
     evicted = [part for part, kind in campaign.blamed.items() if kind == "evict"]
     same_bits = cluster.weights() == expected and len(expected) == NODES
     return {
