@@ -4,7 +4,7 @@ The library is imported once, and each start of a script is a fork. FOLDER/resul
 """
 
 import hashlib
-import importlib
+import importlib.util
 import json
 import os
 import signal
@@ -17,11 +17,11 @@ os.environ |= {"HF_HUB_OFFLINE": "1", "TRANSFORMERS_VERBOSITY": "error", "TRL_EX
 
 import datasets
 import transformers
-from tokenizers import Tokenizer, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from unbroken.integrations.huggingface import UnbrokenCallback
 
-WORDS = ["<pad>", "<eos>", *"abcdefghijklmnopqrstuvwxyz"]
+WORDS = ["<pad>", "<eos>", *"abcdefghijklmnopqrstuvwxyzĠ"]  # the last is a space
 NUM, STEPS, KILLED_AFTER = 24, 9, (3, 7)
 TEMPLATE = "{% for message in messages %}{{ message.content }} {% endfor %}"
 
@@ -29,7 +29,7 @@ COMMON = {"max_steps": STEPS, "per_device_train_batch_size": 4, "learning_rate":
 COMMON |= {"output_dir": "out", "report_to": "none", "use_cpu": True, "bf16": False, "disable_tqdm": True}
 GROUPS = {"max_completion_length": 5, "num_generations": 2, "steps_per_generation": 2}
 SYNCED = {"sync_ref_model": True, "ref_model_sync_steps": 2}
-AVERAGED = {"teacher_model_kind": "ema", "teacher_sync_steps": 2, "teacher_update_rate": 0.3}
+AVERAGED = {"teacher_model_kind": "ema", "teacher_sync_steps": 2, "teacher_update_rate": 0.3, "distillation_topk": 8}
 BUFFERED = {"lmbda": 0.5, "max_completion_length": 5, "max_length": 32, "gradient_accumulation_steps": 2}
 
 TRL = {
@@ -41,8 +41,8 @@ TRL = {
     "RLOO": ("trl", "prompts", GROUPS | SYNCED | {"beta": 0.1}),
     "Distillation": ("trl", "prompts", {"max_completion_length": 5}),
     "BEMA": ("trl.experimental.bema_for_ref_model", "pairs", {}),
-    "CPO": ("trl.experimental.cpo", "pairs", {"max_length": 16}),
-    "ORPO": ("trl.experimental.orpo", "pairs", {"max_length": 16}),
+    "CPO": ("trl.experimental.cpo", "pairs", {"max_length": 32}),
+    "ORPO": ("trl.experimental.orpo", "pairs", {"max_length": 32}),
     "GKD": ("trl.experimental.gkd", "messages", {"max_new_tokens": 5}),
     "GMPO": ("trl.experimental.gmpo", "prompts", GROUPS | SYNCED | {"beta": 0.1}),
     "GOLD": ("trl.experimental.gold", "messages", BUFFERED),
@@ -59,8 +59,8 @@ def sentence(start, num):
 
 
 def tokenizer():
-    letters = Tokenizer(models.WordLevel({word: i for i, word in enumerate(WORDS)}, unk_token="<pad>"))
-    letters.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    letters = Tokenizer(models.BPE({word: i for i, word in enumerate(WORDS)}, []))
+    letters.pre_tokenizer, letters.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
     return transformers.PreTrainedTokenizerFast(tokenizer_object=letters, pad_token="<pad>", eos_token="<eos>", chat_template=TEMPLATE)
 
 
@@ -159,8 +159,9 @@ def main(folder, *kinds):
     for name in {TRL[kind][0] for kind in kinds if kind in TRL}:
         module = importlib.import_module(name)
         [getattr(module, f"{kind}Trainer", None) for kind in kinds]  # TRL imports lazily
-    if "SoftmaxLoss" in kinds:
-        importlib.import_module("sentence_transformers")
+    for name in ("deepspeed", "transformers.models.llama.modeling_llama", *["sentence_transformers"] * ("SoftmaxLoss" in kinds)):
+        if importlib.util.find_spec(name):
+            importlib.import_module(name)
     results = {}
     for kind in kinds:
         plain, killed = Path(folder, kind, "plain").absolute(), Path(folder, kind, "killed").absolute()
@@ -169,7 +170,7 @@ def main(folder, *kinds):
             codes.append(forked(partial(script, kind, killed, is_protected=True, killed_after=step)))
         digests = [path.read_text() for place in (plain, killed) for path in place.glob("result")]
         results[kind] = {"is_exact": codes == [0, -9, -9, 0] and digests[0] == digests[1], "codes": codes, "digests": digests}
-    Path(folder, "results.json").write_text(json.dumps(results))
+        Path(folder, "results.json").write_text(json.dumps(results))
 
 
 if __name__ == "__main__":

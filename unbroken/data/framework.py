@@ -45,6 +45,7 @@ class FrameworkLoader(PositionedLoader):
         # Accelerate's dispatcher takes several batches for one, and its stateful loader has an iterator before the sampler is tracked.
         self._is_stateful = base is not loader and hasattr(base, "state_dict")
         self._reads_again = self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
+        self._reads_again |= self._batches is not None and _is_regrouped(loader, base)
         if not isinstance(base, DataLoader):
             return
         if not base.num_workers and self._reads_again:
@@ -248,6 +249,14 @@ class _Observed:
 
     def __next__(self) -> Any:
         return self._fetch(self._inner)
+
+
+def _is_regrouped(loader: Any, base: Any) -> bool:
+    """Return True for a wrapper that repeats or joins the batches of its DataLoader, so that its position is not the sampler's."""
+    try:
+        return loader is not base and len(loader) != len(base)
+    except TypeError:
+        return False
 
 
 def _batches_per_fetch(loader: Any) -> int:
