@@ -148,7 +148,7 @@ campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the
 	mv bench/results/rescue_campaign.json.new bench/results/rescue_campaign.json
 
 campaign-integrations: STACKS = torchtitan
-campaign-integrations: stacks ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks; about 15 minutes.
+campaign-integrations: stacks ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks. Needs an idle machine.
 	$(BIN)/python -W ignore -m bench.integration_kills > bench/results/integration_kills.json.new || (cat bench/results/integration_kills.json.new; exit 1)
 	mv bench/results/integration_kills.json.new bench/results/integration_kills.json
 
