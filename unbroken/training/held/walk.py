@@ -190,7 +190,7 @@ class _Walker:
 
     def enter(self, value: Any, name: str, depth: int, *, is_root: bool = False) -> bool:
         """Visit what an object holds. Returns False for an object whose inside is none of the script's business."""
-        kind: type = type(value)
+        kind: Any = type(value)
         if value is None or id(value) in self._seen or issubclass(kind, _DATA_CLASSES) or kind is FunctionType:
             return True
         if depth > MAX_DEPTH or self._num_objects > MAX_OBJECTS:
@@ -214,7 +214,7 @@ class _Walker:
         return True
 
     def _attributes(self, owner: Any, name: str, depth: int) -> None:
-        kind: type = type(owner)
+        kind: Any = type(owner)
         held = self.found.holders[name] = object.__getattribute__(owner, "__dict__")
         theirs = frozenset[str]() if issubclass(kind, _OPEN_CLASSES) else library_attributes(kind)
         is_module = issubclass(kind, nn.Module)
@@ -231,7 +231,7 @@ class _Walker:
 
     def _visit(self, place: _Place, value: Any, depth: int) -> None:
         name, parent, key, owner = place
-        kind: type = type(value)
+        kind: Any = type(value)
         if kind in _SCALARS and (kind is not int or value.bit_length() < 64):
             self.found.slots[name] = Slot(parent, key, owner, value, [], value)
             return
