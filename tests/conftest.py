@@ -142,3 +142,13 @@ def gate(tmp_path: Path) -> Iterator[Gate]:
 @pytest.fixture
 def pinned(request: pytest.FixtureRequest) -> Pinned:
     return Pinned(request.config.option.pin)
+
+
+@pytest.fixture(autouse=True)
+def bugs_are_raised(monkeypatch):
+    """A job survives a bug of ours, but a test in this process must not."""
+
+    def fail(part, error):
+        raise error
+
+    monkeypatch.setattr("unbroken.core.optional_part.OptionalPart._turn_off", fail)

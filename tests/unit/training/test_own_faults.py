@@ -29,6 +29,11 @@ UNPROTECTING = [
 HARMLESS = ["unbroken.training.reporter:Reporter.committed", "unbroken.agent.watchdog:Watchdog.look"]
 
 
+@pytest.fixture
+def bugs_are_raised():
+    """Overrides the fixture of conftest.py."""
+
+
 @pytest.fixture(autouse=True)
 def no_run_stays_open():
     yield

@@ -214,8 +214,11 @@ def test_a_rank_that_is_suspected_of_corruption_gives_nothing(directory):
 
 
 def test_a_milestone_whose_snapshot_was_interrupted_is_still_made(directory, monkeypatch):
+    class OutOfMemory(Crash, MemoryError):
+        """Any other error there would count as a bug of ours, and training would continue."""
+
     def crash_in_the_snapshot(job):
-        monkeypatch.setattr(job.run._loop._session.checkpointer, "boundary", lambda *_, **__: (_ for _ in ()).throw(Crash))
+        monkeypatch.setattr(job.run._loop._session.checkpointer, "boundary", lambda *_, **__: (_ for _ in ()).throw(OutOfMemory))
 
     train(directory, after_step=in_step_3(crash_in_the_snapshot), milestone_every=3)
     assert resume(directory).resumed == 3
