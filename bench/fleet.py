@@ -69,7 +69,7 @@ def with_deepspeed(folder: Path) -> dict[str, str]:
     for path in (Path(sys.executable).parents[1] / "engines").iterdir():
         if path.name.lower().startswith(DEEPSPEED):
             (packages / path.name).symlink_to(path)
-    return {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "PYTHONPATH": f"{search_path()}:{packages}"}
+    return {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "PYTHONWARNINGS": "ignore", "PYTHONPATH": f"{search_path()}:{packages}"}
 
 
 class Campaign:

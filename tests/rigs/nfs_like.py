@@ -2,7 +2,7 @@
 
 Attributes and missing names are cached until they are revalidated, as if `acregmin` and `acdirmin` never ran out. Opening a file
 revalidates its attributes. Opening a folder, or changing it from this mount, forgets the names that were missing in it. While the file
-EXPORT.down exists, every call fails with the errno that it names.
+EXPORT.down exists, every call fails with the errno that it names, or blocks if it says "hard".
 
 python -m tests.rigs.nfs_like EXPORT MOUNT
 """
@@ -21,8 +21,11 @@ FIELDS = ("st_mode", "st_ino", "st_nlink", "st_uid", "st_gid", "st_size")
 CALLS = ("getattr", "opendir", "readdir", "open", "create", "read", "write", "truncate", "mkdir", "rmdir", "unlink", "link", "rename")
 
 
-def fail(down, *args, **kwargs):
-    raise OSError(getattr(errno, down.read_text() or "EIO"), "the server is down")
+def fail(down, call, *args, **kwargs):
+    if (name := down.read_text() or "EIO") != "hard":
+        raise OSError(getattr(errno, name), "the server is down")
+    wait_until(lambda: not down.exists(), "the server is back", 600)
+    return call(*args, **kwargs)
 
 
 @contextmanager
@@ -50,7 +53,7 @@ def serve(export, mount):
 
         def __getattribute__(self, name):
             if name in CALLS and (down := Path(f"{export}.down")).exists():
-                return partial(fail, down)
+                return partial(fail, down, super().__getattribute__(name))
             return super().__getattribute__(name)
 
         def revalidate(self, path):

@@ -31,6 +31,7 @@ class Rows(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         touch("data")
+        os.path.exists(os.environ.get("DATA", "."))
         if (bug, index) == ("sample", BAD):
             raise KeyError("dog")
         return index, self.values[index] * (float("nan") if (bug, index) == ("nan", BAD) else 1)

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.rigs.simulated_job import simulated, ticks
+from unbroken.cluster.launcher.progress import Progress
 from unbroken.core.errors import Refused
 from unbroken.core.limits import STAY_S
 from unbroken.worker.link import Opened, tell
@@ -342,3 +343,13 @@ def test_a_spare_gets_the_ranks_of_a_lost_node(tmp_path, survivors, expected):
         assert finish(job) == 0
     assert starts(job) == expected
     assert [worker.rank for worker in job.workers if worker.node.name == "c"] == [2, 3]
+
+
+def test_a_node_whose_workers_outlive_the_watchdog_and_sigkill_is_evicted(tmp_path):
+    with simulated(tmp_path, lambda worker: ticks(40 if worker.attempt else 10_000), "--nnodes 2:2 --nproc-per-node 1", "abc") as job:
+        job.run(3)
+        node = job.launchers["b"]
+        node.monitor.progress = lambda: Progress(generation=0, applied=7, hang="Rank 1 is stuck.", hanging=1)
+        node.pool.wait_until_dead = lambda workers: False
+        assert job.finish().exit_code == 0
+    assert [worker.node.name for worker in job.started(1)] == ["a", "c"] and "host-b is evicted" in said(job)

@@ -14,7 +14,7 @@ from unbroken.agent.heartbeat import HeartbeatPage, Phase
 from unbroken.core.limits import FIRST_STEPS
 from unbroken.core.messages import Hello, Watch
 from unbroken.core.os import ask_for_stacks, descendants, process_facts
-from unbroken.core.usage import cpu_seconds, moved_bytes
+from unbroken.core.usage import cpu_seconds, moved_bytes, waits_for_file_server
 from unbroken.diagnosis.evidence import Evidence, Sample, Task, examine
 from unbroken.diagnosis.stacks import parse_dump
 
@@ -130,6 +130,8 @@ class WatchedRank:
             return Evidence("frozen")
         evidence = examine(before, self._sample, is_busy=has_worked, is_in_step_collective=self.reading.phase == Phase.COLLECTIVE)
         evidence = replace(evidence, task=_TASKS.get(self.reading.phase, evidence.task))
+        if evidence.state == "stuck" and any(map(waits_for_file_server, (self.pid, *descendants(self.pid)))):
+            return replace(evidence, is_on_storage=True)
         known = self.stall.evidence if self.stall is not None else None
         if known is not None and known.state == evidence.state == "working" and known.task == evidence.task:
             return known  # its place changes all the time, and each change would be a message to the coordinator

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
+
+_FILE_SERVER = re.compile(r"rpc_wait|nfs|ptlrpc|ldlm|cl_sync_io|ceph_|request_wait_answer|fuse_|cxiWait|d_alloc_parallel")
+"""Where the kernel's clients of NFS, Lustre, CephFS, FUSE and GPFS wait for their server, or for another process that does."""
 
 
 def cpu_seconds(pid: int, *, thread: int | None = None) -> float:
@@ -23,3 +27,12 @@ def moved_bytes(pid: int) -> int:
             return sum(int(line.split()[1]) for line in file if line.startswith((b"rchar", b"wchar")))
     except (OSError, ValueError, LookupError):
         return 0
+
+
+def waits_for_file_server(pid: int) -> bool:
+    """Return True if the process's main thread is blocked on a network file system. A hard mount gives no error during an outage."""
+    try:
+        with open(f"/proc/{pid}/wchan", encoding="ascii", errors="replace") as file:
+            return bool(_FILE_SERVER.search(file.read()))
+    except OSError:
+        return False

@@ -63,6 +63,7 @@ class Evidence(Struct, frozen=True, omit_defaults=True):
         waits_in: What it waits in, such as "backward" or "barrier".
         task: The long task that its stack shows.
         is_on_device: It is stuck because its own accelerator does not answer.
+        is_on_storage: It is stuck because a file server does not answer it, or a worker of its DataLoader.
     """
 
     state: State
@@ -71,6 +72,7 @@ class Evidence(Struct, frozen=True, omit_defaults=True):
     task: Task = ""
     calls: tuple[Call, ...] = ()
     is_on_device: bool = False
+    is_on_storage: bool = False
 
 
 def take_sample(thread_id: int, *, has_accelerator: bool, has_queued_work: bool = False) -> Sample:

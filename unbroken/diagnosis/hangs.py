@@ -11,7 +11,7 @@ from unbroken.diagnosis.collectives import Call
 from unbroken.diagnosis.evidence import STEP_COLLECTIVE, Evidence
 from unbroken.diagnosis.ranks import name_ranks, subject
 
-Kind = Literal["stuck", "frozen", "device", "mismatch", "working", "unknown"]
+Kind = Literal["stuck", "frozen", "device", "storage", "mismatch", "working", "unknown"]
 Ranks = Mapping[int, Evidence]
 Key = TypeVar("Key", bound=Hashable)
 
@@ -74,6 +74,8 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
 
 
 def _about_stuck(stuck: Ranks, waiting: Ranks, world_size: int) -> Diagnosis:
+    if blocked := sorted(rank for rank, evidence in stuck.items() if evidence.is_on_storage):
+        return _blame("storage", blocked, f"{subject(blocked, 'waits', 'wait')} for a file server", stuck[blocked[0]].place, waiting)
     if len(_grouped(stuck, lambda rank: stuck[rank].place)) > 1:  # some of them may wait for the others in a way that we do not know
         return _unknown({**stuck, **waiting})
     ranks = sorted(stuck)

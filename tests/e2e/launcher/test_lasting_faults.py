@@ -116,6 +116,23 @@ def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(tm
         assert json.loads(CliRunner().invoke(app, ["certify", str(mount / "run"), "--json"]).stdout)["certified"]
 
 
+@pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
+def test_a_hang_on_a_hard_mount_is_an_outage(tmp_path, expected):
+    (export := tmp_path / "server").mkdir()
+    env = ENV | {"DATA": str(tmp_path / "mount" / "rows"), "UNBROKEN_HANG_TIMEOUT": "5s"}
+    with nfs_like.mounted(export, tmp_path / "mount"), job(tmp_path, env=env) as cluster:
+        cluster.start_all("a")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        (tmp_path / "server.down").write_text("hard")
+        try:
+            cluster.until(lambda: (ask("status", tmp_path)["late"] or {}).get("kind") == "storage", "the diagnosis", 120)
+            cluster.until(lambda: any(tmp_path.glob("run/hangs/*")), "the alarm", 120)
+        finally:  # until then, the workers cannot be killed
+            (tmp_path / "server.down").unlink()
+        assert cluster.finish() == 0 and "may be an outage" in cluster.output
+    assert cluster.weights() == expected
+
+
 def test_a_spare_whose_collectives_fail_is_found_before_it_gets_ranks(tmp_path):
     with job(tmp_path, 200, size="2:2", workers=1, devices="0") as cluster:
         cluster.start_all("ab")

@@ -10,7 +10,7 @@ from msgspec import to_builtins
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.leader.job_state import JobState, NodeState
-from unbroken.core.board import Board
+from unbroken.core.board import Board, Waiting
 from unbroken.core.failures import Failure, Move, describe
 from unbroken.core.isolation import excluded
 from unbroken.core.ports import Clock, unix_time
@@ -38,6 +38,7 @@ class Announcer:
         self._monitor, self._launches, self._bulletin, self._clock, self._say = monitor, launches, bulletin, clock, say
         self._said: set[str] = set()
         self._board = Board()
+        self._over: Waiting | None = None  # the leader does not learn when an outage has ended
 
     def say_once(self, text: str) -> None:
         """Print a line, unless it has been printed in this round."""
@@ -55,7 +56,9 @@ class Announcer:
         for move in self.excluded:
             if move not in before and (job.failure is None or move != job.failure.move) and move.outcome not in job.reason:
                 self._say(f"{move.outcome}: {move.reason}")
-        waiting = None if is_training else job.waiting
+        if is_training:
+            self._over = job.waiting
+        waiting = None if job.waiting == self._over else job.waiting
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
             self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
         self._launches.post(self._board)

@@ -74,8 +74,13 @@ class Bulletin:
             return
         new = [move for move in board.excluded if move not in before.excluded]
         alerts = [Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False) for move in new]
-        if board.waiting is not None and before.waiting is None:
+        if _has_lasted(board) and not _has_lasted(before):
             alerts.append(Alert(f"The job is {board.waiting}", "suspect", [], snapshot=False))
         facts = {"waiting": board.waiting, "excluded": new, "time": self._clock.utc(), "run": location or None}
         for alert in alerts:
             self._notify(msgspec.to_builtins(alert) | facts)
+
+
+def _has_lasted(board: Board) -> bool:
+    """Most outages are over by the first retry, and need no alert."""
+    return board.waiting is not None and board.waiting.lasted_s > 0

@@ -26,6 +26,9 @@ from unbroken.core.failures import FINAL_EXIT_CODES, Failure
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
 
+WEDGED_S = 15.0
+"""The watchdog needs a few seconds to write the stacks and to have the last step rescued."""
+
 
 class Evidence:
     """Collects what the leader's restart policy needs to know of this node. Call `started` whenever workers have been started."""
@@ -33,18 +36,28 @@ class Evidence:
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor) -> None:
         self._pool, self._monitor = pool, monitor
         self._before = self._latest = Progress()
+        self._looked_s, self._is_hung = 0.0, False
         self._oom_kills = oom_kills()
 
     def started(self) -> None:
         """Note that a generation which the agent has shown before is not that of the present workers."""
         self._before = self._latest
-        self._pool.links.attempt = Attempt()
+        self._pool.links.attempt, self._is_hung = Attempt(), False
         self._oom_kills = oom_kills()
 
     def has_stepped(self) -> bool:
         """Return True if the present workers have completed a step."""
         progress = self._monitor.progress()
         return self._is_new(progress) and (progress.applied or 0) > (progress.base or 0)
+
+    def is_wedged(self, now_s: float) -> bool:
+        """Return True if the watchdog has ended the workers a while ago, and none has exited. A file server's clients are left to wait."""
+        if now_s - self._looked_s < WEDGED_S:
+            return False
+        progress, was_hung = self._monitor.progress(), self._is_hung
+        is_storage = progress.late is not None and progress.late.kind == "storage"
+        self._looked_s, self._is_hung = now_s, self._is_new(progress) and bool(progress.hang) and not is_storage
+        return was_hung and self._is_hung
 
     def is_repeat(self, previous: Failure | None) -> bool:
         """Return True if workers have raised an error without getting past the previous failure."""
@@ -92,6 +105,8 @@ class Evidence:
         )
         by_rank = {ranks[local]: path for local, path in files.items()}
         failure = explain(failure, by_rank, progress if is_new else Progress(), was_oom_kill=oom_kills() > self._oom_kills)
+        if pool.has_unkillable and failure.kind != "storage":  # it keeps its device's memory until the node is rebooted
+            failure = replace(failure, broken="node", summary=f"{failure.summary or failure.error} (a worker cannot be killed)")
         return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
 
     def _with_workers_reports(self, failure: Failure) -> Failure:

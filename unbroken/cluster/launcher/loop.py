@@ -37,7 +37,7 @@ from unbroken.core.devices import after_moves
 from unbroken.core.errors import GaveUp, Refused
 from unbroken.core.failures import Failure
 from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
-from unbroken.core.os import wait_any
+from unbroken.core.os import HANG_EXIT_CODE, wait_any
 from unbroken.core.pace import Pace
 from unbroken.core.ports import Clock, stop_signals
 from unbroken.planner.launches import LaunchRecorder
@@ -334,6 +334,8 @@ class Launcher:
         pool = self._pool
         pool.links.poll()
         pool.poll()
+        if not pool.codes and not self._can_stay() and self._evidence.is_wedged(self._now()):
+            pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
         self._around.launches.running()
         if pool.has_failed and self.end_signal is None and not self._is_pausing:
             self._recognise_stop()

@@ -47,7 +47,7 @@ MIN_NCCL_TIMEOUT_S = 60.0
 _OWN_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGTRAP)
 """The signals that a process brings on itself. Its output says nothing about any other."""
 
-_HANG_KINDS: dict[str, CauseKind] = {"device": "device_hang", "mismatch": "mismatch", "working": "slow_rank"}
+_HANG_KINDS: dict[str, CauseKind] = {"device": "device_hang", "storage": "storage", "mismatch": "mismatch", "working": "slow_rank"}
 
 
 def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress, *, was_oom_kill: bool) -> Failure:

@@ -182,6 +182,8 @@ class Membership:
     def _supervise(self, waiting: list[_Node]) -> None:
         members = list(self._members.values())
         busy = [node for node in members if self._status(node) != "finished"]
+        if self.job.phase == "running":
+            self._forget_old_moves()
         if not self.job.run:
             self.job = replace(self.job, run=members[0].state.run)
         if self.job.phase == "running" and (reason := self._reason_to_resize(waiting, is_training=len(busy) == len(members))):
@@ -231,7 +233,7 @@ class Membership:
         members = self._members | self._spares_for(gone, waiting)
         absent = [index for index in gone if members[index] is self._members[index]]
         seated = set(members.values())
-        has_misfit = any(node not in seated for node in self._spares(waiting))
+        has_misfit = any(not node.state.drain and node not in seated for node in self._not_evicted(waiting))
         can_shrink = len(members) - len(absent) >= self._rules.min_nodes and self._knows_spares
         must_restart_all = bool(absent) and (has_misfit or can_shrink)
         must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
@@ -248,6 +250,10 @@ class Membership:
         """Return the waiting launchers against which nothing speaks, the best first."""
         out = excluded_nodes(self.job.moves)
         return sorted((node for node in waiting if not node.state.drain and node.state.id not in out), key=_preference)
+
+    def _not_evicted(self, nodes: Iterable[_Node]) -> list[_Node]:
+        evicted = {launcher for launcher, move in excluded_nodes(self.job.moves).items() if move.kind == "evict"}
+        return [node for node in nodes if node.state.id not in evicted]
 
     def _spares_for(self, gone: list[int], waiting: list[_Node]) -> dict[int, _Node]:
         """Choose launchers that can take over these indexes without changing any rank."""
@@ -421,9 +427,8 @@ class Membership:
         """Give out the indexes: to their holders first, then to those who ask for one, then in order of arrival."""
         rules, out = self._rules, excluded_nodes(self.job.moves)
         held = {self._nodes[member.id]: index for index, member in enumerate(self.job.members)}
-        evicted = {launcher for launcher, move in out.items() if move.kind == "evict"}
-        nodes = [node for node in (*self._members.values(), *waiting) if not self._is_suspect(node) and not node.state.is_leaving]
-        nodes = [node for node in nodes if node.state.id not in evicted]
+        nodes = self._not_evicted((*self._members.values(), *waiting))
+        nodes = [node for node in nodes if not self._is_suspect(node) and not node.state.is_leaving]
         unwanted = {node for node in nodes if node.state.drain or node.state.id in out}
         nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
         del nodes[max(rules.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
@@ -445,7 +450,10 @@ class Membership:
         is_known = self._knows_spares and (self.job.round >= 0 or self._is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= rules.min_nodes and is_known)
         self.job = replace(self.job, absent="" if is_enough else named, first=nodes[0].state.id if is_enough else "")
-        if is_enough and may_start and self._is_ready(nodes) and not self._test_newcomers(nodes, waiting):
+        is_ready = is_enough and may_start and self._is_ready(nodes)
+        if not is_ready:
+            self._tests, self.job = None, replace(self.job, test=None)
+        if is_ready and not self._test_newcomers(nodes, waiting):
             self.job = replace(self.job, lost=(), continues=("", 0))
             self._start_round(nodes)
         elif self.job.test is None and self._now_s - self._since_s > (limit_s := self._patience_s(may_start=may_start)):
@@ -486,7 +494,6 @@ class Membership:
         self._members, self._is_planned = dict(enumerate(nodes)), False
         self._drain_since_s, self._started_s, self._stopped_s = math.inf, self._now_s, None
         self._slow_parts.restarted()
-        seated = {state.id for state in states}
         for node in nodes:
             node.is_tested = False
         self.job = replace(
@@ -497,15 +504,21 @@ class Membership:
             store=(states[0].address, states[0].store_port),
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),
-            moves=tuple(move for move in self.job.moves if self._is_in_force(move, seated)),
         )
+        self._forget_old_moves()
 
-    def _is_in_force(self, move: Move, members: set[str]) -> bool:
+    def _forget_old_moves(self) -> None:
         """A move ends with its launcher, and when a suspect node is needed again."""
-        node = self._nodes.get(move.part.launcher)
-        if node is not None and (node.is_closed or node.state.status == "left") and node.state.id not in members:
-            return False
-        return bool(move.part.device) or move.kind == "exchange" or move.part.launcher not in members
+        if not self.job.moves:
+            return
+        members, kept = {member.id for member in self.job.members}, []
+        for move in self.job.moves:
+            node, is_member = self._nodes.get(move.part.launcher), move.part.launcher in members
+            has_exited = node is not None and (node.is_closed or node.state.status == "left") and not is_member
+            is_back = is_member and not move.part.device and move.kind != "exchange"
+            if not (has_exited or is_back):
+                kept.append(move)
+        self.job = replace(self.job, moves=tuple(kept))
 
     def _reject(self, state: NodeState, why: str) -> None:
         self.job = replace(self.job, rejected=self.job.rejected | {state.id: why})

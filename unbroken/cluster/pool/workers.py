@@ -88,6 +88,7 @@ class WorkerPool:
     Attributes:
         codes: The exit codes of the workers that `poll` has seen exit.
         vacant: Failed workers that wait for a replacement. They count as neither failed nor ended.
+        has_unkillable: A worker has outlived `stop`.
     """
 
     assignment: Assignment
@@ -99,7 +100,7 @@ class WorkerPool:
         self.processes: dict[int, Process] = {}
         self.codes: dict[int, int] = {}
         self.vacant: set[int] = set()
-        self.is_started = self.is_forked = False
+        self.is_started = self.is_forked = self.has_unkillable = False
         self._clock, self._say = clock, say
         self._no_run = NoRunWarning(self.links, clock, say)
         self._events = Events(setup.config, setup.python, clock)
@@ -136,7 +137,7 @@ class WorkerPool:
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
         self._output = Output(self.logs.files, self.links.path)
         self.logs.callback(self._output.close)
-        self.is_started, self.is_forked = True, self.can_fork
+        self.is_started, self.is_forked, self.has_unkillable = True, self.can_fork, False
         self._team = self._promote_team()
         try:
             self._start_all()
@@ -306,7 +307,7 @@ class WorkerPool:
     def _reap_all(self) -> None:
         for process in self.processes.values():
             process.kill()
-        self.wait_until_dead(self.processes)
+        self.has_unkillable = not self.wait_until_dead(self.processes)
         for process in self.processes.values():
             process.reap()
 
