@@ -40,6 +40,7 @@ OTHER = [{"how": "raise", "text": cuda(text)} for text in ("unknown error", "unc
 LINK = [{"how": "abort", "text": INFINIBAND}]
 
 # Table 5 of "The Llama 3 Herd of Models" (2024) gives the counts. It gives no symptoms and no durations, so those are our choice.
+# ZeRO has no replica that could expose a silent corruption, so here it shows as an error from a script's own check.
 # Each kind has what it belongs to, how long it lasts, and its symptoms.
 KINDS = {
     "Faulty GPU": (148, "device", "for good", [*LAUNCH, *OTHER, {"how": "raise", "text": "backend returned status 719"}]),
@@ -51,7 +52,7 @@ KINDS = {
     "GPU system processor": (17, "device", "for good", [{"how": "hang"}]),
     "NIC": (7, "node", "for good", LINK),
     "NCCL watchdog timeout": (7, "device", "once", [{"how": "SIGSTOP"}]),
-    "Silent data corruption": (6, "device", "for good", [{"how": "nan", "where": "loss"}]),
+    "Silent data corruption": (6, "device", "for good", [{"how": "raise", "text": "found NaN in the local loss"}]),
     "GPU thermal interface": (6, "device", "for good", [{"how": "slow"}]),
     "SSD": (3, "node", "for good", [{"how": "EIO", "where": "data"}]),
     "Power supply": (3, "host", "for good", [{"how": "SIGSTOP"}]),
@@ -69,6 +70,7 @@ def with_deepspeed(folder: Path) -> dict[str, str]:
     for path in (Path(sys.executable).parents[1] / "engines").iterdir():
         if path.name.lower().startswith(DEEPSPEED):
             (packages / path.name).symlink_to(path)
+    (packages / "mlflow.py").write_text("raise ImportError")  # DeepSpeed would import the development copy, which takes seconds
     return {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "PYTHONWARNINGS": "ignore", "PYTHONPATH": f"{search_path()}:{packages}"}
 
 
@@ -124,8 +126,8 @@ class Campaign:
             return True
         return not any(seat.node == fault["node"] and fault.get("device", seat.device) == seat.device for seat in self._cluster.seats)
 
-    def repair(self) -> None:
-        """Note any healthy part that is left out. Then reboot the broken nodes that have no ranks, so that there are spares again."""
+    def repair(self, needed: int) -> None:
+        """Note any healthy part that is left out. Then reboot the broken nodes that have no ranks, and wait for `needed` spares."""
         cluster = self._cluster
         lasting = [fault for fault in cluster.faults if "until_s" not in fault and not fault.get("once")]
         for move in cluster.board.excluded:
@@ -136,11 +138,16 @@ class Campaign:
                 self.blamed[f"{move.part} ({move.part.launcher[:6]})"] = move.kind
         broken = ({fault["node"] for fault in lasting} | self._down) - {seat.node for seat in cluster.seats}
         self._retired |= {move.part.launcher for move in cluster.board.excluded if move.part.node in broken}
+        out = {move.part.node for move in cluster.board.excluded if not move.part.device} - broken
         for name in sorted(broken):
-            cluster.nodes[name].close()
+            cluster.nodes[name].kill()
             cluster.repair(name)
         self._down -= broken
-        cluster.start_all(sorted(broken))
+        for name in sorted(broken):
+            cluster.start(name)
+        idle = cluster.nodes.keys() - {seat.node for seat in cluster.seats}
+        fresh = [cluster.nodes[name] for name in idle - out]
+        cluster.until(lambda: sum("as a spare" in node.stderr for node in fresh) >= min(needed, len(fresh)), "spares")
 
 
 def plan(count: int, dice: random.Random) -> list[list[str]]:
@@ -169,10 +176,11 @@ def faults(folder: Path, count: int, seed: int) -> dict:
     with FaultyCluster(folder / "job", script, size=size, workers=1, devices=DEVICES, attach=True, env=env) as cluster:
         campaign, began_s = Campaign(cluster, seed), time.time()
         for number, kinds in enumerate(groups, 1):
+            campaign.repair(len(kinds))
             seconds = campaign.strike(kinds)
             lost_s[kinds[0] if len(kinds) == 1 else "Two at once"].append(round(seconds, 1))
             print(f"{number} of {len(groups)}, step {cluster.step}: {' and '.join(kinds)} cost {seconds:.1f} s", flush=True)
-            campaign.repair()
+        campaign.repair(SPARES)
         steps = cluster.step + 50
         (cluster.folder / "stop.new").write_text(str(steps))
         (cluster.folder / "stop.new").rename(cluster.folder / "stop")

@@ -42,7 +42,6 @@ class FaultyCluster(contextlib.ExitStack):
         self._env = {"CUDA_VISIBLE_DEVICES": devices, FILE_VARIABLE: str(folder / "faults.json"), "GLOO_SOCKET_IFNAME": "lo"}
         self._env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"} | (env or {})
         self._steps, self._read_bytes, self._count = [], 0, 0
-        self.callback(lambda: [node.close() for node in self.nodes.values()])
 
     def start(self, name, **env):
         """Start a node, and wait until it has its place in the queue."""
@@ -52,6 +51,7 @@ class FaultyCluster(contextlib.ExitStack):
         if self._attach:
             args, command = ["--attach", str(self.folder / "run"), "--", "torchrun", *args], [sys.executable, "-m", "unbroken", "run"]
         node = self.nodes[name] = Node(self.folder / f"{name}-{self._count}", args, env, command)
+        self.callback(node.close)
         return node
 
     def start_all(self, names):
@@ -86,7 +86,7 @@ class FaultyCluster(contextlib.ExitStack):
     @property
     def seats(self):
         """The last step of each rank."""
-        return [step for _, step in sorted({step.rank: step for step in self.steps}.items())]
+        return [step for _, step in sorted({step.rank: step for step in self.steps[-100:]}.items())]
 
     @property
     def board(self):
@@ -98,7 +98,8 @@ class FaultyCluster(contextlib.ExitStack):
 
     def until(self, condition, what, timeout_s=TIMEOUT_S):
         """Wait for a condition, but not after all launchers have exited."""
-        wait_until(lambda: condition() or all(node.process.poll() is not None for node in self.nodes.values()), what, timeout_s)
+        nodes = self.nodes.values()
+        wait_until(lambda: condition() or all(node.process.poll() is not None for node in nodes), what, timeout_s, every_s=0.1)
         assert condition(), f"the job has ended before {what}"
 
     def finish(self):

@@ -139,7 +139,7 @@ def test_a_spare_whose_collectives_fail_is_found_before_it_gets_ranks(tmp_path):
         spare = cluster.start("c", GLOO_SOCKET_IFNAME="missing0")
         cluster.until(lambda: "as a spare" in spare.stderr, "the first spare")
         cluster.start_all("d")
-        cluster.nodes.pop("b").close()
+        cluster.nodes.pop("b").kill()
         assert cluster.finish() == 0
     assert "c" not in {step.node for step in cluster.steps}
     assert [move.standing for move in cluster.board.excluded] == ["c is set aside"]

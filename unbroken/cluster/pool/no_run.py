@@ -24,6 +24,11 @@ class NoRunWarning:
         self._links, self._clock, self._say = links, clock, say
         self._due_s = clock.monotonic() + PATIENCE_S
 
+    def started(self) -> None:
+        """Count from now. The time as a spare, or in an outage, says nothing about the script."""
+        if self._due_s < math.inf:
+            self._due_s = self._clock.monotonic() + PATIENCE_S
+
     def look(self) -> None:
         """Call while workers run."""
         if self._clock.monotonic() < self._due_s:

@@ -134,6 +134,7 @@ class WorkerPool:
         self.assignment, self.processes, self.codes, self.vacant = assignment, {}, {}, set()
         self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
         self._events.assigned(assignment)
+        self._no_run.started()
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
         self._output = Output(self.logs.files, self.links.path)
         self.logs.callback(self._output.close)
