@@ -106,7 +106,8 @@ def test_folders_are_those_directly_beneath(tier: Tier) -> None:
     assert tier.folders("runs") == ["a", "b"]
     assert tier.folders("runs/a") == ["log"]
     assert tier.folders("runs/file") == []
-    for path in ESCAPES:
+    assert tier.folders("") == ["other", "runs"]
+    for path in filter(None, ESCAPES):
         with pytest.raises(Permanent):
             tier.folders(path)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure, Move, Place
 from unbroken.core.isolation import Finding, Room, excluded, investigate, streaks
 
-OUTAGE_S = 1800.0
+OUTAGE_S = 1800
 NODE_START_S = 300.0
 """A node's driver or fabric manager may still be starting. One that is not up after this long will not come."""
 

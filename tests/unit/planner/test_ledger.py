@@ -41,7 +41,7 @@ def run(tmp_path: Path) -> TimedRun:
 def test_every_second_has_its_cause(run: TimedRun) -> None:
     ledger = read_ledger(run.repository)
     assert (ledger.wall_s, ledger.productive_s) == (run.now_s, 100)
-    expected = {"queueing": 600, "startup": 8, "detection": 7, "restart": 3, "restore": 4, "recomputed": 5, "snapshot": 0.5}
+    expected = {"queueing": 600, "startup": 8, "detection": 7, "outage": 0, "restart": 3, "restore": 4, "recomputed": 5, "snapshot": 0.5}
     assert ledger.lost_s == expected | {"stragglers": 6, "evaluation": 30}
     assert [(one.kind, one.step, one.resumed_step, one.outage_s) for one in ledger.incidents] == [
         ("failure", 24, 20, 12),

@@ -156,7 +156,7 @@ class DiskTier:
     def folders(self, prefix: str) -> builtins.list[str]:
         with _explained(prefix or self.root):
             try:
-                with _revalidating(os.scandir, self._locate(prefix)) as entries:
+                with _revalidating(os.scandir, self._locate(prefix) if prefix else self.root) as entries:
                     return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
             except (FileNotFoundError, NotADirectoryError):
                 return []

@@ -64,7 +64,8 @@ class MemoryTier:
             return {path: len(data) for path, data in self._objects.items() if path.startswith(f"{prefix}/")}
 
     def folders(self, prefix: str) -> builtins.list[str]:
-        self._check(prefix)
+        if prefix:
+            self._check(prefix)
         found = (path.removeprefix(f"{prefix}/") for path in self.list(prefix))
         return sorted({rest.partition("/")[0] for rest in found if "/" in rest})
 

@@ -110,7 +110,7 @@ def test_a_failure_without_a_refusal_decides_nothing(tasks, tmp_path):
 
 
 def test_equal_paths_on_different_disks_are_a_sweep(tasks, tmp_path, monkeypatch):
-    monkeypatch.setattr(task_vote, "_proof_of_sharing", lambda _: contextlib.nullcontext(str(tmp_path / "on another disk")))
+    monkeypatch.setattr(task_vote, "proof_of_sharing", lambda _: contextlib.nullcontext(str(tmp_path / "on another disk")))
     assert results(tasks(0, ("/scratch/run", "main")), tasks(1, ("/scratch/run", "main"))) == [False, False]
 
 

@@ -18,7 +18,8 @@ def job_of(names="abcd", **rules):
 
 def lose_worker(job, name, error="SIGKILL", code=-9):
     rank = 2 * job.launchers[name].node.index + 1
-    job.set(name, lost=(rank,), failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error))
+    kind = "script" if code > 0 else "unknown"
+    job.set(name, lost=(rank,), failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind))
 
 
 def starts(job):
