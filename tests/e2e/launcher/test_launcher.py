@@ -378,7 +378,7 @@ def test_B34_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(t
         wait_until((tmp_path / "warming").exists, "the server's import")
         job.signal(signal.SIGTERM)
         assert job.wait(20) == 128 + signal.SIGTERM
-        assert "SIGTERM came while no worker ran yet" in job.stderr
+        assert "SIGTERM came while no worker was running" in job.stderr
         assert not job.marks()
 
 

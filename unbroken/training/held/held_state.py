@@ -51,7 +51,7 @@ class HeldState:
     """
 
     def __init__(self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock) -> None:
-        self._parts, self._roots, self._device = parts, roots, device
+        self._parts, self._roots, self._device, self._clock = parts, roots, device, clock
         self._outputs: set[str] = set()
         """The lists that keep growing. Later walks leave them out."""
         self.optimized = _outside_models(parts)
@@ -73,6 +73,7 @@ class HeldState:
         self._lengths: dict[str, int] = {}
         self._growths: Counter[str] = Counter()
         self._told: set[str] = set()
+        self._restored: Changes | None = None
 
     # -- saving -----------------------------------------------------------------------------------------------------------------
 
@@ -277,6 +278,12 @@ class HeldState:
         """
         self._record, self._is_resharded, self._is_from_older = decode_record(stored), is_resharded, is_from_older
         self._told = set(self._record.lost)
+        self._restored = Changes(self._filled(self._walk().slots), self._clock)
+
+    def _filled(self, slots: Mapping[str, Slot]) -> dict[str, Slot]:
+        """Return the slots whose own tensors `restore` has written."""
+        restored = {id(tensor) for found in self._tensors.values() for tensor in found}
+        return {name: slot for name, slot in slots.items() if slot.tensors and id(slot.tensors[0]) in restored}
 
     def settle(self) -> None:
         """Put the restored values in their places, and set `mismatch`. Call after the start-up hooks. Idempotent."""
@@ -291,6 +298,9 @@ class HeldState:
         found = self._walk() if record.copies else found
 
         missing = list(record.lost)
+        if (restored := self._restored) is not None:  # a hook's writes have been undone by now, but not those of the script itself
+            missing += restored.among({name: slot for name, slot in self._filled(found.slots).items() if name in restored})
+            self._restored = None
         used: set[int] = set()
         for name, saved in record.saved.items():
             is_other_shard = is_resharded and (name in self._own or (saved.parent is None and name not in self._tensors))
