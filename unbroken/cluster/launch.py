@@ -87,7 +87,7 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
 
 def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool) -> tuple[Outcome, bool]:
     scratch = tempfile.mkdtemp(prefix=SCRATCH_PREFIX)
-    keep = False
+    keep, started_s = False, SystemClock().monotonic()
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
         if _attach_one_folder(command, argv, say):
@@ -104,7 +104,8 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
         except Delegated as ended:
             outcome = _delegated_outcome(links, ended.code)
             restarts, failures = len(ended.failures) + outcome.restarts, ended.failures + outcome.failures
-            return structs.replace(outcome, restarts=restarts, failures=failures), command.wants_json
+            seconds = round(SystemClock().monotonic() - started_s, 3) if ended.failures else outcome.seconds
+            return structs.replace(outcome, restarts=restarts, failures=failures, seconds=seconds), command.wants_json
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from unbroken.cli.demo.exporter import Exporter
 from unbroken.cli.demo.job import Job, free_port
 from unbroken.cli.demo.narrator import Kind, Tell, Told
@@ -34,6 +36,7 @@ class Scenario:
         self._names = [f"node{rank}" for rank in range(plan.ranks)]
         self._spare, self._port = "", 0
         self._trigger = job.fault_log.with_suffix(".trigger")
+        self._may_flip = job.fault_log.with_suffix(".flip")
 
     def play(self) -> int:
         """Inject all faults, then stop the job. Returns its last step, or raises GaveUp if it does not recover."""
@@ -103,7 +106,8 @@ class Scenario:
     def _fail_node(self) -> None:
         job, node, generation = self._job, self._names[self._plan.failing_rank], self._generation()
         began_s = unix_time(self._clock)
-        self._add_spare(self._plan.flips, migrate=True)
+        self._may_flip.touch()
+        self._add_spare([replace(flip, trigger=str(self._may_flip)) for flip in self._plan.flips], migrate=True)
         self._exporter.failing.add(node)
         self._say("strike", f"A GPU of {node} reports more and more memory errors (a synthetic trace).")
         drain = job.until("a drain", lambda: next(iter(read_drains(job.directory).values()), None))
@@ -113,6 +117,7 @@ class Scenario:
 
     def _flip_bit(self) -> None:
         struck = self._await_strike("flip")
+        self._may_flip.unlink()  # or each later restart would flip a bit again
         self._say("strike", f"One bit of a weight flips on rank {struck.rank} after step {struck.step}, without any error.")
         after = self._await_generation(struck.generation)
         found: list[Corruption] = []
