@@ -168,8 +168,8 @@ def skipped_steps(cluster: FaultyCluster) -> list[int]:
     return [int(path.name.partition("-")[0]) for path in cluster.folder.glob("run/runs/main/skipped/*-skip.json")]
 
 
-def faults(folder: Path, count: int, seed: int) -> dict:
-    groups, lost_s = plan(count, random.Random(seed)), defaultdict(list)
+def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
+    lost_s = defaultdict(list)
     plain = with_deepspeed(folder)
     env = plain | {"PAUSE_S": str(PAUSE_S), "UNBROKEN_SKIP_BAD_STEPS": "10"}
     script, size = [JOB, folder / "job", "zero3", FOREVER], f"{NODES}:{NODES}"
@@ -255,6 +255,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=("faults", "bugs", "model"))
     parser.add_argument("--count", type=int, default=100)
+    parser.add_argument("--only", nargs="+", default=[], metavar="KIND", help="Inject these faults instead. Join two with +.")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--dir", type=Path, help="Keep the jobs' files in this empty folder.")
@@ -262,7 +263,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = (args.dir or Path(scratch)).resolve()
         if args.part == "faults":
-            result = faults(folder, args.count, args.seed)
+            groups = [group.split("+") for group in args.only] or plan(args.count, random.Random(args.seed))
+            result = faults(folder, groups, args.seed)
         else:
             result = bugs(folder) if args.part == "bugs" else model(folder, args.model)
     print(json.dumps(result, indent=1))
