@@ -31,6 +31,8 @@ PAUSE_S = 0.15
 FOREVER = 1_000_000
 NODES, SPARES, DEVICES = 3, 2, "0,1,2,3,4,5"
 DEEPSPEED = ("deepspeed", "hjson", "cpuinfo", "py_cpuinfo", "einops", "ninja", "msgpack")
+BOARD_S = 2.0
+"""The launcher posts the parts that are left out within this time of the first step."""
 OVERLAP = 0.1
 """The share of the faults that strike while the job recovers from the previous one."""
 
@@ -40,7 +42,7 @@ OTHER = [{"how": "raise", "text": cuda(text)} for text in ("unknown error", "unc
 LINK = [{"how": "abort", "text": INFINIBAND}]
 
 # Table 5 of "The Llama 3 Herd of Models" (2024) gives the counts. It gives no symptoms and no durations, so those are our choice.
-# ZeRO has no replica that could expose a silent corruption, so here it shows as an error from a script's own check.
+# ZeRO has no replica that could expose a silent corruption, so here it is one that ends in NaN.
 # Each kind has what it belongs to, how long it lasts, and its symptoms.
 KINDS = {
     "Faulty GPU": (148, "device", "for good", [*LAUNCH, *OTHER, {"how": "raise", "text": "backend returned status 719"}]),
@@ -52,7 +54,7 @@ KINDS = {
     "GPU system processor": (17, "device", "for good", [{"how": "hang"}]),
     "NIC": (7, "node", "for good", LINK),
     "NCCL watchdog timeout": (7, "device", "once", [{"how": "SIGSTOP"}]),
-    "Silent data corruption": (6, "device", "for good", [{"how": "raise", "text": "found NaN in the local loss"}]),
+    "Silent data corruption": (6, "device", "for good", [{"how": "nan", "where": "loss"}]),
     "GPU thermal interface": (6, "device", "for good", [{"how": "slow"}]),
     "SSD": (3, "node", "for good", [{"how": "EIO", "where": "data"}]),
     "Power supply": (3, "host", "for good", [{"how": "SIGSTOP"}]),
@@ -130,13 +132,14 @@ class Campaign:
         """Note any healthy part that is left out. Then reboot the broken nodes that have no ranks, and wait for `needed` spares."""
         cluster = self._cluster
         lasting = [fault for fault in cluster.faults if "until_s" not in fault and not fault.get("once")]
+        broken = ({fault["node"] for fault in lasting} | self._down) - {seat.node for seat in cluster.seats}
+        time.sleep(BOARD_S if broken else 0)
         for move in cluster.board.excluded:
             own = [fault for fault in lasting if fault["node"] == move.part.node]
             is_broken = any(not move.part.device or fault.get("device", move.part.device) == move.part.device for fault in own)
             is_current = move.part.launcher not in self._retired
             if is_current and not is_broken and move.part.node not in self._down:
                 self.blamed[f"{move.part} ({move.part.launcher[:6]})"] = move.kind
-        broken = ({fault["node"] for fault in lasting} | self._down) - {seat.node for seat in cluster.seats}
         self._retired |= {move.part.launcher for move in cluster.board.excluded if move.part.node in broken}
         out = {move.part.node for move in cluster.board.excluded if not move.part.device} - broken
         for name in sorted(broken):

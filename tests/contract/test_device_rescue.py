@@ -76,9 +76,9 @@ def test_the_optimizer_does_not_apply_the_gradients_of_an_aborted_collective(str
 
 @pytest.mark.parametrize("kind", CUDA)
 def test_a_single_hardware_queue_costs_at_most_the_rescue(strike):
+    """`strike` compares the bits. Without a rescue, the report must say why."""
     _, resumed, reasons = strike("ddp", Failure(1, 4), CUDA_DEVICE_MAX_CONNECTIONS="1")
-    if resumed != 3:
-        pytest.xfail(f"no rescue with one queue: {reasons}")
+    assert resumed == 3 or any("did not answer" in reason for reason in reasons)
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)

@@ -44,8 +44,13 @@ class Fleet:
         self.states = {}
         for name in nodes:
             self.add(name)
-        self.membership = Membership(self.states[nodes[0]], rules, Options(**options), 0.0)
+        self._rules, self._options, self.job = rules, Options(**options), None
+        self.lead_from(nodes[0])
+
+    def lead_from(self, name):
+        self.membership = Membership(self.states[name], self._rules, self._options, self.now_s, self.job)
         self.job = self.membership.job
+        self._set([one for one, state in self.states.items() if state.status == "running"], status="waiting")
 
     def add(self, name):
         self.states[name] = NodeState(id=name, host=name, address=name, store_port=1, **self._fields)

@@ -34,7 +34,8 @@ class Rows(torch.utils.data.Dataset):
         os.path.exists(os.environ.get("DATA", "."))
         if (bug, index) == ("sample", BAD):
             raise KeyError("dog")
-        return index, self.values[index] * (float("nan") if (bug, index) == ("nan", BAD) else 1)
+        is_nan = (bug, index) == ("nan", BAD) or (bug == "nans" and index in range(BAD, BAD + 20 * size, size))
+        return index, self.values[index] * (float("nan") if is_nan else 1)
 
 
 class Model(torch.nn.Sequential):
@@ -57,14 +58,17 @@ torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(Model(torch.nn.Linear(8, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 loader = torch.utils.data.DataLoader(Rows(), batch_size=2, sampler=torch.utils.data.DistributedSampler(Rows(), shuffle=False))
+scaler = torch.amp.GradScaler("cpu", enabled="SCALER" in os.environ)
 batches, run = loader, None
 if "UNBROKEN_LAUNCH_FILE" in os.environ:
-    run = unbroken.follow(os.environ.get("RUN", folder / "run"), model=model, optimizer=optimizer, loader=loader)
+    parts = {"model": model, "optimizer": optimizer, "loader": loader} | ({"scaler": scaler} if scaler.is_enabled() else {})
+    run = unbroken.follow(os.environ.get("RUN", folder / "run"), **parts)
     batches = (batch for _ in run.epochs(1) for batch in run.batches())
 for indices, values in batches:
     loss = model(indices, values)
-    loss.backward()
-    optimizer.step()
+    scaler.scale(loss).backward()
+    scaler.step(optimizer)
+    scaler.update()
     optimizer.zero_grad()
     if run is not None:
         run.step(loss)

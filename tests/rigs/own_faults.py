@@ -12,6 +12,8 @@ import sys
 import torch
 import torch.distributed as dist
 
+from unbroken.core.attachment import attachment_in_force
+
 SHARED = [
     *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_report", "_applied", "_require_sound", "_require_open")),
     *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "_look_again", "close")),
@@ -22,6 +24,12 @@ SHARED = [
     "training.integrity.monitor:IntegrityMonitor.inspect",
     "agent.heartbeat:Heartbeat.begin",
 ]
+OPENING = [
+    "training.session.stages:Stages.verify",
+    "training.session.checkpointer:Checkpointer.reserve",
+    "training.recovery.nodes:Nodes.discover",
+]
+"""These are struck from the start, in an attached job."""
 OWN = {
     "trainer": ["integrations.huggingface:TrainerLoop.stepped", "integrations.huggingface:digest_later", "training.own_loop:OwnLoop.unit"],
     "lightning": ["integrations.lightning:_updates", "integrations.lightning:digest_later", "training.own_loop:OwnLoop.computing"],
@@ -82,7 +90,7 @@ def main():
     handler.emit = lambda record: warnings.append(record.getMessage())
     plain = train(None, lambda: None)
     logging.getLogger("unbroken").addHandler(handler)
-    for number, target in enumerate(SHARED + OWN[sys.argv[1]]):
+    for number, target in enumerate(OPENING if attachment_in_force() else SHARED + OWN[sys.argv[1]]):
         module, _, path = target.partition(":")
         owner, _, name = path.rpartition(".")
         owner = pkgutil.resolve_name(f"unbroken.{module}:{owner}")
@@ -90,7 +98,10 @@ def main():
         is_struck = number % dist.get_world_size() == dist.get_rank()
         faulty = (lambda *_, **__: {}["injected"]) if is_struck else theirs
         warnings.clear()
-        weights = train(os.path.join(sys.argv[2], f"run{number}"), lambda: setattr(owner, name, faulty))  # noqa: B023
+        if target in OPENING:
+            setattr(owner, name, faulty)
+        folder = None if target in OPENING else os.path.join(sys.argv[2], f"run{number}")
+        weights = train(folder, lambda: setattr(owner, name, faulty))  # noqa: B023
         setattr(owner, name, theirs)
         counts = torch.tensor([weights == plain, sum("is turned off" in text for text in warnings)])
         dist.all_reduce(counts)

@@ -3,8 +3,10 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.rigs.fleet import Fleet
+from unbroken.core.devices import Devices
 from unbroken.diagnosis.causes import Surrender
 
 ODD = {"kind": "script", "error": "exit code 1: RuntimeError: words that nobody knows", "is_skippable": True}
@@ -247,6 +249,21 @@ def test_a_slow_part_is_replaced_only_if_that_pays(job, is_slow, after, left_out
     fleet.share = lambda seat: 0.8 if is_slow(seat) else 0.2
     assert (fleet.run().job.exit_code, fleet.failures, fleet.rounds[-1], fleet.left_out) == (0, [], after, left_out)
     assert len(fleet.rounds) <= 3
+
+
+@pytest.mark.parametrize(("symptom", "visible"), [(ODD, "w,y,x"), (KERNEL, "w,y"), (ECC, "w,y")], ids=["unknown", "device", "broken"])
+def test_a_script_keeps_its_number_of_devices_unless_the_error_names_one(symptom, visible):
+    moves = Fleet(on("ax", symptom)).run().job.moves
+    assert Devices("VISIBLE", tuple("wxy")).moved(moves, "a").environment() == {"VISIBLE": visible}
+
+
+def test_a_repaired_node_is_no_longer_left_out_under_a_new_leader():
+    fleet = Fleet(on("a", ECC), steps=1000, **SPARE_NODE).run(30)
+    assert fleet.left_out == {"a": "evict"}
+    fleet.states["a2"] = replace(fleet.states.pop("a"), id="a2", round=-1, status="waiting", failure=None)
+    fleet.fault = lambda seat: None
+    fleet.lead_from("b")
+    assert fleet.run(30).left_out == {}
 
 
 @pytest.mark.parametrize("seed", range(20))

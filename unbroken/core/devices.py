@@ -39,6 +39,13 @@ class Devices(Struct, frozen=True):
         """The device of a worker."""
         return self.names[local_rank] if local_rank < len(self.names) else None
 
+    def moved(self, moves: Sequence[Move], launcher: str) -> Devices:
+        """Return these devices as the moves leave them."""
+        names = after_moves(self.names, moves, launcher)
+        last_moves = {move.part.device: move for move in moves if move.part.launcher == launcher}
+        idle = [name for name, move in last_moves.items() if move.stays_visible and name not in names]
+        return Devices(self.variable, names, (*idle, *self.foreign))
+
     def environment(self) -> dict[str, str]:
         """Return the variables that make exactly these devices visible to a worker."""
         return {self.variable: ",".join((*self.names, *self.foreign))}

@@ -59,12 +59,14 @@ class Move(Struct, frozen=True, kw_only=True):
             gives the part the ranks of `to`.
         to: Where the ranks go. None if the job shrinks.
         reason: The evidence against the part.
+        stays_visible: The device gets no rank, but the script still sees it. One that uses several devices per rank then fails as before.
     """
 
     kind: Literal["evict", "set_aside", "exchange"]
     part: Place
     to: Place | None = None
     reason: str = ""
+    stays_visible: bool = False
 
     @property
     def standing(self) -> str:

@@ -216,7 +216,9 @@ def _experiment(case: Sequence[Failure], room: Room, tried: Sequence[Place], *, 
 
     def set_aside(part: Place, to: Place | None = None) -> Move:
         count = sum(part.contains(one.place) for one in case)
-        return Move(kind="set_aside", part=part, to=to, reason=f"{count} failures in a row: {last.summary or last.error}")
+        reason = f"{count} failures in a row: {last.summary or last.error}"
+        stays_visible = bool(to and to.device) and last.kind not in ("device", "device_hang")
+        return Move(kind="set_aside", part=part, to=to, reason=reason, stays_visible=stays_visible)
 
     if may_be_device and tries_device_first and (spare := _untried(room.spare_devices, tried)):
         return set_aside(place, spare)

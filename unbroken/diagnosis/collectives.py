@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.errors import Damaged
 from unbroken.diagnosis.stacks import Frame, script_line
 
 MAX_GROUPS = 16
@@ -116,13 +117,30 @@ def parse(dumped: bytes, lines: Mapping[int, str] | None = None) -> Recording:
         entries = msgspec.json.decode(dumped, type=_Dump).entries
     except msgspec.MsgspecError:
         return Recording()
+    return _summary(entries, lines or {})
+
+
+def parse_dump_file(dumped: bytes) -> Recording:
+    """Summarize the file that NCCL's watchdog writes before an abort. It is a pickle, and is parsed as data."""
+    from unbroken.checkpoint.importing.pickles import describe_pickle
+
+    try:
+        described = describe_pickle(dumped, "the flight recorder").get("entries") or ()
+        fields = [{name: entry.get(name) for name in _Entry.__struct_fields__} for entry in described]
+        known = [{name: value for name, value in one.items() if value is not None} for one in fields]
+        return _summary(msgspec.convert(known, list[_Entry]), _lines_of(described))
+    except (Damaged, msgspec.MsgspecError, AttributeError, TypeError):  # the process was killed while it wrote
+        return Recording()
+
+
+def _summary(entries: list[_Entry], lines: Mapping[int, str]) -> Recording:
     groups: dict[tuple[int, bool], list[_Entry]] = {}
     for entry in reversed(entries):
         groups.setdefault((entry.pg_id, entry.is_p2p), []).append(entry)
     calls: list[Call] = []
     names = set()
     for newest_first in list(groups.values())[:MAX_GROUPS]:
-        chosen = [_call(entry, lines or {}) for entry in _around_first_pending(newest_first[::-1])]
+        chosen = [_call(entry, lines) for entry in _around_first_pending(newest_first[::-1])]
         name = chosen[0].group
         if not name:
             calls += [call for call in chosen if call.is_pending]
@@ -136,8 +154,12 @@ def unfinished_lines(dump: Callable[[bool, bool, bool], bytes]) -> dict[int, str
     """Return the script's line of each unfinished call, by record id. Only the pickled dump has stacks, and it is parsed as data."""
     from unbroken.checkpoint.importing.pickles import describe_pickle
 
+    return _lines_of(describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ())
+
+
+def _lines_of(entries: Iterable[Any]) -> dict[int, str]:
     lines = {}
-    for entry in describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ():
+    for entry in entries:
         frames: Iterable[Any] = entry.get("frames") or ()
         lines[entry.get("record_id")] = script_line([Frame(one.get("filename"), one.get("line"), one.get("name")) for one in frames])
     return lines

@@ -32,6 +32,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, replaced
 from unbroken.integrations.huggingface_state import NEEDED, SAVED_BY_NAME, WRAPPED, Progress, RankPart
+from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.training_state import Parts
 from unbroken.training.batch_digest import content_digest, digest_later
@@ -112,8 +113,11 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:  # the last one was left by an error
             self._loop.abandon()
-        self._loop = TrainerLoop(_trainer_of(self), given["train_dataloader"])
-        self._loop.open(self._directory, self._extras, must_resume(self._options) if self._must_resume else self._options)
+        loop = self._loop = TrainerLoop(_trainer_of(self), given["train_dataloader"])
+        options = must_resume(self._options) if self._must_resume else self._options
+        if not try_to_open(self._directory, lambda: loop.open(self._directory, self._extras, options)):
+            loop.abandon()
+            self._loop = None
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:

@@ -29,6 +29,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks
 from unbroken.integrations.lightning_skip import SkippedStep
+from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
@@ -111,6 +112,10 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         if self._loop is None and not trainer.fast_dev_run:  # a Tuner's search ends before this hook, and is not refused
             _refuse(trainer, [])
 
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if self._loop is not None and self._loop.has_no_run:
+            self._loop = None
+
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._loop is not None:
             self._loop.computing(batch)
@@ -173,6 +178,7 @@ class FittedLoop:
         self._saved: Mapping[str, Any] | None = None
         """This rank's part of a run that is resumed, until its first data have come."""
         self._rewind: Rewind | None = None
+        self.has_no_run = False
         self._is_running = self._is_entered = self._is_inside = False
         self._digest: str | PendingDigest = ""
         self._samples = 0
@@ -230,6 +236,15 @@ class FittedLoop:
         self._evaluation.remove()
         if hasattr(self, "_placed"):
             self._placed.remove()
+
+    def _try_to_open(self, loader: Any) -> bool:
+        if try_to_open(self._directory, lambda: self._open(loader)):
+            return True
+        self.has_no_run = True
+        self._give_back()
+        self._trainer._signal_connector.teardown()
+        self._trainer._signal_connector.register_signal_handlers()
+        return False
 
     def _open(self, loader: Any) -> None:
         """Restore the run, or create it from the Trainer's state."""
@@ -354,9 +369,10 @@ class FittedLoop:
             self._evaluation.track(f"validation {number}", loader)
 
     def _run(self) -> None:
+        run = self._theirs["run"]
         with builtin.keeping_momenta(self._trainer):
             self._open_and_position()
-            self._theirs["run"]()
+            run()
         if self._saved is not None and not self._is_entered:
             self.own_loop.settle()
             builtin.finalize_finished(self._trainer)
@@ -366,7 +382,8 @@ class FittedLoop:
         self._is_running = True
         if hasattr(self, "_placed"):  # `estimated_stepping_batches` has created the loader before there were optimizers
             (loader,) = fit._combined_loader.flattened
-            self._open(loader)
+            if not self._try_to_open(loader):
+                return
             if self._is_order_drawn and (self._saved is not None or self._trainer.ckpt_path):
                 fit._data_fetcher.teardown()
                 self._draw_order(loader)
@@ -395,7 +412,8 @@ class FittedLoop:
             return
         if not hasattr(self, "own_loop"):
             initial = streams.read()
-            self._open(loaders[0])
+            if not self._try_to_open(loaders[0]):
+                return
             if self._saved is not None:  # Lightning calls iter() next, which at step 0 must draw what it drew the first time
                 streams.write(initial)
         if self._is_order_drawn:

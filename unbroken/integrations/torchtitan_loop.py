@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from unbroken.integrations.opening import try_to_open
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.batch_digest import digest_later
@@ -51,13 +52,31 @@ class TitanLoop:
                 self._loop.leave(error)
             raise
         finally:
-            for name, (owner, _) in self._wrapped.items():
-                delattr(owner, name)
+            self._give_back()
         if self._loop is not None:
             self._loop.close()
 
+    def _give_back(self) -> None:
+        for name, (owner, _) in self._wrapped.items():
+            vars(owner).pop(name, None)
+
     def _load(self, step: int = -1) -> bool:
         """Restore the run. Only a new run starts from what torchtitan would load."""
+        if not try_to_open(self._directory, self._open):
+            self._give_back()
+            return bool(self._theirs["load"](step=step))
+        loop = self._loop
+        assert loop is not None
+        is_loaded = loop.is_resumed or bool(self._theirs["load"](step=step))
+        if loop.is_resumed:
+            self._restore(loop)
+        if loop.completed:
+            for stage in _stages(self._trainer):
+                undo_shape_inference(stage, loop.streams)
+        loop.enter()
+        return is_loaded
+
+    def _open(self) -> None:
         trainer = self._trainer
         stages = _stages(trainer)
         models, pipeline = unpack_stages(keyed_parts(stages or trainer.model_parts, "model"))
@@ -74,14 +93,7 @@ class TitanLoop:
         roots = Roots({"trainer": trainer, "loss": trainer.loss_fn})
         job = Job(getattr(trainer.dataloader, "dataset", None), data_name=str(getattr(trainer.config.dataloader, "dataset", "") or ""))
         seed = trainer.config.debug.seed or 0
-        loop = self._loop = OwnLoop(self._directory, parts=parts, data=data, holds=lambda: roots, job=job, seed=seed)
-        is_loaded = loop.is_resumed or bool(self._theirs["load"](step=step))
-        if loop.is_resumed:
-            self._restore(loop)
-        for stage in stages if loop.completed else ():
-            undo_shape_inference(stage, loop.streams)
-        loop.enter()
-        return is_loaded
+        self._loop = OwnLoop(self._directory, parts=parts, data=data, holds=lambda: roots, job=job, seed=seed)
 
     def _rank_state(self) -> dict[str, Any]:
         if self._loop is None:  # the run is being opened, and the loader's state would change the random state

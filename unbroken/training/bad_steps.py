@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import re
 from collections.abc import Sequence
 from functools import cached_property
@@ -26,7 +27,7 @@ from unbroken.core.errors import Damaged, StoreError, UnbrokenError
 from unbroken.core.failures import fingerprint
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
-from unbroken.core.ports import Tier
+from unbroken.core.ports import Tier, environment
 from unbroken.data.failed import FailedBatch
 from unbroken.diagnosis.error_rules import SHARED_MEMORY
 from unbroken.diagnosis.errors import kind_of_exception, original_error
@@ -36,7 +37,7 @@ from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.collective import on_rank_0
 from unbroken.training.step.exchange import Exchange
-from unbroken.worker.link import Ask, Skippable, tell
+from unbroken.worker.link import LAUNCH_FILE, Ask, Skippable, tell
 
 MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
@@ -123,7 +124,9 @@ class BadSteps:
     def may_be_hardware(self, step: int) -> bool:
         """Return True if the launcher has yet to rule out a device or node as the cause of this step's failure."""
         launch = tell(Ask())
-        return launch is not None and launch.moves_ranks and launch.bad_step != step
+        if launch is None:  # a worker in another container never reaches its launcher, whereas a silent one may still move the rank
+            return os.path.exists(environment(LAUNCH_FILE))
+        return launch.moves_ranks and launch.bad_step != step
 
     def skip(self, skip: Skip) -> None:
         """Store a decision, for the next start. Call on one rank."""

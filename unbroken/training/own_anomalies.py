@@ -7,6 +7,7 @@ finite, the next start therefore repeats the steps with a scan after each, and t
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable
 from typing import NoReturn
@@ -19,6 +20,10 @@ from unbroken.training.recovery.collective import as_step_lost, on_rank_0, toget
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
 from unbroken.training.step.anomalies import judge, window_of
+from unbroken.worker.link import Skippable, tell
+
+MAX_DROPPED = 8
+"""After this many dropped updates in a row with a non-finite loss on the same few ranks, their devices are suspected."""
 
 
 class OwnAnomalies:
@@ -31,6 +36,7 @@ class OwnAnomalies:
     def __init__(self, session: Session, abandon: Callable[[], None]) -> None:
         self._session, self._context, self._abandon = session, session.context, abandon
         self._rules, self._bad_steps = session.context.config.anomalies, session.context.bad_steps
+        self._dropped_step, self._num_dropped, self._is_always_own = -1, 0, True
 
     def judge(self, loss: float | None, own_loss: Callable[[], float]) -> None:
         """Check a step that has just been applied, before it is journalled. Raises StepLost to leave it out, or GaveUp."""
@@ -45,6 +51,32 @@ class OwnAnomalies:
                 self._judge_spike(step, loss)
             if is_careful and (found := self._poison()):
                 self._leave_out(step, f"its update makes the state non-finite: {found}", is_proven=True)
+
+    def dropped(self, loss: float | None, own_loss: Callable[[], float]) -> None:
+        """Check a step whose update a loss scaler or ZeRO has dropped. Nothing else would notice a device that computes NaN there."""
+        step, exchange = self._session.counters.step + 1, self._context.exchange
+        if loss is None or math.isfinite(loss) or self._rules.nan == "ignore":
+            return
+        if step != self._dropped_step + 1:
+            self._num_dropped, self._is_always_own = 0, True
+        self._dropped_step = step
+        self._num_dropped += 1
+        self._is_always_own &= not math.isfinite(own_loss())
+        if self._num_dropped != MAX_DROPPED:
+            return
+
+        first = step - MAX_DROPPED + 1
+        with as_step_lost(f"step {step} could not be checked"):
+            num_suspects = sum(exchange.share(self._is_always_own, bool))
+            is_singled_out = 0 < num_suspects <= exchange.world_size / 2
+            if not is_singled_out or not self._may_be_hardware(first):
+                return
+            reason = f"the loss has not been finite on this rank for {MAX_DROPPED} steps, whose updates were dropped"
+            with contextlib.suppress(GaveUp):  # without an older checkpoint they stay dropped, as they would without us
+                self._go_back(step, first - 1, reason)
+            if self._is_always_own:
+                tell(Skippable(first))  # if it follows the data, the launcher lets the engine drop these steps
+            self._try_elsewhere(first, reason, is_suspect=self._is_always_own)
 
     def poisoned(self, step: int, why: str) -> NoReturn:
         """Handle the agent's report that the state after `step` was not finite."""
@@ -94,16 +126,21 @@ class OwnAnomalies:
         exchange = self._context.exchange
         ranks = [rank for rank, suspects in enumerate(exchange.share(is_suspect, bool)) if suspects]
         if self._go_back(step, step - 1, reason) == step - 1 or is_proven:
-            if exchange.share(on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None)[0]:
-                self._try_elsewhere(step, reason, is_suspect=is_suspect or not ranks)
+            if self._may_be_hardware(step):
+                is_suspect = is_suspect or not ranks
+                if is_suspect:
+                    self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
+                self._try_elsewhere(step, reason, is_suspect=is_suspect)
             self._restart_without(Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS])))
         on_rank_0(exchange, lambda: self._bad_steps.check(step))
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
 
+    def _may_be_hardware(self, step: int) -> bool:
+        exchange = self._context.exchange
+        return bool(exchange.share(on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None)[0])
+
     def _try_elsewhere(self, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
         """Fail as a bad sample would, so that the launcher finds out whether a device has computed the NaN."""
-        if is_suspect:
-            self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
         self._context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
         if is_suspect:
             raise FloatingPointError(f"step {step}: {reason}")

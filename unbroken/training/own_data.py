@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from msgspec import msgpack, structs
@@ -22,12 +22,9 @@ from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
+from unbroken.training.identity.job import JobCheck
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step_report import MAX_GATHERED_RANKS
-
-if TYPE_CHECKING:  # they import the run's context, which imports this module
-    from unbroken.training.held.held_state import HeldState
-    from unbroken.training.identity.job import JobCheck
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
@@ -38,6 +35,14 @@ LOOP_VERSION = 2
 Version 1 overwrote every rank's buffers with the first rank's after each step, counted only `optimizer.step()` as an update, and under
 Accelerate took an epoch's last snapshot before the code at the end of the epoch.
 """
+
+
+class HeldRecord(Protocol):
+    """The part of `HeldState` that is saved with the rank's state."""
+
+    def look(self, rank_state: dict[str, Any], /) -> None: ...
+
+    def record(self) -> bytes: ...
 
 
 @dataclass
@@ -71,7 +76,7 @@ class OwnLoopData:
     """The source of the initial state, if the loop has loaded one itself."""
     max_steps: int | None = None
     """The step at which the loop ends at the latest, as it counts them. It is only reported."""
-    held: HeldState | None = None
+    held: HeldRecord | None = None
     job: JobCheck | None = None
 
     @property

@@ -383,8 +383,9 @@ class OwnLoop:
             self._check_data(counters.step + 1)
         self._flags = total.flags
         applied = self._applied(total, is_uneven=is_uneven)
-        if applied.status == "applied" and not is_uneven:
-            self._anomalies.judge(None if applied.loss_bits == NO_LOSS else applied.loss, step.own_loss)
+        if not is_uneven:
+            check = self._anomalies.judge if applied.status == "applied" else self._anomalies.dropped
+            check(None if applied.loss_bits == NO_LOSS else applied.loss, step.own_loss)
         self.loss = applied.loss
         counters.step, counters.samples = counters.step + 1, counters.samples + applied.num_samples
         counters.applied += applied.status == "applied"

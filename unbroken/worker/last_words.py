@@ -21,6 +21,12 @@ STACK_SUFFIX = ".stack"
 OUTPUT_SUFFIX = ".output"
 """Likewise, for the last output of a worker that has failed. The launcher writes this file."""
 
+RECORDER_SUFFIX = ".collectives-"
+"""Likewise, for the flight recorder's dump. NCCL's watchdog writes it before an abort, and appends the rank."""
+
+RECORDER_VARIABLES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
+"""Both give the prefix of that dump. Older versions of torch know only the second."""
+
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 
 _WRAPPED_HOOK = {"torch.distributed.distributed_c10d": "old_hook", "unbroken.worker.exitcode": "report"}
@@ -28,11 +34,13 @@ _WRAPPED_HOOK = {"torch.distributed.distributed_c10d": "old_hook", "unbroken.wor
 
 
 def keep_stacks() -> None:
-    """Write the Python stacks beside the error file at a fatal signal, or when the launcher asks for them."""
+    """Write the Python stacks beside the error file at a fatal signal, or when the launcher asks. The flight recorder goes there too."""
     if _ERROR_FILE not in list(os.environ):  # a lookup would tie a hot standby to the variable's absence
         return
     if not (error_file := environment(_ERROR_FILE)):  # --log-dir /dev/null
         return
+    if set(os.environ).isdisjoint(RECORDER_VARIABLES):
+        os.putenv(RECORDER_VARIABLES[1], error_file + RECORDER_SUFFIX)  # only native code reads it
     with contextlib.suppress(OSError):
         fd = os.open(error_file + STACK_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         faulthandler.register(DUMP_SIGNAL, file=fd)

@@ -48,6 +48,32 @@ def test_a_broken_device_is_replaced_and_none_of_its_steps_is_skipped(tmp_path, 
     assert ask("report", tmp_path)["incidents"][-1]["evicted"] == "device 1 of a"
 
 
+@pytest.mark.parametrize(("bug", "devices"), [("", ["0", "3", "2"]), ("nans", ["0", "1", "2"])], ids=["device", "data"])
+def test_nan_whose_updates_a_scaler_drops_is_traced_to_the_device_or_the_data(tmp_path, bug, devices):
+    env = {"SCALER": "1", "PAUSE_S": "0.05"}
+    expected = plain_weights(tmp_path / "plain", [LOOP, tmp_path / "plain", STEPS, bug], 3, {"SCALER": "1"})
+    with job(tmp_path / "job", bug=bug, env=env) as cluster:
+        cluster.start_all("a")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        if not bug:
+            cluster.add_fault(device="1", where="loss", how="nan")
+        assert cluster.finish() == 0
+    assert (cluster.weights(), [seat.device for seat in cluster.seats]) == (expected, devices)
+
+
+def test_an_attached_lightning_job_outlives_a_broken_device_and_an_outage(tmp_path):
+    script = LOOP.with_name("lightning_on_faulty_hardware.py")
+    expected = plain_weights(tmp_path / "plain", [script, tmp_path / "plain", STEPS], 3)
+    with FaultyCluster(tmp_path / "job", [script, tmp_path / "job", STEPS], workers=3, devices="0,1,2,3", attach=True, env=ENV) as cluster:
+        cluster.start_all("a")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(device="0", **UNKNOWN)
+        cluster.until(lambda: cluster.seats[0].device == "3", "a step on the spare")
+        cluster.add_fault(where="data", how="ESTALE", until_s=time.time() + 5)
+        assert cluster.finish() == 0
+    assert (cluster.weights(), skipped(cluster.folder)) == (expected, [])
+
+
 def test_a_broken_node_0_is_replaced_and_the_report_has_the_cause(tmp_path, expected):
     with job(tmp_path, size="3:3", workers=1, devices="0") as cluster:
         cluster.start_all("abcd")

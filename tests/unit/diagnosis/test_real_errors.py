@@ -3,10 +3,14 @@
 import errno
 import json
 import os
+import pickle
 import signal
 import traceback
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch._C import _distributed_c10d as c10d
 from torch._utils import ExceptionWrapper
 
 from unbroken.cluster.launcher.progress import Progress
@@ -15,7 +19,7 @@ from unbroken.core.failures import Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.diagnosis.errors import kind_of_exception, read_error
 from unbroken.diagnosis.hangs import Late
-from unbroken.worker.last_words import OUTPUT_SUFFIX
+from unbroken.worker.last_words import OUTPUT_SUFFIX, RECORDER_SUFFIX
 
 HINT = "\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
 CUDA = "torch.AcceleratorError: CUDA error: {}" + HINT
@@ -261,6 +265,24 @@ def test_an_end_without_an_exception_is_read_from_the_last_output(tmp_path, code
 @pytest.mark.parametrize("own", ["KeyError: 'dog'", (-signal.SIGKILL, ""), (ABORT, ECC), (7, "")], ids=["bug", "kill", "ecc", "exit"])
 def test_a_network_error_loses_against_another_ranks_own_failure(tmp_path, lost, own):
     assert ended(tmp_path, {0: lost, 1: own}).rank == 1
+
+
+def test_an_abort_for_a_timeout_is_explained_by_the_flight_recorders_dumps(tmp_path):
+    def dump(rank, size):
+        group = dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
+        group.allreduce([torch.ones(size)]).wait()
+        entry = pickle.loads(c10d._dump_fr_trace())["entries"][-1] | {"process_group": ("0", "default_pg"), "retired": False}
+        (tmp_path / f"{rank}.json{RECORDER_SUFFIX}{rank}").write_bytes(pickle.dumps({"entries": [entry]}, protocol=2))
+
+    timed_out = dict.fromkeys(range(3), (ABORT, watchdog("[Rank 0] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)")))
+    assert ended(tmp_path, timed_out).kind == "timeout"
+    for rank, size in enumerate((8, 8, 5)):
+        dump(rank, size)
+    failure = ended(tmp_path, timed_out)
+    assert (failure.kind, failure.rank) == ("mismatch", 2)
+    assert "all_reduce of 5 Float at test_real_errors.py" in failure.summary
+    (tmp_path / f"2.json{RECORDER_SUFFIX}2").write_bytes(b"\x80\x02}")
+    assert ended(tmp_path, timed_out).kind == "timeout"
 
 
 def test_an_abort_for_the_network_is_neither_a_lost_peer_nor_a_hang(tmp_path):

@@ -33,7 +33,6 @@ from unbroken.cluster.pool.hot_standby import Team
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.devices import after_moves
 from unbroken.core.errors import GaveUp, Refused
 from unbroken.core.failures import Failure
 from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
@@ -230,9 +229,9 @@ class Launcher:
 
     def _place_workers(self, job: JobState) -> None:
         """Choose the devices and the network interface of the workers that start next."""
-        names = after_moves(self._devices.names, job.moves, self.meeting.node.id)
-        if names != self._pool.devices.names:
-            self._pool.use(structs.replace(self._devices, names=names))
+        devices = self._devices.moved(job.moves, self.meeting.node.id)
+        if devices != self._pool.devices:
+            self._pool.use(devices)
         if not self._is_alone:
             self.meeting.choose_interface(job)
 

@@ -15,13 +15,14 @@ from unbroken.core.failures import FINAL_EXIT_CODES, HANGS, HEARSAY, OUTAGES, Ca
 from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
+from unbroken.diagnosis.collectives import Recording, parse_dump_file
 from unbroken.diagnosis.errors import Reading, kind_of, original_error, read_error
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
 from unbroken.diagnosis.last_output import read_output
 from unbroken.diagnosis.stacks import Stack, parse_dump, script_line
 from unbroken.diagnosis.tracebacks import parse_traceback
-from unbroken.worker.last_words import OUTPUT_SUFFIX, STACK_SUFFIX
+from unbroken.worker.last_words import OUTPUT_SUFFIX, RECORDER_SUFFIX, STACK_SUFFIX
 
 MAX_ERROR_CHARS = 300
 """Limit on the first line of an error, which messages quote. The error file keeps the full text."""
@@ -37,6 +38,9 @@ EARLY_MISTAKES = MISTAKES | {"NameError", "AttributeError", "LookupError", "Asse
 
 MAX_ERROR_FILE_BYTES = 1 << 20
 """A worker's error file larger than this is not read."""
+
+MAX_DUMP_BYTES = 16 << 20
+"""A flight recorder of the default size takes about 1 MB."""
 
 USAGE_EXIT_CODE = 2
 """The conventional exit code for invalid arguments (argparse, click, Hydra)."""
@@ -76,7 +80,7 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
         return replace(failure, kind="host_memory", error=error, summary="", broken="")
     late = progress.late
     if failure.kind == "timeout":
-        late = late or _late_by_stacks(error_files)
+        late = late or _late_by_files(error_files)
     elif code != -signal.SIGABRT or failure.kind not in ("unknown", "peer") or late is None or late.seconds < MIN_NCCL_TIMEOUT_S:
         return failure
     if late is None:
@@ -92,7 +96,7 @@ def is_shared(failure: Failure, failed: Mapping[int, tuple[int, str]]) -> bool:
 
 def hear_late_ranks(error_files: Iterable[str], living_pids: Iterable[int], clock: Clock) -> None:
     """After a collective's timeout, make the other workers write their stacks. Call before they are killed."""
-    if any(text and kind_of(text) == "timeout" for text, _ in map(read_error_file, error_files)):
+    if any(map(_has_timed_out, error_files)):
         for pid in living_pids:
             ask_for_stacks(pid)
         clock.sleep(DUMP_WAIT_S)
@@ -147,6 +151,11 @@ def read_error_file(path: str) -> tuple[str, int]:
     return (text, moment_ns) if isinstance(text, str) else ("", 0)
 
 
+def _has_timed_out(path: str) -> bool:
+    text, _ = read_error_file(path)
+    return (kind_of(text) if text else _read_exit(-signal.SIGABRT, path).kind) == "timeout"
+
+
 def _has_raised(path: str) -> bool:
     """Return True if the worker of this error file has raised an error of its own."""
     text, _ = read_error_file(path)
@@ -198,18 +207,27 @@ def _read_exit(code: int, path: str) -> Reading:
     return Reading("script" if code == USAGE_EXIT_CODE else "unknown", line=line)
 
 
-def _late_by_stacks(error_files: Mapping[int, str]) -> Late | None:
+def _late_by_files(error_files: Mapping[int, str]) -> Late | None:
     """Find who has caused a timeout in a job without an agent. The ranks that have failed were waiting."""
     ranks: dict[int, Evidence] = {}
     for rank, path in error_files.items():
-        sample = Sample(parse_traceback(_extra(path, "py_callstack")) if has_error(path) else _dumped_stack(path))
+        stack = parse_traceback(_extra(path, "py_callstack")) if has_error(path) else _dumped_stack(path)
+        sample = Sample(stack, _dumped_collectives(path, rank))
         evidence = examine(sample, sample)
-        if has_error(path):
-            evidence = Evidence("waiting", script_line(sample.stack), evidence.waits_in or "a collective")
-        if sample.stack:
+        if has_error(path) or _has_timed_out(path):
+            evidence = Evidence("waiting", script_line(stack), evidence.waits_in or "a collective", calls=sample.recording.calls)
+        if stack or sample.recording.calls:
             ranks[rank] = evidence
     diagnosis = diagnose(ranks, len(ranks)) if ranks else None
-    return Late.of(diagnosis, 0.0) if diagnosis and diagnosis.ranks else None
+    return Late.of(diagnosis, 0.0) if diagnosis and (diagnosis.ranks or diagnosis.kind == "mismatch") else None
+
+
+def _dumped_collectives(error_file: str, rank: int) -> Recording:
+    try:
+        with open(f"{error_file}{RECORDER_SUFFIX}{rank}", "rb") as file:
+            return parse_dump_file(file.read(MAX_DUMP_BYTES))
+    except OSError:
+        return Recording()
 
 
 def _dumped_stack(error_file: str) -> Stack:

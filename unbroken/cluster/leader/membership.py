@@ -515,6 +515,8 @@ class Membership:
         for move in self.job.moves:
             node, is_member = self._nodes.get(move.part.launcher), move.part.launcher in members
             has_exited = node is not None and (node.is_closed or node.state.status == "left") and not is_member
+            # A new leader has never heard of a launcher that exited before its time.
+            has_exited |= node is None and any(other.state.host == move.part.node for other in self._nodes.values())
             is_back = is_member and not move.part.device and move.kind != "exchange"
             if not (has_exited or is_back):
                 kept.append(move)

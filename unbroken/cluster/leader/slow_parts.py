@@ -20,6 +20,9 @@ SLOW_FACTOR = 1.5
 MIN_LOSS = 0.1
 """The share of the job's time that a slow rank must cost. Less is within the noise of sampling."""
 
+STEP_OVER_FORWARD = 3
+"""Only the forward pass is sampled. The backward pass computes about twice as much."""
+
 CONFIRM_S = 30.0
 CONFIRM_REPORTS = 3
 LOOK_S = 2.0
@@ -92,10 +95,13 @@ def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
     def delay(pace: Pace) -> tuple[float, float]:
         """Return the share of the job's time that a rank costs, and how many times as long as its peers it needs."""
         expected = max(usual_share * pace.units, 0.01)
-        found = [(pace.forward_share - expected, pace.forward_share / expected)]
-        if pace.probe_s and usual_probe_s:
+        excess, factor = pace.forward_share - expected, pace.forward_share / expected
+        found = [(0.0, 1.0)]
+        if excess >= MIN_LOSS and factor >= SLOW_FACTOR:
+            found.append((min(STEP_OVER_FORWARD * excess, 1 - 1 / factor), factor))
+        if usual_probe_s and pace.probe_s >= SLOW_FACTOR * usual_probe_s:
             found.append((1 - usual_probe_s / pace.probe_s, pace.probe_s / usual_probe_s))
-        return max(((loss, factor) for loss, factor in found if loss >= MIN_LOSS and factor >= SLOW_FACTOR), default=(0.0, 1.0))
+        return max(found)
 
     slowest: _Slow | None = None
     for index, state in enumerate(members):

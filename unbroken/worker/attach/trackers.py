@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -16,6 +18,8 @@ _wandb = OptionalPart("the continuation of W&B runs")
 _mlflow = OptionalPart("the continuation of MLflow runs")
 
 _OWN_RESUME = ("resume_from", "fork_from")
+_STEP_NAMES = ("train/global_step", "trainer/global_step")
+"""Where the Trainer and Lightning put the step of a W&B row."""
 
 
 def patch_wandb(module: ModuleType) -> None:
@@ -32,10 +36,58 @@ def patch_wandb(module: ModuleType) -> None:
         if made is not None and made.earlier is not None:
             _wandb.call(lambda: _allow_changes(run.config))
         if made is not None:
-            _wandb.call(lambda: None if run.disabled else made.keep(run.id))
+            _wandb.call(lambda: _follow_run(run, made))
         return run
 
     vars(module)["init"] = continuing_init
+
+
+def _follow_run(run: Any, made: Choice) -> None:
+    if run.disabled:
+        return
+    made.keep(run.id)
+    logged, log = _LoggedRows(run, is_continued=made.earlier is not None), run._log
+
+    def log_new(data: Any, step: int | None = None, **others: Any) -> None:
+        if _wandb.call(lambda: logged.is_new(data, step)) is not False:
+            log(data=data, step=step, **others)
+
+    run._log = log_new
+
+
+class _LoggedRows:
+    """How far a W&B run has been logged. Its client cannot tell offline, so a file beside its folders says so."""
+
+    def __init__(self, run: Any, *, is_continued: bool) -> None:
+        self._path = Path(run.dir).parents[1] / f".unbroken-{run.id}"
+        self._step, self._names = -1, set[str]()
+        self._is_repeating = is_continued
+        if is_continued and self._path.exists():
+            self._step, names = json.loads(self._path.read_bytes())
+            self._names = set(names)
+        elif is_continued:  # it was logged on another node
+            self._step = _step_of(run.summary, -1)
+            self._names = set(run.summary.keys())
+
+    def is_new(self, row: Mapping[str, Any], given_step: int | None) -> bool:
+        """Return False for a row that an earlier start has logged. Otherwise note it. One step may have several rows."""
+        step = _step_of(row, given_step)
+        if step is None:
+            return True
+        if self._is_repeating and (step < self._step or (step == self._step and self._names.issuperset(row))):
+            return False
+        self._is_repeating &= step == self._step
+        self._names = self._names.union(row) if step == self._step else set(row)
+        self._step = step
+        partial = self._path.with_suffix(".new")
+        partial.write_text(json.dumps([step, sorted(self._names)]))
+        partial.replace(self._path)
+        return True
+
+
+def _step_of(row: Any, default: Any) -> Any:
+    found = (row.get(name) for name in _STEP_NAMES)
+    return next((step for step in found if isinstance(step, int)), default)
 
 
 def _allow_changes(config: Any) -> None:

@@ -52,20 +52,21 @@ def next_directory(attachment: Attachment) -> str:
 
 def is_continued(directory: str) -> bool:
     """Return True if this start continues an earlier one with the same run folder, in this launch or another."""
-    return _is_restart() or _has_run(directory)
+    return _is_restart() or has_run(directory)
 
 
 def is_resumed(directory: str) -> bool:
     """Like `is_continued`, but False for the restart of a job that has opened no run, here or in a folder of its own."""
     launch = tell(Ask()) if _is_restart() else None
-    return (launch is not None and bool(launch.runs)) or _has_run(directory)
+    return (launch is not None and bool(launch.runs)) or has_run(directory)
 
 
 def _is_restart() -> bool:
     return environment("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
-def _has_run(directory: str) -> bool:
+def has_run(directory: str) -> bool:
+    """Return True if a run has been created in this folder."""
     from unbroken.store.paths import RUN
     from unbroken.store.tiers.choose import tier_at
 

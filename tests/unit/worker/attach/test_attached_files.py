@@ -15,7 +15,7 @@ def start(tmp_path, monkeypatch):
     def start_process(*, has_run):
         monkeypatch.setenv(ATTACHMENT, Attachment(directory=str(tmp_path / "run"), is_rank=True).encoded())
         monkeypatch.setattr(trainings, "_last_number", None)
-        monkeypatch.setattr(trainings, "_has_run", lambda _: has_run)
+        monkeypatch.setattr(trainings, "has_run", lambda _: has_run)
         monkeypatch.setattr(remembered, "_times_asked", Counter())
 
     return start_process

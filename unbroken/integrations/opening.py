@@ -1,0 +1,56 @@
+"""Let an attached job train without unbroken if a bug of ours prevents its run from being created (I23).
+
+Nothing has been restored then, so the job is as it would have been without us. An error in a restore still ends the job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from datetime import timedelta
+
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import _get_default_store
+
+from unbroken.core.failures import FINAL_EXIT_CODES
+from unbroken.core.optional_part import OptionalPart, warn_of
+from unbroken.core.trial import trial_in_force
+from unbroken.training.config import Options, configure
+from unbroken.training.own_faults import is_own_fault
+from unbroken.training.session.safeguard import STORE_WAIT_S
+from unbroken.worker.attach.trainings import has_run, has_trained
+
+
+def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
+    """Call `open_run` on all ranks. Returns False on all of them if the training must go on without a run."""
+    if not has_trained() or trial_in_force() is not None or has_run(os.fspath(directory)):
+        open_run()
+        return True
+    notice, is_first = f"unbroken/not opened/{directory}", False
+
+    def counts(error: Exception) -> bool:
+        nonlocal is_first
+        if configure(None, None, Options()).if_unprotected == "stop":
+            return False
+        if is_own_fault(error):
+            is_first = not dist.is_initialized() or _get_default_store().add(notice, 1) == 1
+            return True
+        # The other ranks see only that one has dropped out.
+        return getattr(error, "exit_code", 1) not in FINAL_EXIT_CODES and _is_posted(notice)
+
+    def warn(reason: str) -> None:
+        if is_first:
+            warn_of(f"{reason}, so the job has no snapshots")
+
+    part = OptionalPart("unbroken", is_own=counts, on_off=warn)
+    part.call(open_run)
+    return not part.is_off
+
+
+def _is_posted(notice: str) -> bool:
+    if dist.is_initialized():
+        with contextlib.suppress(RuntimeError):
+            _get_default_store().wait([notice], timedelta(seconds=STORE_WAIT_S))
+            return True
+    return False
