@@ -35,6 +35,7 @@ from unbroken.training.carried import CarriedVariables
 from unbroken.training.config import Options
 from unbroken.training.controls import Controls
 from unbroken.training.ddp_buckets import ddp_wrappers
+from unbroken.training.own_anomalies import Overflows
 from unbroken.training.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.rewind import Rewind
@@ -136,6 +137,7 @@ class FollowedRun(Controls):
             if self._loader is not None:
                 self._loader.close()
             raise
+        self._overflows = Overflows(parts.scaler)
         self._evaluation.find(loader)
         if loop.may_skip and self._loader is not None:
             self._loader.tolerate_errors()
@@ -287,7 +289,10 @@ class FollowedRun(Controls):
         if updated is None:
             updated = not self._updates.has_hooks or self._updates.has_updated()
         if not updated:
+            if self._overflows.is_lasting(self._iterations, self._updates.interval):
+                self._loop.keeps_overflowing(self._losses)
             return False
+        self._overflows.updated()
         losses, self._losses, self._is_accumulating = self._losses, [], False
         self._add_batch_digest()
         self._loop.unit(self._digest, self._samples, sum(losses) / len(losses) if losses else None)

@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
+
+import torch
 
 from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
@@ -44,8 +46,9 @@ class OwnAnomalies:
         is_careful = step <= self._bad_steps.check_until
         with as_step_lost(f"step {step} could not be checked"):
             if loss is not None and not math.isfinite(loss):
-                # A GradScaler leaves out such an update by itself.
-                if self._skips_nan and self._context.stack.parts.scaler is None:
+                if self._context.stack.parts.scaler is not None:  # it leaves out such an update by itself
+                    self.dropped(loss, own_loss)
+                elif self._skips_nan:
                     self._leave_out(step, f"the loss is {loss}", is_proven=is_careful, is_suspect=not math.isfinite(own_loss()))
             elif loss is not None and self._rules.spike is not None:
                 self._judge_spike(step, loss)
@@ -54,29 +57,33 @@ class OwnAnomalies:
 
     def dropped(self, loss: float | None, own_loss: Callable[[], float]) -> None:
         """Check a step whose update a loss scaler or ZeRO has dropped. Nothing else would notice a device that computes NaN there."""
-        step, exchange = self._session.counters.step + 1, self._context.exchange
-        if loss is None or math.isfinite(loss) or self._rules.nan == "ignore":
+        step = self._session.counters.step + 1
+        if loss is None or math.isfinite(loss):
             return
         if step != self._dropped_step + 1:
             self._num_dropped, self._is_always_own = 0, True
         self._dropped_step = step
         self._num_dropped += 1
         self._is_always_own &= not math.isfinite(own_loss())
-        if self._num_dropped != MAX_DROPPED:
-            return
+        if self._num_dropped == MAX_DROPPED:
+            self.trace_dropped(step - MAX_DROPPED + 1, is_suspect=self._is_always_own)
 
-        first = step - MAX_DROPPED + 1
+    def trace_dropped(self, first: int, *, is_suspect: bool) -> None:
+        """Go back to before step `first` and fail, if the non-finite losses since then single out some ranks."""
+        step, exchange = self._session.counters.step + 1, self._context.exchange
+        if self._rules.nan == "ignore":
+            return
         with as_step_lost(f"step {step} could not be checked"):
-            num_suspects = sum(exchange.share(self._is_always_own, bool))
+            num_suspects = sum(exchange.share(is_suspect, bool))
             is_singled_out = 0 < num_suspects <= exchange.world_size / 2
             if not is_singled_out or not self._may_be_hardware(first):
                 return
-            reason = f"the loss has not been finite on this rank for {MAX_DROPPED} steps, whose updates were dropped"
+            reason = f"the loss has not been finite on this rank for {MAX_DROPPED} updates, which were dropped"
             with contextlib.suppress(GaveUp):  # without an older checkpoint they stay dropped, as they would without us
                 self._go_back(step, first - 1, reason)
-            if self._is_always_own:
-                tell(Skippable(first))  # if it follows the data, the launcher lets the engine drop these steps
-            self._try_elsewhere(first, reason, is_suspect=self._is_always_own)
+            if is_suspect:
+                tell(Skippable(first))  # if it follows the data, the launcher lets the engine drop these updates
+            self._try_elsewhere(first, reason, is_suspect=is_suspect)
 
     def poisoned(self, step: int, why: str) -> NoReturn:
         """Handle the agent's report that the state after `step` was not finite."""
@@ -174,3 +181,27 @@ class OwnAnomalies:
         self._abandon()
         advice = f'{refusal}, and anomalies="ignore" would continue' if refusal else 'anomalies="ignore" would continue'
         raise GaveUp(f"after step {self._session.counters.step}: {why}. The newest checkpoint is from before it; {advice}")
+
+
+class Overflows:
+    """Notices a GradScaler that drops update after update. To `follow`, that looks like one step whose gradients keep accumulating."""
+
+    def __init__(self, scaler: Any) -> None:
+        self._scaler = scaler if isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled() else None
+        self._scale: Any = None
+        self.updated()
+
+    def updated(self) -> None:
+        """Remember the scale, without waiting for the device."""
+        if self._scaler is not None:
+            scale = self._scaler._scale
+            self._scale = self._scaler.get_scale() if scale is None else scale.clone()
+
+    def is_lasting(self, iterations: int, usual: int | None) -> bool:
+        """Return True once, on all ranks, when `MAX_DROPPED` updates have been dropped. A step of the `usual` length costs no wait."""
+        if self._scaler is None or self._scale is None or iterations < max(MAX_DROPPED, usual or 0):
+            return False
+        if self._scaler.get_scale() > float(self._scale) * self._scaler.get_backoff_factor() ** MAX_DROPPED:
+            return False
+        self._scale = None
+        return True

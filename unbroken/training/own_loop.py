@@ -15,6 +15,7 @@ the newest snapshot. The result is bit-identical only at the same world size.
 
 from __future__ import annotations
 
+import math
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -47,7 +48,7 @@ from unbroken.training.held.trial import write_fingerprints
 from unbroken.training.held.walk import Roots
 from unbroken.training.identity.job import Job, JobCheck
 from unbroken.training.joins import JoinWatcher
-from unbroken.training.own_anomalies import OwnAnomalies
+from unbroken.training.own_anomalies import MAX_DROPPED, OwnAnomalies
 from unbroken.training.own_data import OwnLoopData, config_of, ranks_per_batch
 from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
@@ -343,6 +344,13 @@ class OwnLoop:
         self._bad_steps.keep(self.completed + 1, batches)
         samples = sum(num_samples(batch.indices if isinstance(batch, FailedBatch) else batch) for batch in batches)
         self._units.append((content_digest(batches), samples, None))
+
+    @guarded
+    def keeps_overflowing(self, losses: Sequence[Any]) -> None:
+        """Report that a GradScaler has dropped `MAX_DROPPED` updates inside this step, with this rank's losses. Call on all ranks."""
+        if not self._joins.is_inside:
+            num_bad = sum(not math.isfinite(float(loss)) for loss in losses)
+            self._anomalies.trace_dropped(self.completed + 1, is_suspect=num_bad >= MAX_DROPPED)
 
     def step(self, *, skipped: bool = False) -> None:
         """Record an optimizer step. Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.

@@ -72,6 +72,7 @@ def test_an_attached_lightning_job_outlives_a_broken_device_and_an_outage(tmp_pa
         cluster.add_fault(where="data", how="ESTALE", until_s=time.time() + 5)
         assert cluster.finish() == 0
     assert (cluster.weights(), skipped(cluster.folder)) == (expected, [])
+    assert "without the warm fork server" not in cluster.output
 
 
 def test_a_broken_node_0_is_replaced_and_the_report_has_the_cause(tmp_path, expected):

@@ -19,6 +19,9 @@ from unbroken.worker.parking import parking
 READ_BY_NATIVE_CODE = ("TORCH_", "PYTORCH_", "ATEN_", "C10_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
 """Prefixes of variables that libraries may read when they are loaded, where Python cannot observe it."""
 
+READ_AT_EACH_USE = frozenset({"PYTORCH_NVML_BASED_CUDA_CHECK"})
+"""Lightning sets this when it is imported."""
+
 _read: set[str] = set()
 _packages: set[str] = set()
 
@@ -57,7 +60,7 @@ def watch(argv: Sequence[str]) -> None:
     def checked_import(name: str, *args: Any, **kwargs: Any) -> Any:
         if name.partition(".")[0] in _packages and builtins.__import__ is checked_import:
             builtins.__import__ = original
-            changed = {key for key, _ in before.items() ^ os.environ.items()}
+            changed = {key for key, _ in before.items() ^ os.environ.items()} - READ_AT_EACH_USE
             if late := sorted(key for key in changed if key in _read or key.startswith(READ_BY_NATIVE_CODE)):
                 if parking() is not None:  # a new interpreter would not wait
                     sys.exit(f"the script sets {', '.join(late)} before importing {name}: export it before `unbroken run` instead")
