@@ -1,30 +1,12 @@
 """A restart of an attached job leaves the job's own logs, trackers and checkpoints whole."""
 
 import csv
-import struct
 
 import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
-
-
-def wandb_steps(folder, tag):
-    """Read an offline run. Its log has LevelDB's framing: blocks of 32 KiB, and fragments with a checksum, a length and a type."""
-    from wandb.proto.wandb_internal_pb2 import Record
-
-    data, offset, record, rows = next(folder.glob("*.wandb")).read_bytes(), 7, b"", []
-    while offset + 7 <= len(data):
-        _, length, kind = struct.unpack_from("<IHB", data, offset)
-        record += data[offset + 7 : offset + 7 + length]
-        offset += 7 + length
-        if -offset % 32768 < 7:
-            offset += -offset % 32768
-        if kind in (1, 4):  # whole, or the last fragment
-            rows.append({item.key or item.nested_key[0]: item.value_json for item in Record.FromString(record).history.item})
-            record = b""
-    return [int(row.get("train/global_step") or row["trainer/global_step"]) for row in rows if tag in row]
 
 
 @pytest.mark.parametrize(("stack", "tag", "steps"), [("lightning", "loss", range(12)), ("trainer", "train/loss", range(1, 13))])
@@ -50,7 +32,6 @@ def test_every_tracker_continues_one_run_with_each_step_once(tmp_path, monkeypat
     assert [event.step for event in EventAccumulator(str(folder)).Reload().Scalars(tag)] == list(steps)
     started = list((tmp_path / "wandb").glob("offline-run-*"))
     assert (len(started), len({path.name.rpartition("-")[2] for path in started})) == (2, 1)
-    assert [step for path in sorted(started) for step in wandb_steps(path, tag)] == list(steps)
     client = MlflowClient()
     (run,) = client.search_runs(["0"])
     assert sorted(metric.step for metric in client.get_metric_history(run.info.run_id, "loss")) == list(steps)

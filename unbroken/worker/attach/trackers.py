@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-import json
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -35,59 +33,38 @@ def patch_wandb(module: ModuleType) -> None:
         run = init(*args, **kwargs)
         if made is not None and made.earlier is not None:
             _wandb.call(lambda: _allow_changes(run.config))
+            _wandb.call(lambda: _leave_out_logged_rows(run))
         if made is not None:
-            _wandb.call(lambda: _follow_run(run, made))
+            _wandb.call(lambda: None if run.disabled else made.keep(run.id))
         return run
 
     vars(module)["init"] = continuing_init
 
 
-def _follow_run(run: Any, made: Choice) -> None:
-    if run.disabled:
-        return
-    made.keep(run.id)
-    logged, log = _LoggedRows(run, is_continued=made.earlier is not None), run._log
+def _leave_out_logged_rows(run: Any) -> None:
+    """The summary of a resumed run has the last values that reached the server. Offline it is empty."""
+    summary, log = dict(run.summary), run._log
+    last_step = _step_of(summary)
 
-    def log_new(data: Any, step: int | None = None, **others: Any) -> None:
-        if _wandb.call(lambda: logged.is_new(data, step)) is not False:
-            log(data=data, step=step, **others)
+    def is_logged(row: Mapping[str, Any]) -> bool:
+        nonlocal last_step
+        step = _step_of(row)
+        if step is None or last_step is None:
+            return False
+        if step > last_step:  # a later training in this run counts from 0 again
+            last_step = None
+            return False
+        return step < last_step or all(isinstance(value, int | float) and summary.get(name) == value for name, value in row.items())
+
+    def log_new(data: Any, **others: Any) -> None:
+        if not _wandb.call(lambda: is_logged(data)):
+            log(data=data, **others)
 
     run._log = log_new
 
 
-class _LoggedRows:
-    """How far a W&B run has been logged. Its client cannot tell offline, so a file beside its folders says so."""
-
-    def __init__(self, run: Any, *, is_continued: bool) -> None:
-        self._path = Path(run.dir).parents[1] / f".unbroken-{run.id}"
-        self._step, self._names = -1, set[str]()
-        self._is_repeating = is_continued
-        if is_continued and self._path.exists():
-            self._step, names = json.loads(self._path.read_bytes())
-            self._names = set(names)
-        elif is_continued:  # it was logged on another node
-            self._step = _step_of(run.summary, -1)
-            self._names = set(run.summary.keys())
-
-    def is_new(self, row: Mapping[str, Any], given_step: int | None) -> bool:
-        """Return False for a row that an earlier start has logged. Otherwise note it. One step may have several rows."""
-        step = _step_of(row, given_step)
-        if step is None:
-            return True
-        if self._is_repeating and (step < self._step or (step == self._step and self._names.issuperset(row))):
-            return False
-        self._is_repeating &= step == self._step
-        self._names = self._names.union(row) if step == self._step else set(row)
-        self._step = step
-        partial = self._path.with_suffix(".new")
-        partial.write_text(json.dumps([step, sorted(self._names)]))
-        partial.replace(self._path)
-        return True
-
-
-def _step_of(row: Any, default: Any) -> Any:
-    found = (row.get(name) for name in _STEP_NAMES)
-    return next((step for step in found if isinstance(step, int)), default)
+def _step_of(row: Mapping[str, Any]) -> int | None:
+    return next((row[name] for name in _STEP_NAMES if isinstance(row.get(name), int)), None)
 
 
 def _allow_changes(config: Any) -> None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from unbroken.core.attachment import ATTACHMENT, Attachment
-from unbroken.worker.attach import log_files, remembered, trainings
+from unbroken.worker.attach import log_files, remembered, trackers, trainings
 from unbroken.worker.attach.own_checkpoints import SavedFiles
 
 
@@ -41,6 +41,28 @@ def test_the_csv_log_continues_without_its_torn_row_and_with_each_step_once(tmp_
     start(has_run=True)
     log(range(1, 4))
     assert path.read_text().split() == ["loss,step", "0.0,0", "0.5,1", "1.0,2", "1.5,3"]
+
+
+def test_wandb_gets_no_row_again_that_its_server_has(start):
+    server, summary = [], {}
+
+    def init(**given):
+        def store(data, **_):
+            server.append(data)
+            summary.update(data)
+
+        config = SimpleNamespace(_sanitize=None)
+        return SimpleNamespace(id=given.get("id", "first"), disabled=False, config=config, summary=dict(summary), _log=store)
+
+    module = SimpleNamespace(init=init)
+    trackers.patch_wandb(module)
+    rows = [{name: step / 2, "train/global_step": step} for step in range(1, 5) for name in ("train/loss", "eval/loss")]
+    for has_run, logged in ((False, rows[:5]), (True, rows[2:] + rows[:1])):
+        start(has_run=has_run)
+        run = module.init()
+        for row in logged:
+            run._log(data=row, step=None, commit=None)
+    assert (run.id, server) == ("first", rows + rows[:1])
 
 
 def test_a_folder_is_kept_only_while_the_run_exists(start):
