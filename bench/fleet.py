@@ -227,7 +227,7 @@ def bugs(folder: Path) -> dict:
 
 
 def model(folder: Path, name: str, steps: int = 12) -> dict:
-    text = "\n".join(path.read_text() for path in sorted((CHECKOUT / "docs").glob("*.md")))
+    text = "\n".join(path.read_text() for path in sorted(Path(CHECKOUT, "docs").glob("*.md")))
     for arm in ("plain", "job"):
         (folder / arm).mkdir()
         (folder / arm / "text").write_text(text)
