@@ -17,7 +17,7 @@ from statistics import fmean
 from typing import Any
 
 import unbroken
-from tests.rigs.flipped_run import flip, launch
+from tests.scripts.flipped_run import flip, launch
 from unbroken.planner.ledger import Ledger, read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -37,7 +37,7 @@ WARM_UP_S = 15
 
 def cost(run: Path, nodes: int, seconds: float, simulated: bool) -> dict:
     directory, real = job_directory(str(run), "main"), sorted({index % nodes for index in (0, 1, 2, -1)})
-    module = "tests.rigs.simulated_monitor" if simulated else "unbroken.cluster.health"
+    module = "tests.scripts.simulated_monitor" if simulated else "unbroken.cluster.health"
 
     def wait(seconds: float) -> None:
         for _ in range(round(seconds / 5)):

@@ -3,7 +3,7 @@
     python -m bench.integration_kills [--kills 30] [--seed 0] [INTEGRATION...]
 
 Each job has 3 CPU ranks, rescue and memory snapshots as by default, and a wait of 0.2 s in each step in place of a device. The Trainer,
-Lightning and Accelerate train `tests/rigs/held_state.py` under DDP, with a reference model, an average and a queue that no checkpoint of
+Lightning and Accelerate train `tests/scripts/held_state.py` under DDP, with a reference model, an average and a queue that no checkpoint of
 theirs holds. torchtitan trains a tiny Llama under FSDP2.
 """
 

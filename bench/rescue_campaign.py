@@ -2,7 +2,7 @@
 
     python -m bench.rescue_campaign [--kills 300] [--seed 0]
 
-The job is `tests/rigs/rescued_job.py` under DDP on 3 ranks, with default settings. Most kills come from a timer that ends anywhere in
+The job is `tests/scripts/rescued_job.py` under DDP on 3 ranks, with default settings. Most kills come from a timer that ends anywhere in
 a step. One in ten comes between the two optimizers, and with one in ten a second rank is killed inside the rescue.
 """
 
@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import unbroken
-from tests.rigs.rescued_job import STEPS_PER_EPOCH, Failure
 from tests.rigs.rescues import launch, restarts
+from tests.scripts.rescued_job import STEPS_PER_EPOCH, Failure
 
 RANKS = 3
 

@@ -141,7 +141,7 @@ def deletion(num_packs: int, rounds: int) -> dict[str, Any]:
 def requeue(width: int, kind: str, num_ranks: int) -> dict[str, Any]:
     def train(place: Path, steps: int) -> list[dict[str, int]]:
         with pytest.MonkeyPatch.context() as changes, run_folder(place, changes) as folder:
-            said = run_ranks(["-m", "tests.rigs.requeue", folder, kind, str(steps), str(width)], num_ranks, timeout_s=600)
+            said = run_ranks(["-m", "tests.scripts.requeue", folder, kind, str(steps), str(width)], num_ranks, timeout_s=600)
         return [json.loads(out.splitlines()[-1]) for out in said]
 
     with tempfile.TemporaryDirectory() as base:

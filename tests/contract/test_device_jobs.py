@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
-from tests.rigs.device_job import KILLED_AFTER
-from tests.rigs.device_situations import SITUATIONS
 from tests.rigs.torture_runs import ROOT, finish
 from tests.rigs.warm import unbroken_run
+from tests.scripts.device_job import KILLED_AFTER
+from tests.scripts.device_situations import SITUATIONS
 
 pytestmark = pytest.mark.long
 
@@ -21,7 +21,7 @@ def survive_a_kill(folder, name, ranks, least_ranks=1):
     ranks = min(ranks, torch.accelerator.device_count())
     if ranks < least_ranks:
         pytest.skip(f"needs {least_ranks} devices")
-    job = unbroken_run("--nproc-per-node", str(ranks), ROOT / "tests/rigs/device_job.py", folder, name, env={})
+    job = unbroken_run("--nproc-per-node", str(ranks), ROOT / "tests/scripts/device_job.py", folder, name, env={})
     code, _, err = finish(job, timeout_s=600)
     assert code == 0, err
     found = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(ranks)]

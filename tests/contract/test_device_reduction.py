@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
-from tests.rigs.device_ranks import DEPTH
 from tests.rigs.ranks import run_ranks
 from tests.rigs.torture_runs import finish, journal, launch, reference
+from tests.scripts.device_ranks import DEPTH
 
 RANKS = min(3, torch.accelerator.device_count())
 STEPS = 6
@@ -25,7 +25,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def ranks(kind: str) -> list[dict[str, Any]]:
-    outputs = run_ranks(["-m", "tests.rigs.device_ranks"], RANKS, {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}, timeout_s=300)
+    outputs = run_ranks(["-m", "tests.scripts.device_ranks"], RANKS, {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}, timeout_s=300)
     return [json.loads(out.splitlines()[-1]) for out in outputs]
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
-from tests.rigs.rescued_job import Failure
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
+from tests.scripts.rescued_job import Failure
 from unbroken.core.os import memory_file
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Capture

@@ -11,17 +11,17 @@ import msgspec
 import pytest
 
 import unbroken
-from tests.rigs.anomalous_run import Case
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import commits
 from tests.rigs.torture_runs import finish, journal
 from tests.rigs.warm import unbroken_run
+from tests.scripts.anomalous_run import Case
 from unbroken.core.faults import read_strikes
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPT = ROOT / "tests/rigs/anomalous_run.py"
+SCRIPT = ROOT / "tests/scripts/anomalous_run.py"
 
 
 def launch(directory: Path, case: Case, faults: Sequence[dict[str, Any]], ranks: int = 3) -> tuple[int, str, str]:

@@ -20,10 +20,11 @@ from torch.distributed.run import get_args_parser
 from typer.testing import CliRunner
 
 import unbroken
-from tests.rigs import plain_loops, tiny_run, torture_runs
+from tests.rigs import tiny_run, torture_runs
 from tests.rigs.large_job import large_job
 from tests.rigs.pinned import key_paths
 from tests.rigs.warm import run_python
+from tests.scripts import plain_loops
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH

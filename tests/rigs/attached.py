@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.rigs.paths import ROOT, SCRIPTS
 from tests.rigs.waiting import Gate, wait_until
 
-UNMODIFIED = Path(__file__).parent / "unmodified"
-ROOT = Path(__file__).parents[2]
+UNMODIFIED = SCRIPTS / "unmodified"
 
 QUIET = {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_TELEMETRY": "1", "GRADIO_ANALYTICS_ENABLED": "False", "TOKENIZERS_PARALLELISM": "false"}
 

@@ -10,12 +10,13 @@ from typing import NamedTuple
 
 from tests.rigs.faulty_hardware import FILE_VARIABLE, set_faults
 from tests.rigs.nodes import Node
+from tests.rigs.paths import SCRIPTS
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_until
 from unbroken.planner.board import read_board
 from unbroken.store.tiers.disk import DiskTier
 
-LOOP = Path(__file__).with_name("on_faulty_hardware.py")
+LOOP = SCRIPTS / "on_faulty_hardware.py"
 TIMEOUT_S = 600
 
 

@@ -58,11 +58,11 @@ def oldest_engine(package: str) -> str:
 
 
 class Jobs:
-    """The test's end of `tests/rigs/{rig}.py`, which needs an engine's package."""
+    """The test's end of `tests/scripts/{rig}.py`, which needs an engine's package."""
 
     def __init__(self, rig: str, package: str, **environment: str) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-W", "ignore", "-m", f"tests.rigs.{rig}"],
+            [sys.executable, "-W", "ignore", "-m", f"tests.scripts.{rig}"],
             env=os.environ | {"PYTHONPATH": engine(package)} | environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -15,7 +15,7 @@ from tests.rigs.nodes import Cluster, Node
 from tests.rigs.torture_runs import ROOT, journal
 from unbroken.health.drains import read_roster
 
-SCRIPT = ROOT / "tests/rigs/monitored_run.py"
+SCRIPT = ROOT / "tests/scripts/monitored_run.py"
 
 
 class Exporter(BaseHTTPRequestHandler):

@@ -16,6 +16,7 @@ import psutil
 
 from tests.rigs.hardware import write_node
 from tests.rigs.nodes import Cluster
+from tests.rigs.paths import SCRIPTS
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.core.ports import SystemClock
@@ -133,7 +134,7 @@ class Fabric(contextlib.ExitStack):
     def start_job(self, folder: Path, env: dict[str, str]) -> Cluster:
         """Train on the three nodes, with a snapshot every other step. Node N copies those of node N + 1."""
         env = env | {"MONITORED_INTERVAL": "2 steps", "MONITORED_UNIT_S": "0.1"}
-        script, spaces = [Path(__file__).with_name("monitored_run.py"), folder / "run"], [self._space(node) for node in range(3)]
+        script, spaces = [SCRIPTS / "monitored_run.py", folder / "run"], [self._space(node) for node in range(3)]
         cluster = self.enter_context(Cluster(folder, script, backend="static", workers=1, spaces=spaces, env=env))
         for node in range(3):
             cluster.start(node, f"--master-addr={self.MASTER}", nodes=3)

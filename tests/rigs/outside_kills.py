@@ -25,7 +25,7 @@ def start(folder, integration, steps, *, is_plain, keeper="Several", env=None):
     attach = None if is_plain else []
     if integration != "torchtitan":
         run = ["run"] if integration == "accelerate" and not is_plain else []
-        return Job(folder, [*TORCHRUN, "-m", "tests.rigs.held_state", integration, keeper, steps, *run], attach=attach, env=variables)
+        return Job(folder, [*TORCHRUN, "-m", "tests.scripts.held_state", integration, keeper, steps, *run], attach=attach, env=variables)
     inputs = folder.parent / "inputs"
     if not inputs.exists():
         recipes.make_inputs(inputs)

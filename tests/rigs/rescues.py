@@ -1,14 +1,14 @@
 """Launch `rescued_job`, and read what its failures have cost."""
 
 import json
-from pathlib import Path
 from typing import NamedTuple
 
 from tests.rigs import torture_runs
+from tests.rigs.paths import SCRIPTS
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.warm import unbroken_run
 
-SCRIPT = Path(__file__).with_name("rescued_job.py")
+SCRIPT = SCRIPTS / "rescued_job.py"
 PRELOAD = ("--preload", "torch,torch._dynamo,unbroken.training.follow,unbroken.training.run,torch.distributed.fsdp")
 
 

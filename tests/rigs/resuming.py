@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from tests.rigs.scripts import STEPS, Script
 from tests.rigs.step_rank import CPU, raw, stack_of, step
+from tests.rigs.unusual_state import STEPS, Script
 from unbroken.state.tree import flatten
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.update import Update

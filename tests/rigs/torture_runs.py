@@ -1,4 +1,4 @@
-"""Runs of tests/rigs/torture.py, plain or under the launcher, and what came of them."""
+"""Runs of tests/scripts/torture.py, plain or under the launcher, and what came of them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 from tests.rigs.ranks import run_ranks
 from tests.rigs.warm import WarmProcess, unbroken_run
 
-SCRIPT = "tests/rigs/torture.py"
+SCRIPT = "tests/scripts/torture.py"
 ROOT = Path(__file__).resolve().parents[2]
 
 

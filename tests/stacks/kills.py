@@ -64,7 +64,7 @@ def test_llamafactory_ignores_its_own_torn_checkpoint(tmp_path, inputs):
 
 def test_sentence_transformers_with_a_loss_that_has_a_classifier(tmp_path):
     python = recipes.ENVIRONMENTS / "sentence-transformers/bin/python"
-    subprocess.run([python, "-m", "tests.rigs.every_trainer", tmp_path, "SoftmaxLoss"], check=True)
+    subprocess.run([python, "-m", "tests.scripts.every_trainer", tmp_path, "SoftmaxLoss"], check=True)
     assert json.loads((tmp_path / "results.json").read_text())["SoftmaxLoss"]["is_exact"]
 
 

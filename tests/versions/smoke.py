@@ -15,9 +15,9 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 
 import unbroken
-from tests.rigs import sharded_run
 from tests.rigs.nodes import Cluster
 from tests.rigs.struck import launch
+from tests.scripts import sharded_run
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
@@ -29,7 +29,7 @@ def command(*arguments: object) -> str:
 
 def test_a_killed_fsdp2_run_on_three_ranks_equals_one_process(directory: Path, tmp_path: Path) -> None:
     kill = {"at": "step.backward", "step": 5, "rank": 1, "generation": 0, "action": "kill"}
-    launch(3, [kill], "-m", "tests.rigs.sharded_run", str(tmp_path / "killed"), "6", "fsdp")
+    launch(3, [kill], "-m", "tests.scripts.sharded_run", str(tmp_path / "killed"), "6", "fsdp")
     sharded_run.train(str(directory), 6, "plain")
     certificate = json.loads(command("certify", tmp_path / "killed", "--against", directory, "--json"))
     assert (certificate["grade"], certificate["generations"]) == ("exact", 2)
@@ -49,7 +49,7 @@ def test_a_run_resumes_with_tf32_and_is_exported(directory: Path, tmp_path: Path
 
 def test_follow_on_two_nodes_equals_plain_ddp(tmp_path: Path) -> None:
     kill = {"at": "step.forward", "step": 6, "rank": 3, "generation": 0}
-    with Cluster(tmp_path, ["-m", "tests.rigs.plain_loops", "ddp", tmp_path / "run"], faults=[kill]) as cluster:
+    with Cluster(tmp_path, ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"], faults=[kill]) as cluster:
         assert [node.wait() for node in [cluster.start(0), cluster.start(1)]] == [0, 0]
     assert (tmp_path / "launch-0" / "out").read_text().strip() == "same bits"
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 11, "the loop's `break` was recognised"
@@ -67,7 +67,7 @@ def test_dcp_saves_and_loads(tmp_path: Path) -> None:
 
 
 def test_extra_hugging_face_resumes_exactly(directory: Path, tmp_path: Path) -> None:
-    from tests.rigs.trainer_run import Breaks, make, stacked, train, weights
+    from tests.scripts.trainer_run import Breaks, make, stacked, train, weights
 
     plain = make(tmp_path / "plain", collate=stacked)
     plain.train()
@@ -77,7 +77,7 @@ def test_extra_hugging_face_resumes_exactly(directory: Path, tmp_path: Path) -> 
 
 
 def test_extra_lightning_resumes_exactly(directory: Path) -> None:
-    from tests.rigs.lightning_run import Breaks, fit, train, weights
+    from tests.scripts.lightning_run import Breaks, fit, train, weights
 
     with pytest.raises(SystemExit):
         train(directory, Breaks(14, signal.SIGTERM))

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import unbroken
-from tests.rigs.plain_loops import Killed, bits
+from tests.scripts.plain_loops import Killed, bits
 from unbroken.core.order.ledger import describe, parse
 from unbroken.core.order.units import SampleOrder
 

@@ -22,7 +22,7 @@ from unbroken.store.tiers.disk import DiskTier
 pytestmark = pytest.mark.long
 
 
-RIG = ["-m", "tests.rigs.dcp_memory_run"]
+RIG = ["-m", "tests.scripts.dcp_memory_run"]
 
 
 @pytest.fixture(scope="module")

@@ -18,13 +18,13 @@ from unbroken.store.tiers.choose import tier_at
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not importlib.util.find_spec("jax"), reason="jax is not installed: run `make test`")]
 
-CASES = re.findall(r"^def case_(\w+)", (ROOT / "tests/rigs/jax_cases.py").read_text(), re.M)
+CASES = re.findall(r"^def case_(\w+)", (ROOT / "tests/scripts/jax_cases.py").read_text(), re.M)
 EXAMPLE = "examples/train_jax.py"
 
 
 @pytest.fixture(scope="module")
 def worker():
-    with start("tests/rigs/jax_cases.py", stdin=subprocess.PIPE) as process:
+    with start("tests/scripts/jax_cases.py", stdin=subprocess.PIPE) as process:
         yield process
         process.kill()
 
@@ -39,7 +39,7 @@ def test_one_process(worker, case, tmp_path):
 def run_job(count, folder, *tasks):
     port = reserve_port()
     with ExitStack() as stack:
-        processes = [start("tests/rigs/jax_processes.py", port, index, count, folder, *tasks, devices=2) for index in range(count)]
+        processes = [start("tests/scripts/jax_processes.py", port, index, count, folder, *tasks, devices=2) for index in range(count)]
         for process in processes:
             stack.enter_context(process)
             stack.callback(process.kill)

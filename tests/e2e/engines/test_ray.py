@@ -40,7 +40,16 @@ def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path)
             "UNBROKEN_FAULTS": json.dumps([kill]),
         }
         # The namespaces have only a loopback interface, and all of Ray's processes end with them.
-        inside = ["sh", "-ec", 'ip link set lo up; hostname localhost; "$@"', "sh", sys.executable, "tests/rigs/ray_job.py", tmp_path, name]
+        inside = [
+            "sh",
+            "-ec",
+            'ip link set lo up; hostname localhost; "$@"',
+            "sh",
+            sys.executable,
+            "tests/scripts/ray_job.py",
+            tmp_path,
+            name,
+        ]
         done = subprocess.run([*UNSHARE, *inside], env=env, cwd=CHECKOUT, capture_output=True, text=True, timeout=800, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     kept, plain = json.loads((tmp_path / f"{name}.json").read_text())

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import unbroken
-from tests.rigs import bad_data
 from tests.rigs.attached import Job
-from tests.rigs.bad_data import FAULTS, Samples
-from tests.rigs.plain_loops import bits
+from tests.scripts import bad_data
+from tests.scripts.bad_data import FAULTS, Samples
+from tests.scripts.plain_loops import bits
 from unbroken.planner.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

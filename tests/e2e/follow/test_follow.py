@@ -8,8 +8,8 @@ import torch
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
 import unbroken
-from tests.rigs.plain_loops import Augmented, Killed, Stream, epochs
 from tests.rigs.warm import unbroken_run
+from tests.scripts.plain_loops import Augmented, Killed, Stream, epochs
 
 LOADERS = {
     "shuffled": lambda: DataLoader(Augmented(), 2, shuffle=True),
@@ -74,7 +74,7 @@ def test_I13_killed_processes_end_in_the_plain_loops_bits(tmp_path, loop, ranks,
     places = [("step.forward", 4), ("capture.begin", 7), ("step.applied", 10)]  # step 7 ends an epoch
     faults = [{"at": at, "step": step, "rank": number % ranks, "generation": number} for number, (at, step) in enumerate(places)]
     env = {"UNBROKEN_FAULTS": json.dumps(faults)}
-    process = unbroken_run("--nproc-per-node", str(ranks), "-m", "tests.rigs.plain_loops", loop, tmp_path / "run", env=env)
+    process = unbroken_run("--nproc-per-node", str(ranks), "-m", "tests.scripts.plain_loops", loop, tmp_path / "run", env=env)
     out, err = process.communicate()
     assert (process.returncode, out.strip()) == (0, "same bits"), err
     certificate = unbroken.open(tmp_path / "run").certify()

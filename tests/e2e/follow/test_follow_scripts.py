@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 import unbroken
-from tests.rigs.plain_loops import Killed
+from tests.scripts.plain_loops import Killed
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import unbroken
-from tests.rigs.plain_loops import Killed
 from tests.rigs.ranks import run_ranks
+from tests.scripts.plain_loops import Killed
 
 EPOCHS = 3
 

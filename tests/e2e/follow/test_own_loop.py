@@ -13,9 +13,9 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import unbroken
-from tests.rigs.followed_run import follow, train
 from tests.rigs.struck import kills, launch
 from tests.rigs.tiny_run import Tiny
+from tests.scripts.followed_run import follow, train
 from unbroken.agent.client import AgentClient
 from unbroken.core.records import StepRecord
 from unbroken.store.logs.journal import read_journal
@@ -50,7 +50,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """Two runs on two ranks: one left alone and one killed three times."""
     folder = tmp_path_factory.mktemp("followed")
     for name, faults in (("whole", []), ("hit", kills(RANKS, STEPS, seed=11))):
-        launch(RANKS, faults, "-m", "tests.rigs.followed_run", str(folder / name), str(STEPS))
+        launch(RANKS, faults, "-m", "tests.scripts.followed_run", str(folder / name), str(STEPS))
     return folder / "whole", folder / "hit"
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import unbroken
-from tests.rigs.plain_loops import Killed, bits
+from tests.scripts.plain_loops import Killed, bits
 
 
 def train(directory, *, kill_at=None, declared=None, update=True):

@@ -1,4 +1,4 @@
-"""The scripts of `tests.rigs.scripts` under `follow`, through a real run folder."""
+"""The scripts of `tests.rigs.unusual_state` under `follow`, through a real run folder."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import pytest
 
 import unbroken
 from tests.rigs.resuming import assert_same_model, build, plain, plain_step
-from tests.rigs.scripts import SCRIPTS, STEPS
 from tests.rigs.tiny_run import end_agent
+from tests.rigs.unusual_state import SCRIPTS, STEPS
 
 pytestmark = pytest.mark.long
 

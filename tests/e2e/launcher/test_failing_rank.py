@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 def fail_together(directory: Path, rank: int, place: str, steps: int = 8, **asked: Any) -> tuple[list[str], list[int]]:
     """Every rank's standard error and exit code. AssertionError unless all of them raised."""
     env = {"PYTHONPATH": str(ROOT), "HANG": json.dumps({"rank": rank, "places": {}} | asked)}
-    processes = start_ranks([str(ROOT / "tests/rigs/hanging.py"), str(directory), str(steps)], 3, env)
+    processes = start_ranks([str(ROOT / "tests/scripts/hanging.py"), str(directory), str(steps)], 3, env)
     try:
         errors = [process.communicate(timeout=100)[1] for process in processes]
     finally:
@@ -51,7 +51,7 @@ def test_B37_a_a_save_that_raises_on_one_rank_ends_all_with_its_name_and_words(t
 
 def test_B37_b_a_shard_that_is_missing_on_one_rank_ends_all_with_its_name(tmp_path: Path) -> None:
     directory = tmp_path / "run"
-    for process in start_ranks([str(ROOT / "tests/rigs/hanging.py"), str(directory), "2"], 3, {"PYTHONPATH": str(ROOT)}):
+    for process in start_ranks([str(ROOT / "tests/scripts/hanging.py"), str(directory), "2"], 3, {"PYTHONPATH": str(ROOT)}):
         assert process.communicate(timeout=100)[1] is not None
         assert process.returncode == 0
     end_agent(directory)

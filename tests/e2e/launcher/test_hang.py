@@ -21,7 +21,7 @@ from tests.rigs.warm import WarmProcess, start_python
 pytestmark = pytest.mark.long
 
 
-SCRIPT = "tests/rigs/hanging.py"
+SCRIPT = "tests/scripts/hanging.py"
 STEPS = 8
 LAUNCHER = ["-m", "unbroken", "run", "--json", "--nproc-per-node", "3"]
 

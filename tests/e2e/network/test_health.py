@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long
 
 
 FAST = {"UNBROKEN_HEALTH_INTERVAL_S": "0.3"}
-SCRIPT = ROOT / "tests/rigs/monitored_run.py"
+SCRIPT = ROOT / "tests/scripts/monitored_run.py"
 needs_fabric = pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("tc", "nft"))), reason="needs root, tc and nft")
 
 

@@ -12,7 +12,7 @@ from tests.rigs.warm import CHECKOUT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-SCRIPT = f"{CHECKOUT}/tests/rigs/counted_traffic.py"
+SCRIPT = f"{CHECKOUT}/tests/scripts/counted_traffic.py"
 
 
 def test_I14_run_sends_no_more_than_ddp_and_ends_in_the_bits_of_one_process(tmp_path):

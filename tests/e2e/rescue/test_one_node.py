@@ -3,8 +3,8 @@
 import pytest
 
 from tests.rigs.commands import run_command
-from tests.rigs.rescued_job import Failure
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
+from tests.scripts.rescued_job import Failure
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
 

@@ -4,8 +4,8 @@ import pytest
 
 import unbroken
 from tests.rigs.nodes import Cluster
-from tests.rigs.rescued_job import Failure
 from tests.rigs.rescues import PRELOAD, RESCUE_ALONE, SCRIPT, launch, plan, restarts, results
+from tests.scripts.rescued_job import Failure
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
 

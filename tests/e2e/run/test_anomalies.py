@@ -16,11 +16,11 @@ import torch
 from typer.testing import CliRunner
 
 import unbroken
-from tests.rigs.anomalous_run import Case, loss_of, open_run, train
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import agent_pid, commits, end_agent
 from tests.rigs.torture_runs import journal
 from tests.rigs.waiting import kill
+from tests.scripts.anomalous_run import Case, loss_of, open_run, train
 from unbroken.cli.app import app
 from unbroken.core.errors import GaveUp
 
@@ -67,7 +67,7 @@ def skipped(directory: Path) -> dict[int, str]:
 
 def ranks(directory: Path, case: Case, world_size: int = 3, **env: str) -> dict[str, Any]:
     """The same on several processes; all must say the same."""
-    out = run_ranks(["-m", "tests.rigs.anomalous_run", str(directory), msgspec.json.encode(case).decode()], world_size, env)
+    out = run_ranks(["-m", "tests.scripts.anomalous_run", str(directory), msgspec.json.encode(case).decode()], world_size, env)
     told = {text.splitlines()[-1] for text in out}
     assert len(told) == 1, told
     found: dict[str, Any] = json.loads(told.pop())

@@ -193,7 +193,7 @@ def test_a_break_and_a_closed_notebook_lose_nothing(tmp_path: Path, reference: P
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_I8_interrupts_at_any_moment_lose_nothing_but_the_step_in_progress(tmp_path: Path, seed: int) -> None:
     steps = 40
-    done = run_python("-m", "tests.rigs.impatient", str(tmp_path / "run"), str(seed), str(steps))
+    done = run_python("-m", "tests.scripts.impatient", str(tmp_path / "run"), str(seed), str(steps))
     assert done.returncode == 0, done.stderr
     begun = json.loads(done.stdout.splitlines()[-1])
     assert len(begun) > 1, "no interrupt has come in time: the test has shown nothing"

@@ -20,7 +20,7 @@ from tests.rigs.warm import unbroken_run
 from unbroken.core.codec.losses import NO_LOSS
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
-SCRIPT = str(ROOT / "tests/rigs/adversaries.py")
+SCRIPT = str(ROOT / "tests/scripts/adversaries.py")
 GAN = str(ROOT / "examples/train_gan.py")
 STEPS = 7
 SLOW = ((0, "scatter"), (1, "gather"), (1, "gather late"), (1, "scatter late"))

@@ -76,7 +76,7 @@ def test_a_difference_in_the_last_step_is_saved_and_new_ranks_can_join(jobs, tmp
 
 def test_a_spare_gets_the_first_nodes_experts_from_its_peer(jobs, tmp_path):
     folder, script = tmp_path / "run", "sharded_experts"
-    with Cluster(tmp_path, ["-m", "tests.rigs.own_state", folder, script], faults=[fault("stop", 0, 5, 0)]) as cluster:
+    with Cluster(tmp_path, ["-m", "tests.scripts.own_state", folder, script], faults=[fault("stop", 0, 5, 0)]) as cluster:
         first, second, spare = start_in_order(cluster, 3, "2:2")
         cluster.wait_for_faults(1)
         cluster.until(lambda: is_saved(folder, 4, 4) and "as a spare" in spare.stderr, "step 4 has its peer copies")

@@ -22,7 +22,7 @@ from unbroken.store.tiers.disk import DiskTier
 pytestmark = pytest.mark.long
 
 
-RIG = str(ROOT / "tests/rigs/sharded_run.py")
+RIG = str(ROOT / "tests/scripts/sharded_run.py")
 STEPS = 10
 
 

@@ -14,8 +14,8 @@ import unbroken
 from tests.rigs.forked_ranks import Jobs
 from tests.rigs.nodes import Cluster
 from tests.rigs.rescues import restarts
-from tests.rigs.sharded_loops import EPOCHS, NUM
 from tests.rigs.torture_runs import journal
+from tests.scripts.sharded_loops import EPOCHS, NUM
 
 pytestmark = pytest.mark.long
 
@@ -133,7 +133,7 @@ def test_I8_another_process_count_keeps_the_state_and_uses_each_sample_once(run,
 
 def test_I13_a_pipeline_of_sharded_stages_resumes_on_two_nodes(tmp_path):
     faults = [{"at": "step.applied", "step": 4, "rank": 3, "generation": 0}]
-    with Cluster(tmp_path, ["-m", "tests.rigs.sharded_loops", tmp_path / "run", "pipeline"], faults=faults) as cluster:
+    with Cluster(tmp_path, ["-m", "tests.scripts.sharded_loops", tmp_path / "run", "pipeline"], faults=faults) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         assert [node.wait() for node in nodes] == [0, 0], "the script compares its bits with those of the plain loop"
     assert starts(tmp_path / "run") == ["fresh", "memory"]

@@ -15,7 +15,7 @@ from tests.rigs.ranks import run_ranks
 from tests.rigs.torture_runs import ROOT, journal
 from unbroken.cli.app import app
 
-RIG = str(ROOT / "tests/rigs/sharded_run.py")
+RIG = str(ROOT / "tests/scripts/sharded_run.py")
 STEPS = 15
 MEMORY = ["memory_bytes", "peer_bytes"]
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -14,7 +14,7 @@ from unbroken.store.tiers.disk import DiskTier
 pytestmark = pytest.mark.long
 
 
-RIG = str(ROOT / "tests/rigs/sharded_oracle.py")
+RIG = str(ROOT / "tests/scripts/sharded_oracle.py")
 
 
 def roots(folder, ranks, cases):

@@ -14,7 +14,7 @@ from tests.rigs.tiny_run import commits, end_agent
 pytestmark = pytest.mark.long
 
 
-SCRIPT = ["-m", "tests.rigs.teacher_run"]
+SCRIPT = ["-m", "tests.scripts.teacher_run"]
 
 
 @pytest.mark.parametrize("free_bytes", [(), ("1000",)], ids=["memory", "disk"])

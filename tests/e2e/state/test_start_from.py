@@ -141,7 +141,7 @@ def test_from_a_checkpoint_of_another_run_with_its_extras(directory: Path, tmp_p
 
 @pytest.mark.long
 def test_two_ranks_that_were_drawn_otherwise_begin_with_one_state(directory: Path, source: Path) -> None:
-    first, second = run_ranks(["-m", "tests.rigs.start_ranks", str(directory), str(source)], 2, {"PYTHONPATH": str(ROOT)})
+    first, second = run_ranks(["-m", "tests.scripts.start_ranks", str(directory), str(source)], 2, {"PYTHONPATH": str(ROOT)})
     assert [line for line in first.splitlines() if line.startswith("sum ")] == [
         line for line in second.splitlines() if line.startswith("sum ")
     ]
@@ -155,7 +155,7 @@ def test_ranks_whose_sources_differ_are_refused_by_the_name_of_the_piece(directo
         state["model"]["body.3.bias"] = torch.full((2,), float(rank))
         torch.save(state, source.parent / f"rank{rank}.pt")
     with pytest.raises(AssertionError, match=r"the ranks do not start from one state(.|\n)*body\.3\.bias"):
-        run_ranks(["-m", "tests.rigs.start_ranks", str(directory), str(source.parent / "rankRANK.pt")], 2, {"PYTHONPATH": str(ROOT)})
+        run_ranks(["-m", "tests.scripts.start_ranks", str(directory), str(source.parent / "rankRANK.pt")], 2, {"PYTHONPATH": str(ROOT)})
 
 
 @pytest.mark.long
@@ -163,7 +163,7 @@ def test_ranks_whose_sources_differ_are_refused_by_the_name_of_the_piece(directo
 def test_real_checkpoints_of_other_trainers(tmp_path: Path, kind: str, package: str) -> None:
     if importlib.util.find_spec(package) is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"{package} is not installed")
-    done = run_python("-m", "tests.rigs.real_trainers", kind, tmp_path, cwd=tmp_path)
+    done = run_python("-m", "tests.scripts.real_trainers", kind, tmp_path, cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-4000:]
     found = json.loads(done.stdout.splitlines()[-1])
     end_agent(tmp_path / "run")

@@ -13,7 +13,7 @@ from tests.rigs.ranks import run_ranks
 
 pytestmark = pytest.mark.long
 
-TORTURE = str(Path(__file__).parents[2] / "rigs" / "torture.py")
+TORTURE = str(Path(__file__).parents[2] / "scripts" / "torture.py")
 
 
 def root(directory: Path, steps: int, ranks: int, lineage: str = "main") -> str:

@@ -11,12 +11,12 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.e2e.cluster.test_nodes import STEPS, fault, whole  # noqa: F401
-from tests.rigs import followed_run
 from tests.rigs.hardware import write_node
 from tests.rigs.monitors import placement
 from tests.rigs.nodes import Cluster
 from tests.rigs.tiny_run import end_agent, open_run, train
 from tests.rigs.torture_runs import ROOT, SCRIPT
+from tests.scripts import followed_run
 from unbroken.agent.channel import agent_environment
 from unbroken.agent.folder import RunFolder
 from unbroken.cli.app import app
@@ -121,7 +121,7 @@ def test_read_only_credentials_fail_at_the_start(url, s3, monkeypatch):
 
 
 def test_the_lightning_callback_takes_a_url(url, directory):
-    from tests.rigs import lightning_run
+    from tests.scripts import lightning_run
 
     steps = lightning_run.train(directory).global_step
     lightning_run.train(url)

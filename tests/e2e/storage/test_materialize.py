@@ -20,7 +20,7 @@ from tests.rigs.warm import WarmProcess, start_python
 pytestmark = pytest.mark.long
 
 
-RIG = str(Path(__file__).parents[2] / "rigs" / "replay_run.py")
+RIG = str(Path(__file__).parents[2] / "scripts" / "replay_run.py")
 CHECKOUT = str(Path(__file__).parents[3])
 STEPS, MADE = 12, 8
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 
 
 def train(folder, kind, num_ranks, steps):
-    return [json.loads(out.splitlines()[-1]) for out in run_ranks(["-m", "tests.rigs.requeue", folder, kind, str(steps)], num_ranks)]
+    return [json.loads(out.splitlines()[-1]) for out in run_ranks(["-m", "tests.scripts.requeue", folder, kind, str(steps)], num_ranks)]
 
 
 @pytest.mark.parametrize(("kind", "num_ranks"), [("ddp", 3), ("ddp", 4), ("hsdp", 4)])

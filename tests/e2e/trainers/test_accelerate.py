@@ -12,9 +12,9 @@ from accelerate import Accelerator, DistributedType
 
 import unbroken
 from tests.e2e.follow.test_own_loop import units_of
-from tests.rigs.accelerate_run import EPOCHS, NUM, Noisy, train
 from tests.rigs.rescues import restarts
 from tests.rigs.struck import kills, launch, with_a_rescue
+from tests.scripts.accelerate_run import EPOCHS, NUM, Noisy, train
 from unbroken.integrations.accelerate import follow
 
 RANKS = 2
@@ -26,7 +26,9 @@ STEPS = 9
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a run on two ranks that was left alone, and one that was killed at three places chosen by a seed."""
     folder = tmp_path_factory.mktemp("accelerate")
-    launch(RANKS, with_a_rescue(kills(RANKS, STEPS, seed=3), step=2), "-m", "tests.rigs.accelerate_run", str(folder), preload="accelerate")
+    launch(
+        RANKS, with_a_rescue(kills(RANKS, STEPS, seed=3), step=2), "-m", "tests.scripts.accelerate_run", str(folder), preload="accelerate"
+    )
     return folder
 
 

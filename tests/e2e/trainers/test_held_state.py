@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import unbroken
-from tests.rigs import held_state as scripts
 from tests.rigs.noisy_loaders import SLOW_DISK
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
+from tests.scripts import held_state as scripts
 from unbroken.training.check import check
 from unbroken.training.held.changes import Changes
 
@@ -122,5 +122,5 @@ def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(direct
 def test_check_names_a_tensor_that_is_not_saved_although_the_weights_agree(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.getcwd())
     monkeypatch.chdir(tmp_path)
-    result = check(["-m", "tests.rigs.held_state", "accelerate", "LateAverage", "8", "run"], 4, print)
+    result = check(["-m", "tests.scripts.held_state", "accelerate", "LateAverage", "8", "run"], 4, print)
     assert result.verdict == "lost-state" and all("keeper.average" in name for name in result.variables)

@@ -19,7 +19,7 @@ import unbroken
 from tests.e2e.follow.test_own_loop import units_of
 from tests.rigs.struck import kills, launch
 from tests.rigs.torture_runs import ROOT
-from tests.rigs.trainer_run import BATCH, NUM, Breaks, make, stacked, train, weights
+from tests.scripts.trainer_run import BATCH, NUM, Breaks, make, stacked, train, weights
 from unbroken.integrations import huggingface, versions
 from unbroken.integrations.huggingface_state import NEEDED
 
@@ -43,7 +43,7 @@ def logged(history: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a run on two ranks that was left alone, and one that was killed three times."""
     folder = tmp_path_factory.mktemp("trainer")
-    launch(RANKS, kills(RANKS, STEPS_OF_JOB, seed=6), "-m", "tests.rigs.trainer_run", str(folder), preload=PRELOAD)
+    launch(RANKS, kills(RANKS, STEPS_OF_JOB, seed=6), "-m", "tests.scripts.trainer_run", str(folder), preload=PRELOAD)
     return folder
 
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.rigs import own_faults
 from tests.rigs.attached import Job
+from tests.scripts import own_faults
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
 

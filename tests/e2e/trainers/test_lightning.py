@@ -24,9 +24,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import unbroken
 from tests.e2e.follow.test_own_loop import units_of
-from tests.rigs.lightning_run import EPOCHS, NUM, Breaks, Net, Numbers, fit, train, weights
 from tests.rigs.rescues import restarts
 from tests.rigs.struck import kills, launch, with_a_rescue
+from tests.scripts.lightning_run import EPOCHS, NUM, Breaks, Net, Numbers, fit, train, weights
 from unbroken.integrations import lightning
 
 RANKS = 2
@@ -39,7 +39,7 @@ STEPS = 18
 @pytest.mark.defaults
 def test_I13_the_example_killed_three_times_on_two_ranks_ends_in_the_same_bits(tmp_path: Path) -> None:
     faults = with_a_rescue(kills(RANKS, EXAMPLES_STEPS, seed=8), step=5)
-    launch(RANKS, faults, "-m", "tests.rigs.lightning_run", str(tmp_path), preload="lightning.pytorch")
+    launch(RANKS, faults, "-m", "tests.scripts.lightning_run", str(tmp_path), preload="lightning.pytorch")
     assert restarts(tmp_path / "hit")[0].resumed == 4, "no checkpoint was due, and no finished step was lost"
     certificate = unbroken.open(tmp_path / "hit").certify(tmp_path / "whole")
     assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems

@@ -6,7 +6,7 @@ from lightning.pytorch.callbacks import BackboneFinetuning, ModelPruning, Stocha
 from torch import nn
 
 import unbroken
-from tests.rigs.lightning_run import Breaks, Net, fit, train
+from tests.scripts.lightning_run import Breaks, Net, fit, train
 
 pytestmark = pytest.mark.long
 

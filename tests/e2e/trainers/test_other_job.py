@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import unbroken
-from tests.rigs import held_state as scripts
-from tests.rigs.held_state import Keeper, Net, rows
 from tests.rigs.noisy_loaders import SLOW_DISK
+from tests.scripts import held_state as scripts
+from tests.scripts.held_state import Keeper, Net, rows
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
 

@@ -6,9 +6,9 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from transformers import Trainer
 
-from tests.rigs import lightning_run
 from tests.rigs import noisy_loaders as scripts
 from tests.rigs.noisy_loaders import Failure, Loading, after_failures
+from tests.scripts import lightning_run
 from unbroken.integrations.huggingface import UnbrokenCallback
 
 pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK)

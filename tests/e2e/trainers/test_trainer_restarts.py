@@ -14,11 +14,11 @@ from transformers import Trainer, TrainerCallback
 
 import unbroken
 from tests.e2e.trainers.test_huggingface import logged
-from tests.rigs import lightning_run as pl
-from tests.rigs import three_ranks
-from tests.rigs import trainer_run as hf
 from tests.rigs.samplers import Buckets, SharesGlobalGenerator, ShuffledInPlace
 from tests.rigs.struck import launch
+from tests.scripts import lightning_run as pl
+from tests.scripts import three_ranks
+from tests.scripts import trainer_run as hf
 
 long = pytest.mark.long
 

@@ -12,9 +12,9 @@ import pytest
 
 import unbroken
 from tests.e2e.trainers.test_huggingface import logged
-from tests.rigs.every_trainer import TRL
 from tests.rigs.forked_ranks import engine
 from tests.rigs.struck import launch
+from tests.scripts.every_trainer import TRL
 
 pytestmark = pytest.mark.long
 
@@ -27,7 +27,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     found = tmp_path_factory.mktemp("trl")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", engine("trl"))
-        launch(RANKS, [], "-m", "tests.rigs.trl_run", str(found), preload="transformers.trainer", own_faults=len(KINDS))
+        launch(RANKS, [], "-m", "tests.scripts.trl_run", str(found), preload="transformers.trainer", own_faults=len(KINDS))
     return found
 
 
@@ -44,7 +44,7 @@ def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: s
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     folder = tmp_path_factory.mktemp("every trainer")
-    command = [sys.executable, "-m", "tests.rigs.every_trainer", folder, *TRL]
+    command = [sys.executable, "-m", "tests.scripts.every_trainer", folder, *TRL]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": os.pathsep.join([os.getcwd(), engine("trl")])}, check=True)
     return json.loads((folder / "results.json").read_text())
 

@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import lr_scheduler, swa_utils
 
 from tests.rigs.resuming import Make, assert_resumes, assert_same_model, plain
-from tests.rigs.scripts import SCRIPTS, Script, scheduled, script
+from tests.rigs.unusual_state import SCRIPTS, Script, scheduled, script
 
 
 def subclasses(module: Any, base: type) -> dict[str, Any]:

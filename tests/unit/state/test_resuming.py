@@ -13,7 +13,7 @@ from torch.optim import SGD, AdamW, lr_scheduler
 
 import unbroken
 from tests.rigs.resuming import Process, assert_resumes, assert_same_model, build, plain, plain_step
-from tests.rigs.scripts import SCRIPTS, STEPS, Script, scheduled, script
+from tests.rigs.unusual_state import SCRIPTS, STEPS, Script, scheduled, script
 from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.state.portable import state_dicts

@@ -14,10 +14,10 @@ import pytest
 import torch
 
 import unbroken
-from tests.rigs import anomalous_run
-from tests.rigs.anomalous_run import Case
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from tests.rigs.waiting import kill
+from tests.scripts import anomalous_run
+from tests.scripts.anomalous_run import Case
 from unbroken.agent.channel import connect
 from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.certificate.replay import Proof, prove, recorded

@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.rigs.deepspeed_files import Net, optimizer_of
+from tests.scripts.deepspeed_files import Net, optimizer_of
 from tests.unit.checkpoint.importing.test_live import stack_of, start
 from unbroken.checkpoint.importing.foreign import open_source
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, UnbrokenError

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from tests.rigs import exchange_ranks
 from tests.rigs.ranks import run_ranks
+from tests.scripts import exchange_ranks
 from unbroken.training.step.exchange import Exchange, ExchangeFailed, join_world
 
 CPU = torch.device("cpu")
@@ -20,7 +20,7 @@ CPU = torch.device("cpu")
 @pytest.fixture(scope="module")
 def told() -> list[dict[str, Any]]:
     """What each of three processes saw."""
-    return [json.loads(out.splitlines()[-1]) for out in run_ranks(["-m", "tests.rigs.exchange_ranks"], 3, timeout_s=60)]
+    return [json.loads(out.splitlines()[-1]) for out in run_ranks(["-m", "tests.scripts.exchange_ranks"], 3, timeout_s=60)]
 
 
 @pytest.mark.long

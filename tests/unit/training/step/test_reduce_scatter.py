@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from tests.rigs.sharded_oracle import tree_sum
+from tests.scripts.sharded_oracle import tree_sum
 from unbroken.core.order.deal import shadow_deal
 from unbroken.core.order.schedule import Schedule, ranks_per_host
 from unbroken.training.step.reduce_scatter import ShardSums

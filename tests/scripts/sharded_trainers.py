@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.distributed import DistributedConfig
 
-from tests.rigs.sharded_loops import ACCUMULATION, EPOCHS, NUM, Net, loss_of, result, serve_loops, shard, size_of, wrap
+from tests.scripts.sharded_loops import ACCUMULATION, EPOCHS, NUM, Net, loss_of, result, serve_loops, shard, size_of, wrap
 from unbroken.integrations import accelerate, huggingface, lightning
 
 

@@ -1,6 +1,8 @@
 """Count what the ranks of a job read from storage when it resumes.
 
-python -m tests.rigs.requeue FOLDER ddp|hsdp STEPS [WIDTH]    on each rank; prints the bytes and the log entries read, and the state's size
+python -m tests.scripts.requeue FOLDER ddp|hsdp STEPS [WIDTH]
+
+Run it on each rank. It prints the bytes and the log entries read, and the state's size.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""How tests/golden/deepspeed was made, by deepspeed 0.20.3 on 3 ranks: python tests/rigs/deepspeed_files.py OUT
+"""How tests/golden/deepspeed was made, by deepspeed 0.20.3 on 3 ranks: python tests/scripts/deepspeed_files.py OUT
 
 What stands in `trained.safetensors` is what DeepSpeed itself says of the parameters at the moment of the save.
 """

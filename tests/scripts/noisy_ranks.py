@@ -1,4 +1,4 @@
-"""The trainings of `noisy_loaders` on several ranks, under torchrun: `-m tests.rigs.noisy_ranks FOLDER`. Rank 0 prints the verdicts."""
+"""The trainings of `noisy_loaders` on several ranks, under torchrun: `-m tests.scripts.noisy_ranks FOLDER`. Rank 0 prints the verdicts."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""A Trainer with a stateful sampler on several ranks: `python -m tests.rigs.three_ranks FRAMEWORK FOLDER`."""
+"""A Trainer with a stateful sampler on several ranks: `python -m tests.scripts.three_ranks FRAMEWORK FOLDER`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.rigs import lightning_run as pl
-from tests.rigs import trainer_run as hf
 from tests.rigs.samplers import Buckets
+from tests.scripts import lightning_run as pl
+from tests.scripts import trainer_run as hf
 
 
 def train(framework: str, directory: Path, steps: int) -> bytes:

@@ -42,7 +42,7 @@ def follow(folder, is_kept):
 def huggingface(folder, is_kept):
     from ray.train.huggingface.transformers import RayTrainReportCallback, prepare_trainer
 
-    from tests.rigs.trainer_run import make
+    from tests.scripts.trainer_run import make
     from unbroken.integrations.huggingface import UnbrokenCallback
 
     ours = [UnbrokenCallback(folder, lose_at_most="10 steps")] if is_kept else []

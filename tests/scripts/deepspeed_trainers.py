@@ -15,7 +15,7 @@ from peft import LoraConfig, get_peft_model
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
-from tests.rigs.deepspeed_loops import ACCUMULATION, EPOCHS, NUM, Net, config_of, optimizer_of, serve_loops
+from tests.scripts.deepspeed_loops import ACCUMULATION, EPOCHS, NUM, Net, config_of, optimizer_of, serve_loops
 from unbroken.integrations import accelerate, huggingface, lightning
 
 

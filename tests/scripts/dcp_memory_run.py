@@ -1,4 +1,4 @@
-"""An FSDP2 loop with DCP memory snapshots: `python -m tests.rigs.dcp_memory_run FOLDER memory|any|plain [RANK:STEP]`.
+"""An FSDP2 loop with DCP memory snapshots: `python -m tests.scripts.dcp_memory_run FOLDER memory|any|plain [RANK:STEP]`.
 
 Prints the step that it resumed from and a digest of the final weights. The last argument kills a rank while it stages that step.
 In mode "memory" a load from disk is an error, and "plain" takes no snapshots.

@@ -1,4 +1,4 @@
-"""Runs a training script as it is, and writes down which rows each unit had: python -m tests.rigs.recorded_rows SCRIPT FOLDER."""
+"""Runs a training script as it is, and writes down which rows each unit had: python -m tests.scripts.recorded_rows SCRIPT FOLDER."""
 
 from __future__ import annotations
 

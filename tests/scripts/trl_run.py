@@ -1,4 +1,4 @@
-"""TRL's trainers over a tiny Llama with a LoRA of peft, kept by the callback: `python -m tests.rigs.trl_run FOLDER`."""
+"""TRL's trainers over a tiny Llama with a LoRA of peft, kept by the callback: `python -m tests.scripts.trl_run FOLDER`."""
 
 from __future__ import annotations
 

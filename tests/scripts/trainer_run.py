@@ -1,4 +1,4 @@
-"""A Hugging Face Trainer over a tiny GPT-2, kept by the callback; as a script: `python -m tests.rigs.trainer_run FOLDER`."""
+"""A Hugging Face Trainer over a tiny GPT-2, kept by the callback; as a script: `python -m tests.scripts.trainer_run FOLDER`."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader, TensorDataset
 
 import unbroken
-from tests.rigs.device_situations import BATCH, SITUATIONS, WIDTH, Script
+from tests.scripts.device_situations import BATCH, SITUATIONS, WIDTH, Script
 from unbroken.state.sharded import local
 
 EPOCHS, STEPS_PER_EPOCH, KILLED_AFTER = 2, 4, 6
@@ -125,7 +125,7 @@ def under_run(folder: Path, name: str, device: torch.device) -> dict[str, Any]:
 
 
 def trainer(folder: Path, device: torch.device) -> dict[str, Any]:
-    from tests.rigs import trainer_run
+    from tests.scripts import trainer_run
 
     if device.type == "standin":
         from tests.rigs.standin.trainers import use_standin

@@ -1,7 +1,7 @@
 """Things that a script keeps beside its model, and the same small training under each trainer with one of them.
 
 A *keeper* has `begin(model)`, `loss(model, x)` and `stepped(model)`. The trainers' callbacks hold it, and know nothing of unbroken.
-`python -m tests.rigs.held_state DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
+`python -m tests.scripts.held_state DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
 """
 
 import copy

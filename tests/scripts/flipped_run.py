@@ -30,7 +30,7 @@ def flip(step, rank, target, **more):
 
 def launch(folder, ranks, faults=(), timeout_s=300, **options):
     """Train on `ranks` processes. Returns their exit codes and their joined output."""
-    command = ["-m", "tests.rigs.flipped_run", str(folder), json.dumps(options)]
+    command = ["-m", "tests.scripts.flipped_run", str(folder), json.dumps(options)]
     processes = start_ranks(command, ranks, {"UNBROKEN_FAULTS": json.dumps(list(faults))})
     try:
         outputs = [process.communicate(timeout=timeout_s) for process in processes]

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import lightning
 import torch
-from faulty_hardware import log_step, touch
+
+from tests.rigs.faulty_hardware import log_step, touch
 
 folder, steps = Path(sys.argv[1]), int(sys.argv[2])
 

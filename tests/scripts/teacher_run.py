@@ -1,4 +1,4 @@
-"""A run with a frozen layer and a frozen moving average: `python -m tests.rigs.teacher_run FOLDER [FREE_MEMORY_BYTES]`."""
+"""A run with a frozen layer and a frozen moving average: `python -m tests.scripts.teacher_run FOLDER [FREE_MEMORY_BYTES]`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Trainings in which chosen batches go bad: the loss, the gradient or the update of a unit, on any number of ranks.
 
-python -m tests.rigs.anomalous_run DIR JSON     {"bad": {"13": "loss"}, ...}; see `Case`
+python -m tests.scripts.anomalous_run DIR JSON     {"bad": {"13": "loss"}, ...}; see `Case`
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from faulty_hardware import cuda, log_step, touch
 
 import unbroken
+from tests.rigs.faulty_hardware import cuda, log_step, touch
 
 folder, steps, bug = Path(sys.argv[1]), int(sys.argv[2]), "".join(sys.argv[3:])
 touch("start")

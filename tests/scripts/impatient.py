@@ -1,6 +1,6 @@
 """A person at an interactive prompt who interrupts the loop at random moments, and runs the cell, or only its loop, again.
 
-python -m tests.rigs.impatient FOLDER SEED STEPS; prints where each try began.
+python -m tests.scripts.impatient FOLDER SEED STEPS; prints where each try began.
 """
 
 from __future__ import annotations

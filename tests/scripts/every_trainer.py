@@ -1,4 +1,4 @@
-"""Train with each trainer of a library, alone and while it is killed: `python -m tests.rigs.every_trainer FOLDER KIND...`.
+"""Train with each trainer of a library, alone and while it is killed: `python -m tests.scripts.every_trainer FOLDER KIND...`.
 
 The library is imported once, and each start of a script is a fork. FOLDER/results.json has the digests of both results for each kind.
 """

@@ -1,4 +1,4 @@
-"""A plain torch loop that knows nothing of units, kept by `OwnLoop`; as a script: `python -m tests.rigs.followed_run DIR STEPS`."""
+"""A plain torch loop that knows nothing of units, kept by `OwnLoop`; as a script: `python -m tests.scripts.followed_run DIR STEPS`."""
 
 from __future__ import annotations
 

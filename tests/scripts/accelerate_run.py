@@ -1,4 +1,4 @@
-"""A loop on Accelerate, kept; as a script: `python -m tests.rigs.accelerate_run FOLDER`."""
+"""A loop on Accelerate, kept; as a script: `python -m tests.scripts.accelerate_run FOLDER`."""
 
 from __future__ import annotations
 

@@ -1,0 +1,6 @@
+"""Where the checkout and the tests' scripts are."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "tests" / "scripts"
