@@ -9,16 +9,13 @@ nav:
   - support.md
   - comparison.md
   - 1. Attach: [attach.md, huggingface.md, lightning.md]
-  - 2. Add five lines: [porting.md, sharding.md, engines.md, ray.md, jax.md]
+  - 2. Add five lines: [porting.md, sharding.md, engines.md, jax.md]
   - 3. Use Run: [run.md, data.md, fsdp.md, policies.md]
   - Clusters: [clusters.md, diagnosis.md, lasting-faults.md, nodes.md, slurm.md, kubernetes.md, devices.md]
-  - Watch and plan: [dashboard.md, metrics.md, planning.md, steering.md]
+  - Watch and plan: [dashboard.md, metrics.md, planning.md]
   - Bad hardware: [health.md, draining.md, corruption.md]
   - Checkpoints: [storage.md, copies.md, importing.md, history.md, dcp.md]
-  - rescue.md
-  - bad-steps.md
-  - troubleshooting.md
-  - guarantees.md
+  - Solve a problem: [troubleshooting.md, rescue.md, bad-steps.md, guarantees.md]
   - Reference: [api.md, cli.md, configuration.md, format.md, benchmarks.md]
   - architecture.md
   - CONTRIBUTING.md

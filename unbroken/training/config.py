@@ -210,7 +210,7 @@ class RunConfig:
     interval: Interval = option(
         "60s",
         _lose_at_most,
-        'How much work a failure may lose. Sets the interval between snapshots; "auto" tunes it while training. If unset, slow storage '
+        'How much work a failure may lose. Sets the interval between checkpoints; "auto" tunes it while training. If unset, slow storage '
         "lengthens the default.",
         name="lose_at_most",
     )

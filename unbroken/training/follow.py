@@ -73,7 +73,7 @@ def follow(
         scaler: A GradScaler.
         extras: Other state by name: objects with `state_dict`, generators, or plain values. The dict is updated in place.
         rank_extras: Like `extras`, for state that differs between ranks, such as a generator seeded by rank or a running loss.
-        lose_at_most: The interval between snapshots, such as "30s" or "100 steps".
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
         resume: "auto", "must" or "never".
         **options: See `Options`. `total_steps`, `units` and `reduce` do not apply.
 

@@ -66,7 +66,7 @@ class Run:
         scheduler_interval: `Run` steps the schedulers after each "step" (the default) or "epoch". With "manual", your loop does.
         scaler: A GradScaler.
         extras: Other state by name, such as an EMA model, generators or plain values.
-        lose_at_most: The interval between snapshots, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
         resume: "auto" resumes if there is a run, "must" requires one, and "never" refuses one.
         **options: See `Options`.
 
