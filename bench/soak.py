@@ -21,8 +21,10 @@ import psutil
 
 import unbroken
 from tests.e2e.cluster.test_elastic import start_in_order
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster, Node, signal_all
-from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference
+from tests.rigs.paths import ROOT
+from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.waiting import wait_until
 from unbroken.core.os import is_alive
 

@@ -21,9 +21,11 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import unbroken
+from tests.rigs.launch import finish
+from tests.rigs.paths import ROOT
 from tests.rigs.standin.install import install
 from tests.rigs.tiny_run import Tiny, commits, open_run, samples
-from tests.rigs.torture_runs import ROOT, finish, launch, reference
+from tests.rigs.torture_runs import launch, reference
 from unbroken.state.environment import kernel_settings, versions
 from unbroken.state.finite import fault_of
 from unbroken.state.rng import Streams

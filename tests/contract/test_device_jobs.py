@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
-from tests.rigs.torture_runs import ROOT, finish
-from tests.rigs.warm import unbroken_run
+from tests.rigs.launch import run_job
+from tests.rigs.paths import ROOT
 from tests.scripts.device_job import KILLED_AFTER
 from tests.scripts.device_situations import SITUATIONS
 
@@ -21,9 +21,7 @@ def survive_a_kill(folder, name, ranks, least_ranks=1):
     ranks = min(ranks, torch.accelerator.device_count())
     if ranks < least_ranks:
         pytest.skip(f"needs {least_ranks} devices")
-    job = unbroken_run("--nproc-per-node", str(ranks), ROOT / "tests/scripts/device_job.py", folder, name, env={})
-    code, _, err = finish(job, timeout_s=600)
-    assert code == 0, err
+    err = run_job(ROOT / "tests/scripts/device_job.py", folder, name, ranks=ranks, timeout_s=600).stderr
     found = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(ranks)]
     assert all(one["is_exact"] and one["resumed_at"] for one in found), (found, err)
     return found

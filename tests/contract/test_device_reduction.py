@@ -10,8 +10,10 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import finish, journal, launch, reference
+from tests.rigs.torture_runs import launch, reference
 from tests.scripts.device_ranks import DEPTH
 
 RANKS = min(3, torch.accelerator.device_count())

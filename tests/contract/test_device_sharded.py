@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from tests.contract.test_device import ACCELERATORS
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import ROOT
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -11,10 +10,10 @@ import msgspec
 import pytest
 
 import unbroken
+from tests.rigs.journals import journal
+from tests.rigs.launch import run_job
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import commits
-from tests.rigs.torture_runs import finish, journal
-from tests.rigs.warm import unbroken_run
 from tests.scripts.anomalous_run import Case
 from unbroken.core.faults import read_strikes
 
@@ -26,8 +25,8 @@ SCRIPT = ROOT / "tests/scripts/anomalous_run.py"
 
 def launch(directory: Path, case: Case, faults: Sequence[dict[str, Any]], ranks: int = 3) -> tuple[int, str, str]:
     """One `unbroken run` of the case with faults."""
-    env = {"UNBROKEN_FAULTS": json.dumps(faults), "UNBROKEN_FAULT_LOG": f"{directory}.faults"}
-    return finish(unbroken_run("--nproc-per-node", str(ranks), SCRIPT, directory, msgspec.json.encode(case).decode(), env=env), 200)
+    script = [SCRIPT, directory, msgspec.json.encode(case).decode()]
+    return run_job(*script, ranks=ranks, faults=faults, fault_log=f"{directory}.faults", code=None)
 
 
 def fault(at: str, step: int, rank: int, generation: int, action: str = "kill") -> dict[str, Any]:

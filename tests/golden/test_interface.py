@@ -21,9 +21,10 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs import tiny_run, torture_runs
+from tests.rigs.journals import journal
 from tests.rigs.large_job import large_job
+from tests.rigs.launch import run_job
 from tests.rigs.pinned import key_paths
-from tests.rigs.warm import run_python
 from tests.scripts import plain_loops
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
@@ -167,7 +168,7 @@ def test_metric_names(pinned, folders, tmp_path):
 
 def story(directory):
     """Return the journals as words. Consecutive steps are one word. Records whose place depends on timing are left out."""
-    words = [record.get("name", record["type"]) for record in torture_runs.journal(directory) if record["type"] != "root"]
+    words = [record.get("name", record["type"]) for record in journal(directory) if record["type"] != "root"]
     words = [word for word in words if word not in ("evaluation", "memory_only", "recovery")]
     return [word for word, before in zip(words, ["", *words], strict=False) if (word, before) != ("step", "step")]
 
@@ -215,10 +216,10 @@ def test_journal_order(pinned, directory, driver, interruption):
 def test_the_launchers_json_keys_exit_codes_and_journal_order(pinned, directory, tmp_path):
     fault = {"at": "step.backward", "step": 3, "rank": 1, "generation": 0}
     arguments = ["--nproc-per-node", "2", torture_runs.SCRIPT, directory, "5", "1"]
-    done = run_python("-m", "unbroken", "run", "--json", *arguments, env={"UNBROKEN_FAULTS": json.dumps([fault])})
+    done = run_job("--json", *arguments, env={"UNBROKEN_FAULTS": json.dumps([fault])}, code=None)
     tiny_run.end_agent(directory)
     pinned.check_order("journal_order", story(directory), "Run after a killed worker: ")
-    (recovery,) = [record for record in torture_runs.journal(directory) if record.get("name") == "recovery"]
+    (recovery,) = [record for record in journal(directory) if record.get("name") == "recovery"]
     pinned.check("json_keys", key_paths(recovery), "the journal's recovery event: ")
     ends = {"run survives": done}
     for name, code in {
@@ -226,7 +227,7 @@ def test_the_launchers_json_keys_exit_codes_and_journal_order(pinned, directory,
         "run refused": "import unbroken; raise SystemExit(unbroken.Refused.exit_code)",
     }.items():
         (tmp_path / "script.py").write_text(code)
-        ends[name] = run_python("-m", "unbroken", "run", "--json", "--preload", "", tmp_path / "script.py")
+        ends[name] = run_job("--json", "--preload", "", tmp_path / "script.py", code=None)
     for name, end in ends.items():
         pinned.check("exit_codes", [str(end.returncode)], f"{name}: ")
         pinned.check("json_keys", key_paths(json.loads(end.stdout.splitlines()[-1])), f"{name}: ")

@@ -17,11 +17,11 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 from tests.rigs.crash_ends import strike_at
 from tests.rigs.crash_life import HISTORIES, Book, Life, Op, go_on, ops_of
 from tests.rigs.crash_oracle import Loss, judge
+from tests.rigs.paths import ROOT
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import SystemNonces, arm
 
@@ -29,7 +29,6 @@ FAULTS = ("503", "drop", "lose", "late", "slow", "half")
 METHODS = ("PUT", "GET", "HEAD", "DELETE")
 TIMEOUT_S = 3.0
 NUM_OPS = 6
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def ops_in_bucket(history: str, seed: int) -> list[Op]:

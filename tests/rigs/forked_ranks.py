@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 from torch.nn.modules.module import register_module_forward_hook
 
+from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_until
 from unbroken.core import ports
@@ -31,7 +32,6 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training import own_data
 from unbroken.training.config import configure
 
-ROOT = Path(__file__).resolve().parents[2]
 ENGINES = Path(sys.prefix) / "engines"
 QUANTISERS = Path(sys.prefix) / "quantisers"
 

@@ -14,8 +14,9 @@ from typing import Any
 
 import psutil
 
+from tests.rigs.launch import read_outcome, start_job
 from tests.rigs.waiting import wait_until
-from tests.rigs.warm import search_path, unbroken_run
+from tests.rigs.warm import search_path
 from unbroken.cluster.flags.settings import PRELOAD
 
 MARK = """
@@ -57,7 +58,7 @@ class Launched:
         env = {"TMPDIR": str(folder)} | (env or {})
         if "PYTHONPATH" in env:  # the toy imports the rigs
             env["PYTHONPATH"] += os.pathsep + search_path()
-        self.process = unbroken_run("--json", *COLD, *flags, self.script, env=env, folder=folder)
+        self.process = start_job("--json", *COLD, *flags, self.script, env=env, folder=folder)
 
     def wait(self, timeout_s: float = 60.0) -> int:
         """The launcher's exit code."""
@@ -74,7 +75,7 @@ class Launched:
 
     def outcome(self) -> dict[str, Any]:
         """The JSON object the launcher prints last."""
-        return json.loads((self.folder / "out").read_text().splitlines()[-1])
+        return read_outcome(self.process.output())
 
     @property
     def stderr(self) -> str:

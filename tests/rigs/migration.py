@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster, Node
-from tests.rigs.torture_runs import ROOT, journal
+from tests.rigs.paths import ROOT
 from unbroken.health.drains import read_roster
 
 SCRIPT = ROOT / "tests/scripts/monitored_run.py"

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import psutil
 
+from tests.rigs.launch import fault_environment, start_job
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
-from tests.rigs.warm import CHECKOUT, search_path, unbroken_run
+from tests.rigs.warm import CHECKOUT, search_path
 
 TIMEOUT_S = 240
 FIRST_ADDRESS = "10.77.0.1"
@@ -57,7 +58,7 @@ class Node:
         self._runtime = tempfile.mkdtemp(prefix="ub", dir="/tmp")
         env = env | {"XDG_RUNTIME_DIR": self._runtime}
         if command is None:
-            self.process = unbroken_run(*args, env=env, folder=folder)
+            self.process = start_job(*args, env=env, folder=folder)
             return
         env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": search_path()} | env
         with self._err.open("w") as err:
@@ -110,7 +111,7 @@ class Cluster(contextlib.ExitStack):
         self.script, self.port = [str(word) for word in script], reserve_port()
         self._folder, self._backend, self._workers, self._spaces, self._torchrun = folder, backend, workers, spaces, torchrun
         self._fault_log = folder / "faults"
-        self._env = {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": str(self._fault_log)} | (env or {})
+        self._env = fault_environment(faults, self._fault_log) | (env or {})
         self._started: list[Node] = []
         self.wrappers: dict[int, list[str]] = {}  # by node index: a command that runs the launcher inside its namespace
 

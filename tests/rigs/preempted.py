@@ -10,14 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import psutil
 
 import unbroken
 from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched
 from tests.rigs.waiting import wait_until
 from unbroken.core.os import is_alive
-from unbroken.core.records import EventRecord, JournalLine
 
 AT = 3
 """The step in which a stage inside the loop dwells."""
@@ -183,17 +181,6 @@ def finish(struck: Struck, strike: Strike, total: int) -> list[dict[str, Any]]:
     with launched(folder, SCRIPT, *WARM, "--nproc-per-node", "2", env=environment(strike, total)) as job:
         assert job.wait(120) == 0, job.stderr
         return [mark for name, num in num_before.items() for mark in job.marks(name)[num:]]
-
-
-def events(run: Path, name: str) -> list[EventRecord]:
-    """The events of this name in all journals, oldest generation first."""
-    found = []
-    for path in sorted(run.glob("runs/main/journal/*.jsonl")):
-        for line in path.read_bytes().splitlines()[1:]:
-            record = msgspec.json.decode(line, type=JournalLine).record
-            if isinstance(record, EventRecord) and record.name == name:
-                found.append(record)
-    return found
 
 
 def wait_for_no_agent(run: Path) -> None:

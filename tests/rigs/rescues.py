@@ -3,10 +3,10 @@
 import json
 from typing import NamedTuple
 
-from tests.rigs import torture_runs
+from tests.rigs.journals import journal
+from tests.rigs.launch import run_job
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.tiny_run import end_agent
-from tests.rigs.warm import unbroken_run
 
 SCRIPT = SCRIPTS / "rescued_job.py"
 PRELOAD = ("--preload", "torch,torch._dynamo,unbroken.training.follow,unbroken.training.run,torch.distributed.fsdp")
@@ -34,7 +34,7 @@ class Restart(NamedTuple):
 
 def restarts(directory):
     found, finished, events = [], None, []
-    for record in torture_runs.journal(directory):
+    for record in journal(directory):
         if record["type"] == "begin":
             if finished is not None:
                 found.append(Restart(finished, record["base_step"], events))
@@ -59,10 +59,8 @@ def launch(folder, kind, failures=(), *, ranks=3, epochs=4, plain=False, flags=(
     """Run the job to its end, and return each rank's digest."""
     plan(folder, failures)
     script = [SCRIPT, folder, kind, str(epochs), *["plain"] * plain]
-    process = unbroken_run("--nproc-per-node", str(ranks), *PRELOAD, *flags, *script, env=env or {}, folder=folder)
     try:
-        code, _, err = torture_runs.finish(process, timeout_s)
+        run_job(*PRELOAD, *flags, *script, ranks=ranks, env=env, folder=folder, timeout_s=timeout_s)
     finally:
         end_agent(folder / "run")
-    assert code == 0, err
     return results(folder)

@@ -17,10 +17,11 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
+from tests.rigs.paths import ROOT
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer
 from unbroken.worker.forkserver.server import Order
 
-CHECKOUT = str(Path(__file__).parents[2])
+CHECKOUT = str(ROOT)
 """Where `tests` is found, whatever file a process runs."""
 
 
@@ -106,8 +107,3 @@ def run_python(*args: str | Path, env: Mapping[str, str] | None = None, cwd: Pat
     finally:
         process.kill()
     return subprocess.CompletedProcess(args, process.returncode, out, err)
-
-
-def unbroken_run(*args: str | Path, env: Mapping[str, str], folder: Path | None = None) -> WarmProcess:
-    """Start `unbroken run *args`."""
-    return start_python("-m", "unbroken", "run", *args, env=env, folder=folder)

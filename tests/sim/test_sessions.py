@@ -6,9 +6,9 @@ import signal
 import pytest
 import torch
 
+from tests.rigs.journals import journal
 from tests.rigs.simulated_job import simulated
 from tests.rigs.tiny_run import bits_of, commits, end_agent, loss_of, open_run
-from tests.rigs.torture_runs import journal
 
 pytestmark = pytest.mark.usefixtures("runtime")
 

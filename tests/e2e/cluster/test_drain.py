@@ -8,9 +8,9 @@ from typer.testing import CliRunner
 import unbroken
 from tests.rigs.kubernetes import kubernetes_cluster
 from tests.rigs.migration import spared_job
+from tests.rigs.paths import ROOT
 from tests.rigs.slurm import slurm_cluster
 from tests.rigs.tiny_run import train
-from tests.rigs.torture_runs import ROOT
 from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
 from unbroken.cluster.health.schedulers import SERVICE_ACCOUNT

@@ -6,8 +6,8 @@ import signal
 import pytest
 
 from tests.e2e.cluster.test_nodes import assert_exact, fault, halted, job, starts, whole  # noqa: F401
+from tests.rigs.journals import journal
 from tests.rigs.nodes import signal_all
-from tests.rigs.torture_runs import journal
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

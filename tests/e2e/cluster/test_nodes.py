@@ -10,8 +10,10 @@ import psutil
 import pytest
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster, namespaces, signal_all
-from tests.rigs.torture_runs import ROOT, SCRIPT, journal, reference
+from tests.rigs.paths import ROOT
+from tests.rigs.torture_runs import SCRIPT, reference
 from unbroken.planner.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -8,9 +8,9 @@ import pytest
 import unbroken
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.e2e.cluster.test_nodes import assert_exact, fault, halted, job, whole  # noqa: F401
+from tests.rigs.launch import start_job
 from tests.rigs.launched import WARM
 from tests.rigs.waiting import wait_until
-from tests.rigs.warm import unbroken_run
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 
@@ -80,7 +80,7 @@ def train(folder, mode, ranks, *flags, until="", before_kill=lambda pids: None):
     (folder / "train.py").write_text(SCRIPT)
     if not until:
         (folder / "killed").touch()
-    process = unbroken_run("--nproc-per-node", str(ranks), *WARM, *flags, folder / "train.py", folder, mode, env={}, folder=folder)
+    process = start_job("--nproc-per-node", str(ranks), *WARM, *flags, folder / "train.py", folder, mode, folder=folder)
     try:
         wait_until(lambda: until in (folder / "err").read_text() or process.poll() is not None, until, 240)
         if until:

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import unbroken
-from tests.rigs.torture_runs import ROOT, finish
-from tests.rigs.warm import unbroken_run
+from tests.rigs.launch import run_job
+from tests.rigs.paths import ROOT
 from tests.scripts import recorded_rows
 
 pytestmark = pytest.mark.long
@@ -23,11 +23,9 @@ POINTS = ("step.forward", "step.backward", "step.reduce", "step.applied")
 
 def launch(folder: Path, ranks: int, faults: list[dict[str, Any]]) -> None:
     """The example as it stands, under the launcher; all but the last fault are kills."""
-    env = {"HF_HUB_OFFLINE": "1", "UNBROKEN_FAULTS": json.dumps(faults)}
-    flags = ["--json", "--nproc-per-node", str(ranks), "--preload", "torch,torch._dynamo,unbroken.training.run,datasets"]
-    code, out, err = finish(unbroken_run(*flags, "-m", "tests.scripts.recorded_rows", SCRIPT, folder, env=env), 240)
-    assert code == 0, err
-    assert json.loads(out.splitlines()[-1])["restarts"] == len(faults) - 1
+    flags = ["--json", "--preload", "torch,torch._dynamo,unbroken.training.run,datasets"]
+    job = run_job(*flags, "-m", "tests.scripts.recorded_rows", SCRIPT, folder, ranks=ranks, faults=faults, env={"HF_HUB_OFFLINE": "1"})
+    assert job.outcome["restarts"] == len(faults) - 1
 
 
 def rows_of(folder: Path) -> dict[tuple[int, int], list[int]]:

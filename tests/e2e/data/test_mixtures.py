@@ -11,9 +11,9 @@ import pytest
 from torch.utils.data import Subset
 
 import unbroken
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import commits, flip, open_run, place_of, samples, train
-from tests.rigs.torture_runs import ROOT
 from unbroken.core.order.ledger import SKIPS
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

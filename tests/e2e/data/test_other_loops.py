@@ -19,10 +19,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import unbroken
+from tests.rigs.launch import run_job
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import Tiny, loss_of, open_run, samples, train
-from tests.rigs.torture_runs import ROOT, finish
-from tests.rigs.warm import run_python, unbroken_run
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -124,10 +124,8 @@ def ring_job(folder: Path) -> None:
 @pytest.fixture(scope="module")
 def ring_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("ring")
-    job = unbroken_run("--json", "--nproc-per-node", str(RANKS), script(folder, "ring_job"), folder, env=ENVIRONMENT)
-    code, out, err = finish(job, 200)
-    assert code == 0, err
-    assert json.loads(out.splitlines()[-1])["restarts"] == 1, "rank 1 was to be killed once"
+    job = run_job("--json", script(folder, "ring_job"), folder, ranks=RANKS, env=ENVIRONMENT)
+    assert job.outcome["restarts"] == 1, "rank 1 was to be killed once"
     return folder
 
 
@@ -256,8 +254,7 @@ def killed_job(folder: Path) -> None:
 def test_B28_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loaders_folder: Path, tmp_path: Path) -> None:
     flags = ["--json", "--nproc-per-node", str(RANKS)]
     environment = ENVIRONMENT | {"UNBROKEN_FAULTS": json.dumps(KILL)}
-    done = run_python("-m", "unbroken", "run", *flags, script(tmp_path, "killed_job"), tmp_path, env=environment)
-    assert done.returncode == 0, done.stderr
+    done = run_job(*flags, script(tmp_path, "killed_job"), tmp_path, env=environment)
     assert json.loads(done.stdout.splitlines()[-1])["restarts"] == 1
     certificate = unbroken.open(tmp_path / "killed").certify(loaders_folder / "torchdata2" / "whole")
     assert (certificate.grade, certificate.generations) == ("exact", 2), certificate.problems

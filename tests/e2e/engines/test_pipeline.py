@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import ROOT
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,8 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.forked_ranks import engine
-from tests.rigs.warm import CHECKOUT, unbroken_run
+from tests.rigs.launch import start_job
+from tests.rigs.warm import CHECKOUT
 from unbroken.cli.app import app
 
 pytestmark = pytest.mark.long
@@ -34,7 +35,7 @@ open(sys.argv[1] + ".final", "w").close()
 @pytest.fixture(autouse=True)
 def warm_launches(monkeypatch):
     def start(command, env, stderr, **_):
-        process = unbroken_run(*command[4:], env=env)
+        process = start_job(*command[4:], env=env)
         return SimpleNamespace(
             poll=process.poll,
             terminate=lambda: process.send_signal(signal.SIGTERM),

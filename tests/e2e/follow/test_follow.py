@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
 import unbroken
-from tests.rigs.warm import unbroken_run
+from tests.rigs.launch import start_job
 from tests.scripts.plain_loops import Augmented, Killed, Stream, epochs
 
 LOADERS = {
@@ -74,7 +74,7 @@ def test_I13_killed_processes_end_in_the_plain_loops_bits(tmp_path, loop, ranks,
     places = [("step.forward", 4), ("capture.begin", 7), ("step.applied", 10)]  # step 7 ends an epoch
     faults = [{"at": at, "step": step, "rank": number % ranks, "generation": number} for number, (at, step) in enumerate(places)]
     env = {"UNBROKEN_FAULTS": json.dumps(faults)}
-    process = unbroken_run("--nproc-per-node", str(ranks), "-m", "tests.scripts.plain_loops", loop, tmp_path / "run", env=env)
+    process = start_job("--nproc-per-node", str(ranks), "-m", "tests.scripts.plain_loops", loop, tmp_path / "run", env=env)
     out, err = process.communicate()
     assert (process.returncode, out.strip()) == (0, "same bits"), err
     certificate = unbroken.open(tmp_path / "run").certify()
@@ -83,6 +83,6 @@ def test_I13_killed_processes_end_in_the_plain_loops_bits(tmp_path, loop, ranks,
 
 @pytest.mark.long
 def test_a_script_without_a_process_group_is_told_why_it_cannot_use_two_ranks(tmp_path):
-    process = unbroken_run("--nproc-per-node", "2", "--max-restarts", "0", "examples/train_follow.py", tmp_path / "run", "1", env={})
+    process = start_job("--nproc-per-node", "2", "--max-restarts", "0", "examples/train_follow.py", tmp_path / "run", "1")
     _, err = process.communicate()
     assert process.returncode and "has started 2 processes, but the script trains as a single one" in err

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import unbroken
+from tests.rigs.launch import run_job
 from tests.rigs.launched import MARK
 from tests.rigs.tiny_run import end_agent, train
-from tests.rigs.warm import run_python
 
 pytestmark = pytest.mark.long
 
@@ -51,7 +51,7 @@ class Job:
         (folder / "toy.py").write_text(SCRIPT)
         (folder / "marks.jsonl").touch()
         flags = ["--json", "--nproc-per-node", str(ranks)]
-        self.done = run_python("-m", "unbroken", "run", *flags, "toy.py", *overrides, env={"TMPDIR": str(folder)}, cwd=folder)
+        self.done = run_job(*flags, "toy.py", *overrides, env={"TMPDIR": str(folder)}, cwd=folder, code=None)
         marks = [json.loads(line) for line in (folder / "marks.jsonl").read_text().splitlines()]
         self.opened: list[dict[str, Any]] = [mark for mark in marks if mark["name"] == "opened"]
         for mark in self.opened:

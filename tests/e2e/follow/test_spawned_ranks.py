@@ -3,8 +3,8 @@
 import pytest
 
 import unbroken
+from tests.rigs.launch import run_job
 from tests.rigs.tiny_run import end_agent
-from tests.rigs.warm import run_python
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 
@@ -37,7 +37,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_the_ranks_resume_after_a_kill_and_commit_their_step_at_a_stop(tmp_path, method):
     (tmp_path / "train.py").write_text(SCRIPT.replace("METHOD", repr(method)))
-    done = run_python("-m", "unbroken", "run", "--max-restarts", "1", "train.py", cwd=tmp_path)
+    done = run_job("--max-restarts", "1", "train.py", cwd=tmp_path, code=None)
     first, *links = sorted(tmp_path.glob("outputs/*/run"))
     end_agent(first)
     assert "Resumed from step 3 " in done.stderr and "asked to stop" in done.stderr, done.stderr

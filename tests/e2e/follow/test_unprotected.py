@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import unbroken
+from tests.rigs.launch import run_job
 from tests.rigs.tiny_run import end_agent
-from tests.rigs.warm import run_python
 from unbroken.cli.status import command as print_status
 from unbroken.core.ports import SystemClock
 from unbroken.web.concerns import concerns_of
@@ -52,7 +52,7 @@ def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
         "UNBROKEN_HEALTH_INTERVAL_S": "0.5",
         "UNBROKEN_HEALTH_DIR": str(tmp_path),
     }
-    done = run_python("-m", "unbroken", "run", "--json", "--nproc-per-node", "2", tmp_path / "train.py", directory, env=environment)
+    done = run_job("--json", "--nproc-per-node", "2", tmp_path / "train.py", directory, env=environment, code=None)
     end_agent(directory)
     assert done.returncode == 0, done.stderr
 

@@ -8,8 +8,9 @@ import pytest
 
 import unbroken
 from bench import diagnosis
-from tests.e2e.launcher.test_launcher_progress import TRAIN, events
+from tests.e2e.launcher.test_launcher_progress import TRAIN
 from tests.rigs.commands import run_command
+from tests.rigs.journals import events
 from tests.rigs.launched import WARM, launched
 from tests.rigs.waiting import wait_until
 from unbroken.core.ports import SystemClock

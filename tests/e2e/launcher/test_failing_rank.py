@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import unbroken
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import start_ranks
 from tests.rigs.tiny_run import end_agent
-from tests.rigs.torture_runs import ROOT
 
 pytestmark = pytest.mark.long
 

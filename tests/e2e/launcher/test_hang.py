@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 import unbroken
-from tests.rigs.torture_runs import ROOT, finish, journal, processes_of
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish, processes_of
+from tests.rigs.paths import ROOT
 from tests.rigs.waiting import wait_until
 from tests.rigs.warm import WarmProcess, start_python
 

@@ -13,10 +13,11 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
+from tests.rigs.launch import Ended, run_job
 from tests.rigs.launched import COLD, MARK, launched
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
-from tests.rigs.warm import run_python, search_path
+from tests.rigs.warm import search_path
 from unbroken.cli.app import app
 from unbroken.core.os import is_alive
 
@@ -445,8 +446,8 @@ def test_help_lists_torchruns_flags(tmp_path: Path) -> None:
     assert {"--nproc-per-node", "--max-restarts", "--rdzv-endpoint", "--json"} <= set(done.stdout.replace(",", " ").split())
 
 
-def _run(folder: Path, *args: str) -> subprocess.CompletedProcess[str]:
-    return run_python("-m", "unbroken", "run", *args, env={"TMPDIR": str(folder)}, cwd=folder)
+def _run(folder: Path, *args: str) -> Ended:
+    return run_job(*args, env={"TMPDIR": str(folder)}, cwd=folder, code=None)
 
 
 def test_the_rig_notices_what_does_not_happen() -> None:

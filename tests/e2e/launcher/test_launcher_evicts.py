@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.e2e.launcher.test_launcher_progress import TRAIN, events
+from tests.e2e.launcher.test_launcher_progress import TRAIN
+from tests.rigs.journals import events
 from tests.rigs.launched import MARK, WARM, launched
 from tests.rigs.nodes import Cluster
 from tests.rigs.warm import run_python

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
 import pytest
 
+from tests.rigs.journals import events
 from tests.rigs.launched import WARM, launched
-from unbroken.core.records import EventRecord, JournalLine
 
 pytestmark = pytest.mark.long
 
@@ -29,17 +28,6 @@ for batch in run:
     fail(batch.step)
     run.step()
 """
-
-
-def events(run: Path, name: str) -> list[EventRecord]:
-    """The events of this name in all journals, oldest generation first."""
-    found = []
-    for path in sorted(run.glob("runs/main/journal/*.jsonl")):
-        for line in path.read_bytes().splitlines()[1:]:
-            record = msgspec.json.decode(line, type=JournalLine).record
-            if isinstance(record, EventRecord) and record.name == name:
-                found.append(record)
-    return found
 
 
 def test_B36_c_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:

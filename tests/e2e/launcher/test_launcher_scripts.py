@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.rigs.warm import unbroken_run
+from tests.rigs.launch import start_job
 
 pytestmark = pytest.mark.long
 
 
 def launch(tmp_path, code, *flags, **env):
     (tmp_path / "script.py").write_text(code)
-    process = unbroken_run(*flags, tmp_path / "script.py", env=env)
+    process = start_job(*flags, tmp_path / "script.py", env=env)
     return process.communicate()
 
 

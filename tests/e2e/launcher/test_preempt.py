@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.journals import events
 from tests.rigs.launched import launched
-from tests.rigs.preempted import AT, Strike, Struck, events, finish, strike_job, wait_for_no_agent
+from tests.rigs.preempted import AT, Strike, Struck, finish, strike_job, wait_for_no_agent
 
 pytestmark = pytest.mark.long
 

@@ -12,8 +12,10 @@ import pytest
 
 import unbroken
 from tests.e2e.run.test_exact import CAMPAIGN, PLACES, STEPS
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish
 from tests.rigs.launched import WARM, Launched, launched
-from tests.rigs.torture_runs import finish, journal, launch, reference
+from tests.rigs.torture_runs import launch, reference
 
 pytestmark = pytest.mark.long
 

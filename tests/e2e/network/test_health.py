@@ -12,11 +12,12 @@ import pytest
 from typer.testing import CliRunner
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.launched import launched
 from tests.rigs.monitors import Fabric
 from tests.rigs.nodes import Cluster
+from tests.rigs.paths import ROOT
 from tests.rigs.tiny_run import train
-from tests.rigs.torture_runs import ROOT, journal
 from tests.rigs.waiting import wait_for_exit, wait_until
 from tests.rigs.warm import run_python
 from unbroken.cli.app import app

@@ -18,7 +18,8 @@ from tests.e2e.cluster.test_nodes import assert_exact, events, fault, halted, jo
 from tests.rigs.certificates import tls_folder
 from tests.rigs.hosts import require
 from tests.rigs.nodes import Cluster, namespaces
-from tests.rigs.torture_runs import ROOT, SCRIPT, reference
+from tests.rigs.paths import ROOT
+from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.warm import search_path
 from unbroken.cluster.leader.endpoint import lease_at
 from unbroken.core.hosts import Timeouts

@@ -10,8 +10,10 @@ import unbroken
 from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, starts, whole  # noqa: F401
 from tests.rigs.attached import UNMODIFIED
 from tests.rigs.hosts import PATH
+from tests.rigs.journals import journal
+from tests.rigs.paths import ROOT
 from tests.rigs.slurm import slurm_cluster
-from tests.rigs.torture_runs import ROOT, SCRIPT, journal
+from tests.rigs.torture_runs import SCRIPT
 from tests.rigs.warm import run_python
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.launch import run_job
 from tests.rigs.warm import run_python
 
 pytestmark = pytest.mark.long
@@ -47,7 +48,7 @@ mark("ended")
 def test_the_ledger_agrees_with_a_stopwatch(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     began_s = time.monotonic()
-    done = run_python("-m", "unbroken", "run", "--nproc-per-node", "3", tmp_path / "train.py", tmp_path / "run")
+    done = run_job("--nproc-per-node", "3", tmp_path / "train.py", tmp_path / "run", code=None)
     assert done.returncode == 0 and "2 failures cost" in done.stderr, done.stderr
     killed, resumed, killed_again, resumed_again, ended = (float(line.split()[1]) for line in done.stdout.splitlines())
     report, status = (json.loads(run_python("-m", "unbroken", name, tmp_path / "run", "--json").stdout) for name in ("report", "status"))

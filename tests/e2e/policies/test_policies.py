@@ -12,9 +12,9 @@ import pytest
 
 import unbroken
 from tests.e2e.cluster import test_standby
+from tests.rigs.journals import journal
 from tests.rigs.launched import WARM, launched
 from tests.rigs.policy_job import certificate, script, train
-from tests.rigs.torture_runs import journal
 from unbroken.core.order.units import SampleOrder
 
 ASYNC, SHADOW = ("--policy", "async"), ("--policy", "shadow")

@@ -8,10 +8,10 @@ import pytest
 import unbroken
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.e2e.policies.test_policies import ASYNC, AWAIT_REPLACEMENT, reference  # noqa: F401
+from tests.rigs.journals import journal
 from tests.rigs.launched import MARK
 from tests.rigs.nodes import Cluster
 from tests.rigs.policy_job import script
-from tests.rigs.torture_runs import journal
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 

@@ -16,9 +16,9 @@ import torch
 from typer.testing import CliRunner
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import agent_pid, commits, end_agent
-from tests.rigs.torture_runs import journal
 from tests.rigs.waiting import kill
 from tests.scripts.anomalous_run import Case, loss_of, open_run, train
 from unbroken.cli.app import app

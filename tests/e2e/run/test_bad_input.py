@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import warnings
@@ -16,10 +15,11 @@ from torch import nn
 
 import unbroken
 from tests.rigs import tiny_run
+from tests.rigs.launch import finish, run_job
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import start_ranks
 from tests.rigs.tiny_run import DATA_SEED, Tiny, bits_of, commits, end_agent, files_of, loss_of, open_run, samples, train
-from tests.rigs.torture_runs import ROOT, finish
-from tests.rigs.warm import WarmProcess, unbroken_run
+from tests.rigs.warm import WarmProcess
 from unbroken.core.errors import SaveWarning
 from unbroken.core.os import hostname
 from unbroken.store.repository import Repository
@@ -39,10 +39,9 @@ def script(folder: Path, body: str) -> str:
 def launch(path: str, directory: Path, ranks: int = 1) -> tuple[dict[str, Any], str]:
     """The outcome of `unbroken run --json`, whose exit code it must also state, and what was said."""
     env = ENVIRONMENT | {"TMPDIR": str(Path(path).parent)}
-    code, out, err = finish(unbroken_run("--json", "--nproc-per-node", str(ranks), path, directory, env=env))
-    outcome: dict[str, Any] = json.loads(out.splitlines()[-1])
-    assert outcome["exit_code"] == code, err
-    return outcome, out + err
+    job = run_job("--json", path, directory, ranks=ranks, env=env, code=None)
+    assert job.outcome["exit_code"] == job.returncode, job.stderr
+    return job.outcome, job.stdout + job.stderr
 
 
 def work(path: str, directory: Path) -> tuple[int, str]:

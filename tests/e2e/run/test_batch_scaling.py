@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import unbroken
-from tests.rigs.warm import run_python
+from tests.rigs.launch import run_job
 
 pytestmark = pytest.mark.long
 
@@ -36,8 +36,7 @@ if os.environ["RANK"] == "0":
 def test_the_batch_and_the_learning_rate_follow_the_ranks(tmp_path: Path, rule: str, power: float) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     for ranks, until in (("2", "2"), ("3", "4"), ("1", "99")):
-        done = run_python("-m", "unbroken", "run", "--nproc-per-node", ranks, tmp_path / "train.py", tmp_path / "run", rule, until)
-        assert done.returncode == 0, done.stderr
+        done = run_job("--nproc-per-node", ranks, tmp_path / "train.py", tmp_path / "run", rule, until)
 
     torch.manual_seed(0)
     model, x, y = torch.nn.Linear(4, 1), torch.randn(47, 4), torch.randn(47, 1)

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.rigs.torture_runs import finish, launch, reference
+from tests.rigs.launch import finish
+from tests.rigs.torture_runs import launch, reference
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.rigs.torture_runs import ROOT, SCRIPT, finish, journal, launch, processes_of, reference
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish, processes_of
+from tests.rigs.paths import ROOT
+from tests.rigs.torture_runs import SCRIPT, launch, reference
 from tests.rigs.waiting import kill, wait_until
 
 pytestmark = pytest.mark.long

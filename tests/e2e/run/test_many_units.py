@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.tiny_run import samples, train
-from tests.rigs.torture_runs import journal
 from unbroken.core.order import ledger
 from unbroken.training import stepper
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.tiny_run import loss_of, open_run, samples
-from tests.rigs.torture_runs import journal
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
 STEPS = 6

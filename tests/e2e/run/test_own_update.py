@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,10 +12,11 @@ import torch
 from torch import nn
 
 import unbroken
+from tests.rigs.journals import journal
+from tests.rigs.launch import run_job
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import Tiny, loss_of, open_run, samples, train
-from tests.rigs.torture_runs import ROOT, finish, journal
-from tests.rigs.warm import unbroken_run
 from unbroken.core.codec.losses import NO_LOSS
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 
@@ -37,11 +37,8 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def launched(folder: Path, *, ranks: int, faults: Sequence[Mapping[str, Any]] = (), **env: str) -> int:
     """The same under the launcher; how often it started the workers again."""
-    if faults:
-        env |= {"UNBROKEN_FAULTS": json.dumps(list(faults)), "UNBROKEN_FAULT_LOG": f"{folder}.faults"}
-    code, out, err = finish(unbroken_run("--json", "--nproc-per-node", str(ranks), SCRIPT, folder, str(STEPS), env=ENVIRONMENT | env))
-    assert code == 0, err
-    return int(json.loads(out.splitlines()[-1])["restarts"])
+    job = run_job("--json", SCRIPT, folder, STEPS, ranks=ranks, faults=faults, fault_log=f"{folder}.faults", env=ENVIRONMENT | env)
+    return job.outcome["restarts"]
 
 
 def require_exact(folder: Path, reference: Path) -> None:
@@ -91,11 +88,9 @@ def test_I8_a_collective_that_fails_in_any_pass_sends_all_back_to_a_snapshot(
 @pytest.mark.timeout(300)
 def test_the_gan_example_ends_in_one_root_wherever_it_is_killed(tmp_path: Path) -> None:
     run_ranks([GAN, str(tmp_path / "whole")], 1, ENVIRONMENT)
-    faults = json.dumps([{"at": "step.optimizer", "step": 18, "rank": 2, "generation": 0, "action": "kill"}])
-    env = ENVIRONMENT | {"UNBROKEN_FAULTS": faults}
-    code, out, err = finish(unbroken_run("--json", "--nproc-per-node", "3", GAN, tmp_path / "run", env=env))
-    assert code == 0, err
-    assert json.loads(out.splitlines()[-1])["restarts"] == 1
+    faults = [{"at": "step.optimizer", "step": 18, "rank": 2, "generation": 0, "action": "kill"}]
+    job = run_job("--json", GAN, tmp_path / "run", ranks=3, faults=faults, env=ENVIRONMENT)
+    assert job.outcome["restarts"] == 1
     require_exact(tmp_path / "run", tmp_path / "whole")
 
 

@@ -17,9 +17,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
+from tests.rigs.launch import processes_of
 from tests.rigs.ports import reserve_port
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import processes_of
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import LayoutMismatch
 

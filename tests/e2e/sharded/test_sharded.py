@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 import unbroken
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish, run_job
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks, start_ranks
-from tests.rigs.torture_runs import ROOT, finish, journal
-from tests.rigs.warm import unbroken_run
 from unbroken.checkpoint.certificate.certify import Certificate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -35,10 +36,8 @@ def launch(
     folder: Path, steps: int, kind: str, ranks: str, faults: Sequence[dict[str, object]], *flags: str, **env: str
 ) -> list[dict[str, Any]]:
     """The same under the launcher, with faults; those that struck."""
-    env = {"UNBROKEN_FAULTS": json.dumps(faults), "UNBROKEN_FAULT_LOG": f"{folder}.faults"} | env
-    code, _, err = finish(unbroken_run("--nproc-per-node", ranks, *flags, RIG, folder, str(steps), kind, env=env))
-    assert code == 0, err
     struck = Path(f"{folder}.faults")
+    run_job(*flags, RIG, folder, steps, kind, ranks=ranks, faults=faults, fault_log=struck, env=env)
     return [json.loads(line) for line in struck.read_text().splitlines()] if struck.exists() else []
 
 

@@ -12,9 +12,9 @@ import pytest
 
 import unbroken
 from tests.rigs.forked_ranks import Jobs
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster
 from tests.rigs.rescues import restarts
-from tests.rigs.torture_runs import journal
 from tests.scripts.sharded_loops import EPOCHS, NUM
 
 pytestmark = pytest.mark.long

@@ -10,9 +10,10 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.e2e.cluster.test_elastic import start_in_order
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster, Node, namespaces
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import ROOT, journal
 from unbroken.cli.app import app
 
 RIG = str(ROOT / "tests/scripts/sharded_run.py")

@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 import unbroken
+from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
-from tests.rigs.torture_runs import ROOT
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

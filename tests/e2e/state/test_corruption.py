@@ -8,8 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 import unbroken
+from tests.rigs.launch import start_job
 from tests.rigs.tiny_run import commits
-from tests.rigs.warm import unbroken_run
 from tests.scripts.flipped_run import flip, launch
 from unbroken.cli.app import app
 
@@ -107,7 +107,7 @@ def test_tensor_parallel_groups_check_each_other(tmp_path):
 def test_the_launcher_gives_up_on_a_device_that_stays_in_the_job(tmp_path):
     faults = json.dumps([flip(6, 1, "optimizer", persistent=True)])
     script = ["-m", "tests.scripts.flipped_run", tmp_path / "run", json.dumps({"steps": STEPS})]
-    process = unbroken_run("--nproc-per-node", "3", "--steer", *script, env={"UNBROKEN_FAULTS": faults})
+    process = start_job("--nproc-per-node", "3", "--steer", *script, env={"UNBROKEN_FAULTS": faults})
     output = "".join(process.communicate(timeout=240))
     assert process.returncode == unbroken.GaveUp.exit_code and "The device is still in the job" in output, output
     corruptions = unbroken.open(str(tmp_path / "run")).certify().corruptions

@@ -7,8 +7,10 @@ import torch
 
 import unbroken
 from tests.rigs.fake_trainer import FakeJob, status
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish
 from tests.rigs.tiny_run import commits, loss_of, open_run
-from tests.rigs.torture_runs import finish, journal, launch, reference
+from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import wait_until
 from unbroken.core.messages import Rules, Status, StatusReply
 from unbroken.core.ports import arm

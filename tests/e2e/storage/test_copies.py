@@ -15,9 +15,11 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.fake_trainer import prepared_agent
+from tests.rigs.journals import journal
+from tests.rigs.launch import finish, processes_of
 from tests.rigs.lossy_proxy import lossy_proxy
 from tests.rigs.tiny_run import agent_pid, commits, damage_newest, end_agent, files_of, flip, loss_of, open_run, own_pack, train
-from tests.rigs.torture_runs import finish, journal, launch, processes_of, reference
+from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import kill, wait_until
 from unbroken.cli.app import app
 from unbroken.core.os import is_alive

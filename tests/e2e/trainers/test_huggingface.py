@@ -17,8 +17,8 @@ from transformers.trainer_callback import ExportableState
 
 import unbroken
 from tests.e2e.follow.test_own_loop import units_of
+from tests.rigs.paths import ROOT
 from tests.rigs.struck import kills, launch
-from tests.rigs.torture_runs import ROOT
 from tests.scripts.trainer_run import BATCH, NUM, Breaks, make, stacked, train, weights
 from unbroken.integrations import huggingface, versions
 from unbroken.integrations.huggingface_state import NEEDED

@@ -7,10 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.rigs.launch import finish, start_job
 from tests.rigs.ports import reserve_port
-from tests.rigs.torture_runs import finish
 from tests.rigs.waiting import wait_until
-from tests.rigs.warm import unbroken_run
 from unbroken.cluster.flags.command import UsageError, parse
 from unbroken.cluster.leader.rendezvous import Rendezvous
 from unbroken.cluster.slurm import LocalTasks, current_step
@@ -171,7 +170,7 @@ def test_kubeflows_variables_place_a_pod_that_leaves_on_a_signal(parsed, variabl
 @pytest.mark.parametrize(("conf", "code"), [("", 0), ("on_signal=leave", 143)])
 def test_a_single_node_can_report_that_it_is_unfinished(conf, code):
     script = "trap 'exit 0' TERM; echo ready; sleep 600 & wait"
-    launcher = unbroken_run("--preload=", "--no-python", "sh", "-c", script, env={"PET_RDZV_CONF": conf})
+    launcher = start_job("--preload=", "--no-python", "sh", "-c", script, env={"PET_RDZV_CONF": conf})
     wait_until(launcher.output, "the worker runs", 120)
     launcher.send_signal(15)
     assert finish(launcher)[0] == code
