@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from unbroken.checkpoint.background import Background
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed
+from unbroken.compat.python import add_note
 from unbroken.core.errors import Damaged, Fenced, SaveFailed, UnbrokenError, describe
 from unbroken.core.limits import COPY_WAIT_S, TASK_TIMEOUT_S, WAIT_NEWS_S
 from unbroken.core.log import logger
@@ -214,7 +215,7 @@ class Copies:
         try:
             return self._in_turn(work, COPY_WAIT_S)
         except (OSError, UnbrokenError) as failure:  # the corruption is raised, with this error attached
-            error.add_note(f"nor could it be repaired from {self.url}: {describe(failure)}")
+            add_note(error, f"nor could it be repaired from {self.url}: {describe(failure)}")
             return False
 
     def _repair(self, *, dry_run: bool = False) -> Repair:

@@ -25,6 +25,7 @@ from unbroken.checkpoint.replication import copies_of
 from unbroken.checkpoint.restore_plan import Found, PassedOver
 from unbroken.checkpoint.staging import Buffers, CopyFailed, Item, Staging
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed, saves_failed
+from unbroken.compat.python import add_note
 from unbroken.core.codec.metrics import Value, checked
 from unbroken.core.errors import CheckpointWarning, Refused, SaveFailed, StoreError
 from unbroken.core.intervals import Interval, parse_interval
@@ -308,7 +309,7 @@ class Store:
             self._settle()
         except SaveFailed as failure:
             if self._copies is not None and (other := self._copies.finish()) is not None:
-                failure.add_note(f"besides, {other}")
+                add_note(failure, f"besides, {other}")
             raise
         else:
             if self._copies is not None and not was_closed and (missing := self._copies.finish()) is not None:
@@ -341,7 +342,7 @@ class Store:
         except SaveFailed as failure:
             if error is None:
                 raise
-            error.add_note(f"besides, {failure}")
+            add_note(error, f"besides, {failure}")
             if error.__context__ is None:
                 error.__context__ = failure
 

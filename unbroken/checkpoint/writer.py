@@ -11,6 +11,7 @@ from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt, Ticket
 from unbroken.checkpoint.restore_plan import PassedOver
+from unbroken.compat.python import add_note
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Fenced, Refused, SaveFailed
@@ -80,7 +81,7 @@ def saves_failed(failures: Sequence[tuple[int, Exception]]) -> SaveFailed:
     (step, cause), *others = failures
     failure = save_failed(step, cause)
     for other_step, other in others:
-        failure.add_note(str(save_failed(other_step, other)))
+        add_note(failure, str(save_failed(other_step, other)))
     return failure
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 from dateutil import parser as dates
+
+from unbroken.compat.python import parse_time
 
 _LOCAL_DATE = re.compile(r"(\d{1,2})([./-])(\d{1,2})\2\d{2,4}\b")
 
@@ -23,7 +25,7 @@ def date_parser(values: Iterable[str]) -> Callable[[str], float]:
             raise ValueError("the order of day and month is ambiguous in this file; write dates as 2025-03-01 14:30")
         try:
             moment = _to_datetime(text, day_first=is_local and day_first)
-            return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+            return moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp()
         except (ValueError, ArithmeticError):
             raise ValueError("give a date such as 2025-03-01 14:30, or a time with a unit such as 36h") from None
 
@@ -32,7 +34,7 @@ def date_parser(values: Iterable[str]) -> Callable[[str], float]:
 
 def _to_datetime(text: str, *, day_first: bool) -> datetime:
     try:
-        return datetime.fromisoformat(text)
+        return parse_time(text)
     except ValueError:
         if len(text) > 64 or re.fullmatch(r"[\d.,]{1,6}|\d+[.,]\d+", text):
             raise

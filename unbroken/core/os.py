@@ -23,6 +23,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from unbroken.compat.python import module_flags
 from unbroken.core.cgroups import limits
 
 MAX_OPEN_FILES = 1 << 18
@@ -260,11 +261,11 @@ def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: 
     An intermediate process forks it, so the caller does not have to reap it.
     """
     code = (
-        "import os,sys,subprocess;"
+        "import sys;sys.path[:]=filter(None,sys.path);import os,subprocess;"
         "p=subprocess.Popen(sys.argv[2:],stdout=open(sys.argv[1],'ab'),"
         "stderr=subprocess.STDOUT,start_new_session=True,close_fds=True);print(p.pid,flush=True);os._exit(0)"
     )
-    command = [sys.executable, "-S", "-c", code, log, sys.executable, "-m", module, *args]
+    command = [sys.executable, "-S", "-c", code, log, sys.executable, *module_flags(module), *args]
     done = subprocess.run(command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30)
     return int(done.stdout)
 

@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from datetime import datetime, timezone
 from typing import Protocol
 
+from unbroken.compat.python import parse_time
+
 Buffer = bytes | bytearray | memoryview
 
 
@@ -47,7 +49,7 @@ class SystemClock:
 
 def unix_time(clock: Clock) -> float:
     """Return the wall time in seconds since 1970."""
-    return datetime.fromisoformat(clock.utc()).timestamp()
+    return parse_time(clock.utc()).timestamp()
 
 
 class Nonces(Protocol):

@@ -9,11 +9,11 @@ from __future__ import annotations
 import difflib
 import os
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from unbroken.compat.python import parse_toml
 from unbroken.core.limits import MAX_SETTINGS_BYTES, MAX_SETTINGS_KEY_DOTS
 from unbroken.core.ports import environment
 from unbroken.core.text import decode
@@ -169,7 +169,7 @@ def read_file(path: str | None) -> SettingsFile | None:
         raise ValueError(f"{path}:{line}: not UTF-8: save it as UTF-8") from None
     _check_key_depth(path, text)
     try:
-        content = tomllib.loads(text)
+        content = parse_toml(text)
     except (ValueError, RecursionError) as error:  # also of Python itself, for numbers of thousands of digits
         where = re.search(r"at line (\d+)", str(error))
         raise ValueError(f"{path}{f':{where[1]}' if where else ''}: not TOML: {error}") from None

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count, islice
-from typing import Any, TypedDict, Unpack
+from typing import Any, TypedDict
 
 import numpy as np
 import torch.utils.data
 from numpy.typing import NDArray
 from torch.utils.data import DataLoader, IterableDataset, default_collate
+from typing_extensions import Unpack
 
 from unbroken.core.order import units as order_units
 from unbroken.core.order.ledger import describe, lists

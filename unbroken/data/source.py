@@ -19,6 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
+from unbroken.compat.python import add_note
 from unbroken.core.os import die_with_parent, heed_only
 from unbroken.core.ports import stop_signals
 
@@ -235,7 +236,7 @@ class UnitDataset(Dataset[Loaded]):
         except StopIteration as error:  # would end the data silently
             raise RuntimeError(f"the data set raised StopIteration {where}") from error
         except Exception as error:  # raised again: only says where it happened
-            error.add_note(where)
+            add_note(error, where)
             raise
 
 

@@ -16,9 +16,10 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from types import FrameType
-from typing import Any, Unpack
+from typing import Any
 
 import torch
+from typing_extensions import Unpack
 
 from unbroken.core.errors import Refused
 from unbroken.core.frames import is_break

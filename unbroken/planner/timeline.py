@@ -14,10 +14,11 @@ from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 from msgspec import structs
 
+from unbroken.compat.python import parse_time
 from unbroken.core import rescues
 from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
@@ -101,12 +102,12 @@ class Attempt:
 
 def to_unix(utc: str) -> float:
     """Convert a timestamp of the log to Unix time."""
-    return datetime.fromisoformat(utc).timestamp()
+    return parse_time(utc).timestamp()
 
 
 def to_utc(unix_s: float) -> str:
     """Convert Unix time to RFC 3339."""
-    return datetime.fromtimestamp(unix_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return datetime.fromtimestamp(unix_s, timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def has_steps(repository: Repository) -> bool:

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
+from unbroken.compat.python import finished
 from unbroken.core.ports import environment
 
 A = TypeVar("A")
@@ -88,10 +89,10 @@ def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Generat
         try:
             for item in items:
                 if len(waiting) == num:
-                    yield waiting.popleft().result(ONE_S)
+                    yield finished(waiting.popleft(), ONE_S).result()
                 waiting.append(workers.submit(partial(act, item)))
             while waiting:
-                yield waiting.popleft().result(ONE_S)
+                yield finished(waiting.popleft(), ONE_S).result()
         finally:
             for future in waiting:
                 future.cancel()

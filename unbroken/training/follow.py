@@ -13,10 +13,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from types import FrameType
-from typing import Any, Unpack
+from typing import Any
 
 import torch
 import torch.distributed as dist
+from typing_extensions import Unpack
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.frames import is_break

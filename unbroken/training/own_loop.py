@@ -20,9 +20,10 @@ import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, Unpack
+from typing import Any, NamedTuple
 
 import torch
+from typing_extensions import Unpack
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom

@@ -19,9 +19,10 @@ import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import CodeType, TracebackType
-from typing import Any, Self, Unpack
+from typing import Any
 
 from torch import nn
+from typing_extensions import Self, Unpack
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import EnvironmentChanged, Refused, SaveWarning, StepLost

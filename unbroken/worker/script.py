@@ -18,6 +18,7 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
+from unbroken.compat.python import HAS_SAFE_PATH
 from unbroken.core.attachment import add_bootstrap, attachment_in_force
 from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
@@ -109,7 +110,7 @@ def _run_script(path: str) -> None:
     path = os.path.abspath(path)
     with io.open_code(path) as file:
         code = compile(file.read(), path, "exec")
-    if not sys.flags.safe_path:
+    if not HAS_SAFE_PATH:
         sys.path[0] = os.path.dirname(os.path.realpath(path))
     module = ModuleType("__main__")
     module.__file__ = path
@@ -151,7 +152,7 @@ def warm_file() -> str:
 
 
 def _programs_frames(frames: TracebackType | None) -> TracebackType | None:
-    ours = (__file__, "<frozen runpy>", warm_file())
+    ours = (__file__, runpy.run_path.__code__.co_filename, warm_file())
     while frames is not None and frames.tb_frame.f_code.co_filename in ours:
         frames = frames.tb_next
     return frames

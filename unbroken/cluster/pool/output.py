@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from torch.distributed.elastic.multiprocessing.api import LogsDest
 
 from unbroken.cluster.pool import relay
+from unbroken.compat.python import SAFE_PATH_FLAGS
 from unbroken.core.ports import whole_environment
 from unbroken.worker.last_words import OUTPUT_SUFFIX
 from unbroken.worker.link import LAUNCH_FILE
@@ -132,7 +133,7 @@ class Output(contextlib.ExitStack):
 
 def _spawn(fds: Sequence[int]) -> None:
     _relays[:] = [process for process in _relays if process.poll() is None]
-    command = [sys.executable, "-S", "-P", relay.__file__, *map(str, fds)]
+    command = [sys.executable, "-S", *SAFE_PATH_FLAGS, relay.__file__, *map(str, fds)]
     env = {name: value for name, value in whole_environment().items() if name != LAUNCH_FILE}  # which would make it a stray
     # A scheduler signals every process of the job, and the workers then still have things to say. The relay inherits this mask.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

@@ -21,7 +21,7 @@ SLOW_WRITE_BYTES_PER_S = 50 << 20
 SLOW_NAME_S = 1.0
 SANE_YEARS = range(2025, 2100)
 TORCH_FROM, TORCH_BELOW = (2, 11), (3, 0)
-MIN_PYTHON = (3, 11)
+MIN_PYTHON = (3, 10)
 
 
 def python(version: tuple[int, ...], system: str) -> Finding:

@@ -83,7 +83,7 @@ class ProbeListener:
         request = _receive(connection, _NONCE_BYTES + 2)
         _verify(connection, self.secret, b"request" + nonce + request)
         with _datagram_socket(connection) as datagrams:
-            datagrams.connect((connection.getpeername()[0], int.from_bytes(request[-2:])))
+            datagrams.connect((connection.getpeername()[0], int.from_bytes(request[-2:], "big")))
             for _ in range(NUM_DATAGRAMS):
                 with contextlib.suppress(OSError):  # a datagram that a local filter drops is lost like any other
                     datagrams.send(nonce)
@@ -99,7 +99,7 @@ def measure(address: str, port: int, secret: bytes) -> Probe:
     with socket.create_connection((address, port), TIMEOUT_S) as connection, _datagram_socket(connection) as datagrams:
         _configure(connection)
         nonce = _receive(connection, _NONCE_BYTES)
-        request = secrets.token_bytes(_NONCE_BYTES) + datagrams.getsockname()[1].to_bytes(2)
+        request = secrets.token_bytes(_NONCE_BYTES) + datagrams.getsockname()[1].to_bytes(2, "big")
         connection.sendall(request + hmac.digest(secret, b"request" + nonce + request, "sha256"))
         _verify(connection, secret, b"reply" + request)
         latency_s = _kernel_counter(connection, socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_US) / 1e6

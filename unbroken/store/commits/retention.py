@@ -14,9 +14,10 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timezone
+from datetime import timezone
 from typing import Any, NamedTuple
 
+from unbroken.compat.python import parse_time
 from unbroken.core.codec.metrics import check_name
 from unbroken.core.intervals import to_steps
 from unbroken.core.limits import KEEP_NEWEST
@@ -109,7 +110,7 @@ def _hourly(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
 def _hour(time: str) -> str:
     """Return the hour of a timestamp, such as 2026-01-31T13Z, or "" if it is invalid."""
     try:
-        at = datetime.fromisoformat(time)
+        at = parse_time(time)
         return f"{at if at.tzinfo is None else at.astimezone(timezone.utc):%Y-%m-%dT%HZ}"
     except (ValueError, OverflowError):
         return ""

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 
+from unbroken.compat.python import parse_time
 from unbroken.core import progress
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent, Refused
 from unbroken.core.ports import Buffer, Clock, Tier, failpoint
@@ -68,7 +68,7 @@ class Cadence:
         if self.steps is not None:
             return commit.step // self.steps > last.step // self.steps
         try:
-            age_s = (datetime.fromisoformat(commit.time) - datetime.fromisoformat(last.time)).total_seconds()
+            age_s = (parse_time(commit.time) - parse_time(last.time)).total_seconds()
         except ValueError:  # older versions recorded no time
             return True
         return self.seconds is None or not 0 <= age_s < self.seconds

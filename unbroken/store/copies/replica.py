@@ -6,11 +6,11 @@ import copy
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.compat.python import parse_time
 from unbroken.core.errors import Damaged, Refused, StoreError, Transient
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
@@ -108,7 +108,7 @@ class Replica:
         if newest and copied:
             steps = max(0, newest.step - copied.step)
             with suppress(ValueError):  # old formats have no commit times
-                seconds = max(0.0, (datetime.fromisoformat(newest.time) - datetime.fromisoformat(copied.time)).total_seconds())
+                seconds = max(0.0, (parse_time(newest.time) - parse_time(copied.time)).total_seconds())
         return Lag(
             source_step=newest.step if newest else None,
             copy_step=copied.step if copied else None,

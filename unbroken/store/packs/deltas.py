@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from itertools import accumulate
 from typing import NamedTuple
 
+from unbroken.compat.python import parse_time
 from unbroken.core.codec.digest import join_leaves
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import NEEDS_BASE, Room, choose, encode_as
@@ -39,7 +39,7 @@ def is_full_due(commits: Sequence[CommitEntry], step: int, now: str, every_steps
     if every_steps is not None and step // every_steps > last.step // every_steps:
         return True
     try:
-        age_s = (datetime.fromisoformat(now) - datetime.fromisoformat(last.time)).total_seconds()
+        age_s = (parse_time(now) - parse_time(last.time)).total_seconds()
     except ValueError:  # older versions recorded no time
         return every_s is not None
     return every_s is not None and age_s >= every_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 import configparser
 import os
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from unbroken.core.log import logger
@@ -78,7 +78,7 @@ def _read_keys(name: str = "") -> dict[str, Any]:
         "access_key_id": settings["aws_access_key_id"],
         "secret_access_key": settings["aws_secret_access_key"],
         "token": settings.get("aws_session_token"),
-        "expires_at": datetime.now(UTC) + LIFETIME,
+        "expires_at": datetime.now(timezone.utc) + LIFETIME,
     }
 
 

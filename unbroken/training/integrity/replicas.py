@@ -94,7 +94,7 @@ class ReplicaComparison:
         number, group = differing[0]
         odd = min(named & group.keys() or group)
         pair = odd, next(rank for rank in group if group[rank] != group[odd])
-        own = [int.from_bytes(found[piece][:4]) for piece in parts[number]] if exchange.rank in pair else []
+        own = [int.from_bytes(found[piece][:4], "big") for piece in parts[number]] if exchange.rank in pair else []
         hashes = exchange.share(own, list[int])
         positions = [i for i, (one, other) in enumerate(zip(hashes[pair[0]], hashes[pair[1]], strict=True)) if one != other]
         shown = [parts[number][i].pointer for i in positions[:MAX_LOCAL_PIECES]] if exchange.rank == odd else []

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec import structs
 
 from unbroken.agent.client import AgentClient, Patience
+from unbroken.compat.python import finished
 from unbroken.core.errors import SaveWarning, UnbrokenError
 from unbroken.core.limits import DRAIN_TIMEOUT_S, MILESTONE_WAIT_S, NUM_SLOTS
 from unbroken.core.log import logger
@@ -199,7 +200,7 @@ class Snapshots:
         background = self._background
         if background is None or not (wait or background.result.done()):
             return True
-        error = background.result.exception(DRAIN_TIMEOUT_S)
+        error = finished(background.result, DRAIN_TIMEOUT_S).exception()
         self._background = None
         self._hidden = HiddenCost(self._hidden.delay_s + background.delay_s, self._hidden.cpu_s + background.cpu_s)
         if error is not None:

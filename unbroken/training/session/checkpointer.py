@@ -503,7 +503,8 @@ class Checkpointer:
         """Record an orderly end, so that readers can tell it from a crash."""
         now_s = self._clock.monotonic()
         facts = {"evaluation_s": self._timer.lap(now_s)}
-        with warnings.catch_warnings(action="ignore", category=SaveWarning):  # the loss of the agent no longer matters
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", SaveWarning)  # the loss of the agent no longer matters
             self._journal.write(EventRecord(name="closed", step=self._counters.step, at={"end": now_s}, facts=facts))
 
     def _is_durable(self, wait_s: float = 0.0) -> bool:

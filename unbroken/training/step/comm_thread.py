@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from unbroken.compat.python import finished
 from unbroken.core.limits import EVAL_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.training.step.exchange import ExchangeFailed
 
@@ -45,7 +46,7 @@ class CommThread:
     def wait(self) -> None:
         """Wait for all work, including its kernels, and raise its first error. The collectives' own timeouts expire first."""
         if self._last is not None:
-            self._last.result(timeout=3 * EVAL_TIMEOUT_S)
+            finished(self._last, 3 * EVAL_TIMEOUT_S).result()
         if self._stream is not None:
             self._stream.synchronize()
 

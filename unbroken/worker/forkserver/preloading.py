@@ -267,7 +267,7 @@ class _State(NamedTuple):
 
 
 def _raised() -> str:
-    error = sys.exception()
+    error = sys.exc_info()[1]
     return f"raised {type(error).__name__}: {error}"[:300]
 
 

@@ -17,7 +17,7 @@ WHOLE = {"torch": "2.13.0+cpu", "numpy": "2.4.6"}
 
 CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("python", ((3, 11, 7), "Linux"), "ok", "Python 3.11.7"),
-    ("python", ((3, 10, 1), "Linux"), "problem", "use Python 3.11 or newer"),
+    ("python", ((3, 9, 1), "Linux"), "problem", "use Python 3.10 or newer"),
     ("python", ((3, 12, 0), "Darwin"), "problem", "runs need Linux"),
     ("packages", (WHOLE,), "ok", "torch 2.13.0+cpu"),
     ("packages", (WHOLE | {"torch": None},), "problem", "pip install 'unbroken[torch]'"),
