@@ -87,7 +87,7 @@ SLOW = [pytest.param(where, marks=pytest.mark.slow) for where in ("1:store.write
 
 
 @pytest.mark.parametrize("where", ["1:sharing.share_written", "0:saving.before_commit", *SLOW])
-def test_B01_I1_a_rank_that_dies_in_a_save_leaves_nothing_visible(jobs: Jobs, tmp_path: Path, where: str) -> None:
+def test_I1_a_rank_that_dies_in_a_save_leaves_nothing_visible(jobs: Jobs, tmp_path: Path, where: str) -> None:
     assert None in jobs.run("save", tmp_path, 2, UNBROKEN_TEST_DIE=f"{where}:20")
     assert [step for step, _ in commits(tmp_path)] == [10]
     before = loaded(jobs, tmp_path, 1)
@@ -98,7 +98,7 @@ def test_B01_I1_a_rank_that_dies_in_a_save_leaves_nothing_visible(jobs: Jobs, tm
     assert stored_files(tmp_path) == needed_files(tmp_path), "leftovers are collected"
 
 
-def test_B04_I3_damage_that_one_rank_alone_sees_makes_all_of_them_take_an_older_one(jobs: Jobs, tmp_path: Path) -> None:
+def test_I3_damage_that_one_rank_alone_sees_makes_all_of_them_take_an_older_one(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 2) == [{}, {}]
     flip(tmp_path, *shard_of(tmp_path, 30, "large", 1))
     found = loaded(jobs, tmp_path, 2)
@@ -122,7 +122,7 @@ def test_an_older_checkpoint_of_another_mesh_is_taken_where_the_newest_is_damage
     assert found["step"] == 30 and "step 40: packs/" in found["warnings"][0]
 
 
-def test_B01_lost_files_of_the_newest_are_passed_over_on_another_number_of_ranks(jobs: Jobs, tmp_path: Path) -> None:
+def test_lost_files_of_the_newest_are_passed_over_on_another_number_of_ranks(jobs: Jobs, tmp_path: Path) -> None:
     assert jobs.run("save", tmp_path, 3) == [{}] * 3
     newest = Repository.open(DiskTier(str(tmp_path))).visible()[-1]
     (tmp_path / newest.manifests[1].path).unlink()
@@ -164,7 +164,7 @@ def test_I2_prune_leaves_what_other_meshes_need_and_ranks_go_on_after_it(jobs: J
     assert archive.verify().ok and loaded(jobs, tmp_path, 2)["step"] == 60
 
 
-def test_B01_in_an_object_store_a_rank_dies_and_other_ranks_go_on(jobs: Jobs, s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_an_object_store_a_rank_dies_and_other_ranks_go_on(jobs: Jobs, s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     url, keys = s3.place(), s3.environment()

@@ -136,7 +136,7 @@ def race(tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[byt
 
 
 @pytest.mark.matrix(quick=1)
-def test_B12_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, request: pytest.FixtureRequest) -> None:
+def test_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, request: pytest.FixtureRequest) -> None:
     is_slow = "s3" in request.node.callspec.id and "bare" not in request.node.callspec.id
     paths = [f"race/{n:02d}" for n in range(5 if is_slow else NUM_RACES)]
     for path, winners in race([tier] * 8, paths, lambda i: [bytes([i]) * 1000] * 10).items():
@@ -145,7 +145,7 @@ def test_B12_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, requ
     assert tier.list("race") == paths
 
 
-def test_B12_of_racing_creates_with_equal_bytes_exactly_one_wins(make: Maker) -> None:
+def test_of_racing_creates_with_equal_bytes_exactly_one_wins(make: Maker) -> None:
     won = race([make() for _ in range(8)], [f"race/{n}" for n in range(5)], lambda i: [b"the same"])
     assert [len(winners) for winners in won.values()] == [1] * 5
 

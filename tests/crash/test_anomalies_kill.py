@@ -71,7 +71,7 @@ WINDOW = [
     ],
     ids=["poison", "window", "own"],
 )
-def test_B38_I13_killed_while_it_goes_back_and_replays(tmp_path: Path, case: Case, faults: list[dict[str, Any]]) -> None:
+def test_I13_killed_while_it_goes_back_and_replays(tmp_path: Path, case: Case, faults: list[dict[str, Any]]) -> None:
     code, out, err = launch(tmp_path / "run", case, faults)
     assert code == 0, f"{out}\n{err}"
     struck = [(s.at, s.generation) for s in read_strikes(f"{tmp_path / 'run'}.faults")]
@@ -85,7 +85,7 @@ def test_B38_I13_killed_while_it_goes_back_and_replays(tmp_path: Path, case: Cas
     assert sum(record.get("name") == "rollback" for record in journal(tmp_path / "run")) >= 2
 
 
-def test_B38_a_run_that_gives_up_is_not_started_again(tmp_path: Path) -> None:
+def test_a_run_that_gives_up_is_not_started_again(tmp_path: Path) -> None:
     case = Case(bad=dict.fromkeys(range(13, 21), "loss"), units=2)
     code, out, err = launch(tmp_path / "run", case, [], ranks=2)
     assert code == 5, f"{out}\n{err}"

@@ -102,7 +102,7 @@ def test_I2_I3_a_compacting_killed_at_any_moment_is_completed_by_the_next(tmp_pa
 
 
 @pytest.mark.long
-def test_B12_two_at_once_one_does_it_and_none_harms(tmp_path: Path) -> None:
+def test_two_at_once_one_does_it_and_none_harms(tmp_path: Path) -> None:
     tier = prepared(tmp_path / "run")
     pids = []
     for _ in range(3):

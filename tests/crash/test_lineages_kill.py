@@ -120,7 +120,7 @@ def job(root: str, lineage: str, seed: int, say: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
-def test_B12_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything(tmp_path: Path, seed: int) -> None:
+def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything(tmp_path: Path, seed: int) -> None:
     root = tmp_path / "run"
     tier = prepared(root)
     branch(tier, 2, "hot")
@@ -169,7 +169,7 @@ def try_branch(tier: DiskTier, name: str) -> int:
     return 1
 
 
-def test_B12_a_second_writer_on_one_lineage_is_refused_and_told_who_holds_it(tmp_path: Path) -> None:
+def test_a_second_writer_on_one_lineage_is_refused_and_told_who_holds_it(tmp_path: Path) -> None:
     tier = prepared(tmp_path / "run")
     branch(tier, 2, "hot")
     me = Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")

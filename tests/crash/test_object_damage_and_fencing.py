@@ -1,6 +1,6 @@
-"""BUGS B01, B08 and B12 in an object store, through `Store`, `open` and the commands, on a real S3 server.
+"""Damage, the choice of a step and second writers in an object store, through `Store`, `open` and the commands, on a real S3 server.
 
-What does not exist there is left out: empty folders (B01 c), temporaries of ours (B01 d), patched makedirs (B12 c) and locks (B12 d).
+An object store has no empty folders, temporary files or locks, so their cases are left out.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def cut(tier: Tier, path: str) -> None:
 
 
 @pytest.mark.parametrize("harm", ["delete", "cut"])
-def test_B01_a_b_of_a_newest_checkpoint_that_is_not_whole_the_one_before_is_loaded(url: str, level: str, harm: str) -> None:
+def test_of_a_newest_checkpoint_that_is_not_whole_the_one_before_is_loaded(url: str, level: str, harm: str) -> None:
     save(url, (10, 20, 30))
     damage: Callable[[Tier, str], None] = (lambda tier, path: tier.delete(path)) if harm == "delete" else cut
     tier = tier_at(url)
@@ -99,7 +99,7 @@ def test_B01_a_b_of_a_newest_checkpoint_that_is_not_whole_the_one_before_is_load
     assert value_of(unbroken.Store(url).load()) == 30.0
 
 
-def test_B01_f_where_all_are_damaged_there_is_an_error_and_no_fresh_start(url: str) -> None:
+def test_where_all_are_damaged_there_is_an_error_and_no_fresh_start(url: str) -> None:
     save(url, (10, 20, 30))
     tier = tier_at(url)
     for path in tier.list(paths.MANIFESTS):
@@ -110,13 +110,13 @@ def test_B01_f_where_all_are_damaged_there_is_an_error_and_no_fresh_start(url: s
         assert url in str(told.value)
 
 
-def test_B08_a_b_numbers_are_compared_as_numbers(url: str) -> None:
+def test_numbers_are_compared_as_numbers(url: str) -> None:
     save(url, (9, 999, 1000, 900_000, 1_000_000), keep=9)
     assert unbroken.Store(url).latest() == 1_000_000
     assert [one.step for one in unbroken.open(url).steps()] == [9, 999, 1000, 900_000, 1_000_000]
 
 
-def test_B08_c_strays_change_nothing(url: str) -> None:
+def test_strays_change_nothing(url: str) -> None:
     save(url, (10, 20))
     tier = tier_at(url)
     strays = ["handpicked/x", "step_abc/y", "step_-5/z", "5000", ".step_2000.tmp/a", "manifests/000000005000.json", "packs/ab/x.pack"]
@@ -129,7 +129,7 @@ def test_B08_c_strays_change_nothing(url: str) -> None:
     assert unbroken.open(url).verify().ok
 
 
-def test_B08_d_a_step_that_was_asked_for_is_that_step_or_an_error(url: str) -> None:
+def test_a_step_that_was_asked_for_is_that_step_or_an_error(url: str) -> None:
     save(url, (100, 200))
     assert value_of(unbroken.Store(url).load(100)) == 100.0
     with pytest.raises(NoCheckpoint, match="no checkpoint of step 150; there are 100, 200"):
@@ -140,7 +140,7 @@ def test_B08_d_a_step_that_was_asked_for_is_that_step_or_an_error(url: str) -> N
         unbroken.open(url).load(200)
 
 
-def test_B08_e_nothing_there_is_an_error_that_names_the_place(url: str) -> None:
+def test_nothing_there_is_an_error_that_names_the_place(url: str) -> None:
     with pytest.raises(NoCheckpoint, match=f"{url}: no run here"):
         unbroken.open(url)
     with pytest.raises(NoCheckpoint, match=f"{url}: no run here"):
@@ -154,7 +154,7 @@ def test_B08_e_nothing_there_is_an_error_that_names_the_place(url: str) -> None:
     assert tier_at(url).list("") == ["notes.txt"]
 
 
-def test_B12_a_a_second_store_fences_the_first_and_no_reader_sees_a_mix(url: str) -> None:
+def test_a_second_store_fences_the_first_and_no_reader_sees_a_mix(url: str) -> None:
     seen: list[float] = []
     stop = threading.Event()
 
@@ -183,7 +183,7 @@ def test_B12_a_a_second_store_fences_the_first_and_no_reader_sees_a_mix(url: str
     second.close()
 
 
-def test_B12_a_without_put_if_absent_a_later_writer_still_fences_an_earlier_one_and_the_level_is_told(
+def test_without_put_if_absent_a_later_writer_still_fences_an_earlier_one_and_the_level_is_told(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("unbroken.checkpoint.store.tier_at", lambda url: Stripped(tier_at(url)))
@@ -221,7 +221,7 @@ def test_a_store_that_ignores_the_condition_gets_the_lower_level_and_a_broken_on
         settled(Forgetful())
 
 
-def test_B12_b_saves_of_many_threads_into_one_place_leave_whole_checkpoints(url: str) -> None:
+def test_saves_of_many_threads_into_one_place_leave_whole_checkpoints(url: str) -> None:
     save(url, (1,))
     gate = threading.Barrier(4)
     won: list[int] = []

@@ -78,7 +78,7 @@ def assert_completed(tier: DiskTier) -> None:
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("nth", [1, 2, 3])
 @pytest.mark.parametrize("place", PLACES)
-def test_I2_B10_a_prune_killed_at_a_named_place_is_completed_by_the_next(
+def test_I2_a_prune_killed_at_a_named_place_is_completed_by_the_next(
     tmp_path: Path, place: str, nth: int, encoding: Encoding | None
 ) -> None:
     tier = prepared(tmp_path / "run", encoding)
@@ -103,7 +103,7 @@ def test_I2_a_prune_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_B10_g_two_prunes_at_once_one_is_refused_or_finds_nothing_and_none_harms(tmp_path: Path, seed: int) -> None:
+def test_two_prunes_at_once_one_is_refused_or_finds_nothing_and_none_harms(tmp_path: Path, seed: int) -> None:
     tier = prepared(tmp_path / "run")
     reads, writes = zip(*(os.pipe() for _ in range(3)), strict=True)
     pids = []
@@ -128,7 +128,7 @@ def test_B10_g_two_prunes_at_once_one_is_refused_or_finds_nothing_and_none_harms
     assert_completed(tier)
 
 
-def test_I2_B13_c_a_reader_beside_a_prune_always_finds_the_newest_whole(tmp_path: Path) -> None:
+def test_I2_a_reader_beside_a_prune_always_finds_the_newest_whole(tmp_path: Path) -> None:
     tier = prepared(tmp_path / "run")
     pid = os.fork()
     if pid == 0:

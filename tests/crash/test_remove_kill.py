@@ -172,7 +172,7 @@ def beget(tier: DiskTier) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["branch.pinned", "branch.before_commit"])
-def test_I2_a_branch_of_it_that_is_being_born_stops_the_removal(
+def test_I2_a_branch_of_it_that_is_being_created_stops_the_removal(
     tmp_path: Path, place: str, strike: Callable[[str, Callable[[], None]], None]
 ) -> None:
     tier = two(tmp_path / "run")
@@ -264,7 +264,7 @@ def test_files_of_a_lineage_removed_by_hand_are_found(tmp_path: Path) -> None:
     assert_tidy(tier, ["main"])
 
 
-def test_I2_a_branch_born_while_orphans_are_looked_for_keeps_its_files(
+def test_I2_a_branch_created_while_orphans_are_looked_for_keeps_its_files(
     tmp_path: Path, strike: Callable[[str, Callable[[], None]], None]
 ) -> None:
     tier = two(tmp_path / "run")
@@ -290,7 +290,7 @@ def test_I2_a_branch_born_while_orphans_are_looked_for_keeps_its_files(
 
 
 @pytest.mark.parametrize("nth", [1, 2, 3])
-def test_I2_a_branch_born_after_the_lineages_were_listed_has_no_orphans(tmp_path: Path, nth: int) -> None:
+def test_I2_a_branch_created_after_the_lineages_were_listed_has_no_orphans(tmp_path: Path, nth: int) -> None:
     """Objects are listed before logs are read: the other way round those of such a branch would be listed, and no log of theirs known."""
     tier = two(tmp_path / "run")
 

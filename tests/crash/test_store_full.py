@@ -60,7 +60,7 @@ def limited_saves(root: Path, limit: int, say: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 1, 100, 1000, 4096, NUM_FLOATS * 2, NUM_FLOATS * 4 + 5000])
-def test_B03_I9_a_save_that_cannot_write_is_an_error_with_its_errno_and_harms_nothing(tmp_path: Path, limit: int) -> None:
+def test_I9_a_save_that_cannot_write_is_an_error_with_its_errno_and_harms_nothing(tmp_path: Path, limit: int) -> None:
     said, status = in_child(lambda say: limited_saves(tmp_path / "run", limit, say))
     assert status == 0, said
     assert said == [
@@ -83,7 +83,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(place)], check=True)
 
 
-def test_B03_I9_a_full_disk_is_an_error_and_training_goes_on_when_there_is_room_again(small_disk: Path) -> None:
+def test_I9_a_full_disk_is_an_error_and_training_goes_on_when_there_is_room_again(small_disk: Path) -> None:
     tier = DiskTier(str(small_disk / "run"))
     trainer = start(tier, num_floats=50_000)
     trainer.save(10)

@@ -77,7 +77,7 @@ def assert_recovers(root: Path, at_least: int, at_most: int) -> None:
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
-def test_B01_I1_I2_killed_at_a_named_place_nothing_is_half_there(tmp_path: Path, place: str, nth: int, encoding: Encoding | None) -> None:
+def test_I1_I2_killed_at_a_named_place_nothing_is_half_there(tmp_path: Path, place: str, nth: int, encoding: Encoding | None) -> None:
     tier = DiskTier(str(tmp_path / "run"))
 
     def act(say: Callable[[str], None]) -> None:
@@ -103,7 +103,7 @@ def test_B01_I1_I2_killed_at_a_named_place_nothing_is_half_there(tmp_path: Path,
 @pytest.mark.long
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("seed", range(30))
-def test_B01_e_killed_at_any_moment_the_newest_is_whole_and_not_older_than_the_last_save_that_returned(
+def test_killed_at_any_moment_the_newest_is_whole_and_not_older_than_the_last_save_that_returned(
     tmp_path: Path, seed: int, encoding: Encoding | None
 ) -> None:
     tier = DiskTier(str(tmp_path / "run"))
@@ -115,7 +115,7 @@ def test_B01_e_killed_at_any_moment_the_newest_is_whole_and_not_older_than_the_l
     assert_recovers(tmp_path / "run", max([0, *ended]), max([0, *begun]))
 
 
-def test_B01_f_nothing_whole_is_an_error_not_a_fresh_start(tmp_path: Path) -> None:
+def test_nothing_whole_is_an_error_not_a_fresh_start(tmp_path: Path) -> None:
     tier = DiskTier(str(tmp_path))
     train(tier, range(1, 4), lambda line: None)
     for path in tier.list("packs"):

@@ -82,7 +82,7 @@ def test_a_run_lives_in_a_bucket(url: str) -> None:
     assert report.ok, report.bad
 
 
-def test_B12_I6_a_second_start_fences_the_first_writer(url: str) -> None:
+def test_I6_a_second_start_fences_the_first_writer(url: str) -> None:
     first = start(ObjectTier(url), nonces=SystemNonces())
     first.save(1)
     second = start(ObjectTier(url), nonces=SystemNonces())
@@ -97,7 +97,7 @@ def test_B12_I6_a_second_start_fences_the_first_writer(url: str) -> None:
     assert values(Repository.open(tier)) == [1, 2]
 
 
-def test_B12_of_starts_at_once_each_has_a_generation_and_the_newest_alone_commits(url: str) -> None:
+def test_of_starts_at_once_each_has_a_generation_and_the_newest_alone_commits(url: str) -> None:
     start(ObjectTier(url), nonces=SystemNonces()).save(1)
 
     def go(_: int) -> int:
@@ -119,7 +119,7 @@ def test_B12_of_starts_at_once_each_has_a_generation_and_the_newest_alone_commit
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_B01_e_killed_at_a_random_moment_what_is_visible_is_whole(url: str, seed: int) -> None:
+def test_killed_at_a_random_moment_what_is_visible_is_whole(url: str, seed: int) -> None:
     start(ObjectTier(url), nonces=SystemNonces(), num_floats=NUM_FLOATS).save(1)  # the rig cannot reopen a run without a checkpoint
     at_least = at_most = 1
     chance = random.Random(seed)
@@ -146,7 +146,7 @@ def test_B01_e_killed_at_a_random_moment_what_is_visible_is_whole(url: str, seed
     assert report.ok, report.bad
 
 
-def test_B12_lost_answers_write_no_entry_twice_and_lose_none(s3: S3Server, url: str) -> None:
+def test_lost_answers_write_no_entry_twice_and_lose_none(s3: S3Server, url: str) -> None:
     with lossy_proxy(s3.endpoint) as proxy:
         trainer = start(ObjectTier(url, endpoint=proxy.endpoint), nonces=SystemNonces())
         for step in range(1, 6):
@@ -168,7 +168,7 @@ def test_a_put_whose_answer_was_lost_succeeds_although_the_server_resets_every_r
 
 
 @pytest.mark.parametrize("part", ["log", "manifests", "packs"])
-def test_B01_a_what_is_gone_from_the_bucket_makes_the_next_older_the_newest(url: str, part: str) -> None:
+def test_what_is_gone_from_the_bucket_makes_the_next_older_the_newest(url: str, part: str) -> None:
     trainer = start(ObjectTier(url), nonces=SystemNonces())
     for step in (10, 20, 30):
         trainer.save(step)

@@ -72,7 +72,7 @@ def one_value(pieces: dict[str, bytes]) -> int:
     return k
 
 
-def test_B12_a_the_second_job_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
+def test_the_second_job_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
     said, seen = two_jobs(tmp_path / "run", use_lease=True)
     assert sorted(line.split()[0] for line in said) in (["Fenced", "done"], ["done", "done"])
     for line in said:
@@ -82,7 +82,7 @@ def test_B12_a_the_second_job_is_refused_and_told_who_holds_the_run(tmp_path: Pa
     assert Repository.open(DiskTier(str(tmp_path / "run"))).verify().ok
 
 
-def test_B12_a_I6_without_a_lease_every_load_is_still_one_jobs_state(tmp_path: Path) -> None:
+def test_I6_without_a_lease_every_load_is_still_one_jobs_state(tmp_path: Path) -> None:
     root = tmp_path / "run"
     said, seen = two_jobs(root, use_lease=False)
     assert len(said) == 2

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.spec_reader import Folder
 from tests.rigs.store_run import objects_of
-from tests.rigs.stranger import Folder
 from tests.rigs.writing_nodes import Cluster, bytes_of, contents, golden_state, spread, write_golden
 from unbroken.core.errors import NewerFormat
 from unbroken.store import paths, sealed

@@ -1,4 +1,4 @@
-"""A door before a server that can lose answers: the request arrives and is done, the one who asked never learns it; and worse."""
+"""A proxy before a server that can lose answers: the request arrives and is done, the one who asked never learns it; and worse."""
 
 from __future__ import annotations
 

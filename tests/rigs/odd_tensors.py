@@ -1,4 +1,4 @@
-"""Every tensor of the public failure case B16, and how to compare two of them by their bits."""
+"""Tensors with unusual dtypes, shapes and layouts, and how to compare two of them by their bits."""
 
 from __future__ import annotations
 

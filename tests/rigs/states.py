@@ -1,4 +1,4 @@
-"""The state S(k) of the failure cases, all of whose elements equal k, and ways to make the disk slow or failing."""
+"""The state S(k), all of whose elements equal k, and ways to make the disk slow or failing."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import ROOT, serve
 from unbroken.core.errors import Refused
-from unbroken.integrations import deepspeed as door
+from unbroken.integrations import deepspeed as integration
 from unbroken.integrations.deepspeed import load_checkpoint, save_checkpoint
 
 adapt_deepspeed()
@@ -56,8 +56,8 @@ def error_of(call: Callable[..., Any], *args: Any, **options: Any) -> str:
 
 def save_more(engine: deepspeed.DeepSpeedEngine, folder: str) -> dict[str, Any]:
     """The last step once more, with a tag that is a number and a name that is a path; then one step more."""
-    outside, save = Path(folder, "..", "outside.pt").resolve(), door.save
-    with patch.object(door, "save", lambda states, **options: save({**states, str(outside): {}}, **options)):
+    outside, save = Path(folder, "..", "outside.pt").resolve(), integration.save
+    with patch.object(integration, "save", lambda states, **options: save({**states, str(outside): {}}, **options)):
         save_checkpoint(engine, folder, 5, client_state={"rank": engine.global_rank})
     path, client_state = load_checkpoint(engine, folder, tag=None)
     ranks = [None] * engine.world_size

@@ -63,7 +63,7 @@ def test_a_death_restarts_all_workers_on_a_new_store(tmp_path, flags, names):
 
 
 @both_sizes
-def test_B36_b_the_budget_belongs_to_the_job_not_to_a_rank(tmp_path, flags, names):
+def test_the_budget_belongs_to_the_job_not_to_a_rank(tmp_path, flags, names):
     def script(worker):
         yield from ticks(12 if worker.rank == worker.attempt else 1000)
         return 7
@@ -74,7 +74,7 @@ def test_B36_b_the_budget_belongs_to_the_job_not_to_a_rank(tmp_path, flags, name
 
 
 @both_sizes
-def test_B36_f_a_rank_that_ends_early_is_no_failure(tmp_path, flags, names):
+def test_a_rank_that_ends_early_is_no_failure(tmp_path, flags, names):
     with simulated(tmp_path, lambda worker: ticks(20 * worker.rank), flags, names) as job:
         assert job.finish().exit_code == 0
     assert [worker.code for worker in job.workers] == [0] * 4
@@ -122,7 +122,7 @@ def test_a_mistake_may_not_recur_if_the_progress_of_an_open_run_is_unknown(tmp_p
 
 
 @pytest.mark.parametrize(("sent", "got"), [("SIGTERM", "SIGTERM"), ("SIGUSR1", "SIGUSR1"), ("SIGINT", "SIGTERM")])
-def test_B34_a_wish_to_end_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path, sent, got):
+def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path, sent, got):
     with simulated(tmp_path, until_signalled, "--nproc-per-node 3") as job:
         job.launchers["a"].signal(signal.Signals[sent])
         assert job.finish(2).exit_code == 0
@@ -130,7 +130,7 @@ def test_B34_a_wish_to_end_reaches_every_worker_and_is_a_success_if_they_finish(
 
 
 @pytest.mark.parametrize(("second", "ends_early"), [(signal.SIGTERM, False), (signal.SIGINT, True)])
-def test_B34_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrupt(tmp_path, second, ends_early):
+def test_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrupt(tmp_path, second, ends_early):
     def script(worker):
         worker.handles_signals = True
         yield from ticks()
@@ -145,7 +145,7 @@ def test_B34_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_inte
     assert [worker.code for worker in job.workers] == [KILLED] * 2
 
 
-def test_B34_a_worker_that_dies_of_sigterm_stops_the_job(tmp_path):
+def test_a_worker_that_dies_of_sigterm_stops_the_job(tmp_path):
     with simulated(tmp_path, lambda worker: until_signalled(worker) if worker.rank else ticks(), "--nproc-per-node 2") as job:
         job.workers[0].send(signal.SIGTERM)
         assert job.finish(2).exit_code == 128 + signal.SIGTERM
@@ -170,7 +170,7 @@ def fails_on(node, device):
         ("--nnodes 3 --nproc-per-node 1:2", "abc", "w,x", "wxwxw"),
     ],
 )
-def test_B36_a_device_that_fails_twice_is_left_out_on_its_own_node(tmp_path, flags, names, devices, after):
+def test_a_device_that_fails_twice_is_left_out_on_its_own_node(tmp_path, flags, names, devices, after):
     with simulated(tmp_path, fails_on(names[-1], "x"), f"{flags} --max-restarts 1", names, {"CUDA_VISIBLE_DEVICES": devices}) as job:
         assert job.finish().exit_code == 0
     last = job.started(2)
@@ -180,7 +180,7 @@ def test_B36_a_device_that_fails_twice_is_left_out_on_its_own_node(tmp_path, fla
         assert [str(failure.move.part) for failure in node.launcher.history if failure.evicted] == [f"device x of host-{names[-1]}"]
 
 
-def test_B36_each_node_has_its_own_spare_devices(tmp_path):
+def test_each_node_has_its_own_spare_devices(tmp_path):
     def script(worker):
         return fails_on("a" if worker.attempt < 2 else "b", "x")(worker)
 

@@ -45,7 +45,7 @@ def failures(job):
     return [(failure.step, failure.committed) for failure in job.launchers["a"].launcher.history]
 
 
-def test_I13_B36_c_new_commits_refill_the_budget_and_each_recovery_is_in_the_journal(tmp_path, directory):
+def test_I13_new_commits_refill_the_budget_and_each_recovery_is_in_the_journal(tmp_path, directory):
     with simulated(tmp_path, training(directory, kill_at(2, 3)), "--max-restarts 1") as job:
         assert job.finish().exit_code == 0
     assert failures(job) == [(2, 1), (3, 2)]
@@ -69,7 +69,7 @@ def raise_at(at, error):
     return fault
 
 
-def test_B36_c_the_same_step_and_error_three_times_stops_and_names_both(tmp_path, directory):
+def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path, directory):
     with simulated(tmp_path, training(directory, raise_at(2, ValueError("bad batch"))), "") as job:
         end = job.finish()
     assert (end.exit_code, failures(job)) == (5, [(2, 1)] * 3)
@@ -82,7 +82,7 @@ def test_a_mistake_in_the_first_step_is_not_tried_again(tmp_path, directory):
     assert (end.exit_code, len(job.workers)) == (1, 1) and "no step was done yet, and a restart cannot fix that" in end.reason
 
 
-def test_B36_c_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, directory):
+def test_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, directory):
     def script(worker):
         yield from training(tmp_path / "first", steps=1)(worker)
         return (yield from training(directory, kill_at(1, 2, 3))(worker))
@@ -100,7 +100,7 @@ def test_I10_a_restart_does_not_start_afresh_in_another_folder(tmp_path, directo
     assert commits(directory)[-1].step == 1 and not (tmp_path / "elsewhere" / "run.json").exists()
 
 
-def test_B34_a_stop_signal_that_the_script_has_consumed_still_ends_the_run(tmp_path, directory):
+def test_a_stop_signal_that_the_script_has_consumed_still_ends_the_run(tmp_path, directory):
     def script(worker):
         worker.handles_signals = True
         while not worker.signals:

@@ -15,7 +15,7 @@ import pytest
 import typer.main
 
 import unbroken
-from tests.rigs.stranger import Broken, Folder
+from tests.rigs.spec_reader import Broken, Folder
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH

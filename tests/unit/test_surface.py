@@ -50,21 +50,21 @@ def test_what_a_run_offers_is_exactly_this() -> None:
 
 
 @pytest.mark.parametrize("name", ["huggingface", "lightning"])
-def test_what_the_doors_for_trainers_offer_is_exactly_this(name: str) -> None:
+def test_the_trainer_integrations_offer_exactly_these_names(name: str) -> None:
     trainers = importlib.import_module(f"unbroken.integrations.{name}")
     assert set(trainers.__all__) == {"UnbrokenCallback"}
     given = list(inspect.signature(trainers.UnbrokenCallback).parameters)
     assert given == ["directory", "extras", "milestones", "lose_at_most", "resume", "options"]
 
 
-def test_what_the_door_for_accelerate_offers_is_exactly_this() -> None:
+def test_the_accelerate_integration_offers_exactly_these_names() -> None:
     loops = importlib.import_module("unbroken.integrations.accelerate")
     assert set(loops.__all__) == {"AcceleratedRun", "follow"}
     names = {"batch_index", "batches", "close", "completed", "epoch", "epochs", "eval", "log", "loss", "once", "save", "step"}
     assert {name for name in dir(loops.AcceleratedRun) if not name.startswith("_")} == names
 
 
-def test_what_the_door_for_torchs_checkpoints_offers_is_exactly_this() -> None:
+def test_the_dcp_integration_offers_exactly_these_names() -> None:
     module = importlib.import_module("unbroken.integrations.dcp")
     assert set(module.__all__) == {"StorageReader", "StorageWriter", "latest"}
     assert {name for name in vars(module.StorageWriter) if not name.startswith("_")} - set(dir(module.TorchStorageWriter)) == {"close"}

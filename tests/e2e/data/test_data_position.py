@@ -1,4 +1,4 @@
-"""Public failure cases of data: second resumes and epoch ends (B28), changes at resume (B31), wide counters (B32)."""
+"""The position in the data: second resumes and epoch ends, changes at resume, wide counters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from unbroken.data.loader import Batches, as_source
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")
 
-# -- B28: a Run's lives ----------------------------------------------------------------------------------------------------------
+# -- Repeated resumes ------------------------------------------------------------------------------------------------------------
 
 CUTS = (30, 40, 41, 99, 100, 101, 299, 300)
 """After 30 items, then 10 more, then 1 more, then at 99, at 100, at 101, at 299, and at the end."""
@@ -57,7 +57,7 @@ def life(directory: Path, data: Any, stop: int) -> list[int]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
-def test_B28_eight_lives_join_to_three_epochs(tmp_path: Path, kind: str) -> None:
+def test_eight_starts_together_read_three_whole_epochs(tmp_path: Path, kind: str) -> None:
     def data() -> Any:
         if kind == "batches":
             return unbroken.Batches(numbers(100), global_batch=1, seed=7)
@@ -72,7 +72,7 @@ def test_B28_eight_lives_join_to_three_epochs(tmp_path: Path, kind: str) -> None
     assert unbroken.open(tmp_path / "parts").certify(tmp_path / "whole").grade == "exact"
 
 
-# -- B31 -------------------------------------------------------------------------------------------------------------------------
+# -- Changes at resume -----------------------------------------------------------------------------------------------------------
 
 
 def global_batches(world_size: int, first: int, last: int, **options: Any) -> list[list[int]]:
@@ -101,7 +101,7 @@ def global_batches(world_size: int, first: int, last: int, **options: Any) -> li
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ranks", [4, 2, 1, 3, 8])
-def test_B31_a_saved_on_four_ranks_and_resumed_on_others_then_changed_again(ranks: int) -> None:
+def test_saved_on_four_ranks_and_resumed_on_others_then_changed_again(ranks: int) -> None:
     whole = global_batches(4, 1, 6)
     parts = global_batches(4, 1, 2) + global_batches(ranks, 3, 3) + global_batches(5 - ranks % 4, 4, 6)
     assert parts == whole, "same samples in the same order, divisor or not"
@@ -110,18 +110,18 @@ def test_B31_a_saved_on_four_ranks_and_resumed_on_others_then_changed_again(rank
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:This DataLoader will create 8 worker processes")
-def test_B31_b_workers_from_two_to_eight_to_none() -> None:
+def test_workers_from_two_to_eight_to_none() -> None:
     parts = [b for first, workers in ((1, 2), (3, 8), (5, 0)) for b in global_batches(2, first, first + 1, num_workers=workers)]
     assert parts == global_batches(2, 1, 6)
 
 
-def test_B31_c_another_global_batch_is_refused_with_both_numbers() -> None:
+def test_another_global_batch_is_refused_with_both_numbers() -> None:
     born, now = (as_source(Batches(numbers(24), global_batch=size)).facts() for size in (4, 8))
     with pytest.raises(unbroken.LayoutMismatch, match="global_batch: the run was created with 4, now it is 8"):
         check_same(born, now)
 
 
-def test_B31_d_ten_samples_on_four_ranks_and_then_three_are_each_seen_once_without_padding() -> None:
+def test_ten_samples_on_four_ranks_and_then_three_are_each_seen_once_without_padding() -> None:
     options = {"samples": 10, "epochs": 1}
     parts = global_batches(4, 1, 1, **options) + global_batches(3, 2, 3, **options)
     assert sorted(i for batch in parts for i in batch) == list(range(10))
@@ -144,7 +144,7 @@ for batch in run:
 
 
 @pytest.mark.long
-def test_B31_e_ranks_that_read_nothing_of_their_own_are_not_counted(tmp_path: Path) -> None:
+def test_ranks_that_read_nothing_of_their_own_are_not_counted(tmp_path: Path) -> None:
     """Four ranks, two units: two ranks hold none and apply the same update."""
     script = tmp_path / "replicas.py"
     script.write_text(REPLICAS)
@@ -153,7 +153,7 @@ def test_B31_e_ranks_that_read_nothing_of_their_own_are_not_counted(tmp_path: Pa
     assert (loaded["/data"]["consumed_samples"], loaded["/counters"]["samples"]) == (8, 8), "not 16"
 
 
-# -- B32 -------------------------------------------------------------------------------------------------------------------------
+# -- Wide counters ---------------------------------------------------------------------------------------------------------------
 
 WIDE = [2**31 - 1, 2**31, 2_150_400_000, 2**32 + 5, 2**53 + 1]
 
@@ -172,7 +172,7 @@ def counting(directory: Path, steps: int) -> unbroken.Run:
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("consumed", WIDE)
-def test_B32_a_counter_of_any_width_is_exact_after_a_start(tmp_path: Path, consumed: int) -> None:
+def test_a_counter_of_any_width_is_exact_after_a_start(tmp_path: Path, consumed: int) -> None:
     run = counting(tmp_path, 1)
     run._session.counters.samples = consumed - 1
     for batch in run:
@@ -187,7 +187,7 @@ def test_B32_a_counter_of_any_width_is_exact_after_a_start(tmp_path: Path, consu
 
 
 @pytest.mark.parametrize("consumed", WIDE)
-def test_B32_the_sample_after_so_many_is_the_one_of_the_modulus(consumed: int) -> None:
+def test_the_sample_after_so_many_is_the_one_of_the_modulus(consumed: int) -> None:
     class Plain:
         def __len__(self) -> int:
             return 1_000_003
@@ -204,7 +204,7 @@ def test_B32_the_sample_after_so_many_is_the_one_of_the_modulus(consumed: int) -
     assert {2_150_400_000: 393550, 2**53 + 1: 224294}.get(consumed, unit.ids[0]) == unit.ids[0]
 
 
-def test_B32_after_2500_of_1000_samples_500_are_left_of_the_epoch() -> None:
+def test_after_2500_of_1000_samples_500_are_left_of_the_epoch() -> None:
     source = as_source(Batches(numbers(1000), global_batch=100, seed=1, epochs=3))
     source.bind(units=1, block=range(1), rank=0, world_size=1)
     assert source.num_steps() == 30
@@ -219,7 +219,7 @@ def test_B32_after_2500_of_1000_samples_500_are_left_of_the_epoch() -> None:
 
 
 @pytest.mark.parametrize("counter", [np.int32(123), np.uint32(123), np.array(123, dtype=np.int32), torch.tensor(123, dtype=torch.int32)])
-def test_B32_a_file_with_a_32_bit_counter_loads_as_it_was(tmp_path: Path, counter: Any) -> None:
+def test_a_file_with_a_32_bit_counter_loads_as_it_was(tmp_path: Path, counter: Any) -> None:
     with unbroken.Store(tmp_path) as store:
         store.save(1, {"consumed": counter}, wait=True)
     assert int(unbroken.Store(tmp_path).load()["consumed"]) == 123

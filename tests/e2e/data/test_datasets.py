@@ -37,7 +37,7 @@ def rows_of(folder: Path) -> dict[tuple[int, int], list[int]]:
     return found
 
 
-def test_I8_I13_B31_a_stream_killed_at_random_points_gives_each_row_once_per_pass_and_the_same_bits(tmp_path: Path) -> None:
+def test_I8_I13_a_stream_killed_at_random_points_gives_each_row_once_per_pass_and_the_same_bits(tmp_path: Path) -> None:
     whole, hit = tmp_path / "whole", tmp_path / "hit"
     chance = random.Random(4)
     faults = [

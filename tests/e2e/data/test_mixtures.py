@@ -70,7 +70,7 @@ def test_I8_each_sample_of_a_mixture_is_proven_from_the_folder_alone(finished: P
         ({"skip": None}, "datasets.web.skip.digest"),
     ],
 )
-def test_B31_other_weights_or_skips_are_refused_with_both_values(finished: Path, change: dict[str, Any], name: str) -> None:
+def test_other_weights_or_skips_are_refused_with_both_values(finished: Path, change: dict[str, Any], name: str) -> None:
     with pytest.raises(unbroken.LayoutMismatch, match="give the data its old settings, or start a new run") as caught:
         open_run(finished, data=mixture(**change), units=4)
     assert name in str(caught.value) and caught.value.exit_code == 4

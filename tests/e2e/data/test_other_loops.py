@@ -236,7 +236,7 @@ def loaders_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_B31_a_loader_with_its_own_order_goes_on_exactly_at_equal_world_size(loaders_folder: Path, kind: str) -> None:
+def test_a_loader_with_its_own_order_goes_on_exactly_at_equal_world_size(loaders_folder: Path, kind: str) -> None:
     parts, whole = loaders_folder / kind / "parts", loaders_folder / kind / "whole"
     assert root_of(parts) == root_of(whole)
     certificate = unbroken.open(parts).certify(whole)
@@ -251,7 +251,7 @@ def killed_job(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_B28_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loaders_folder: Path, tmp_path: Path) -> None:
+def test_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loaders_folder: Path, tmp_path: Path) -> None:
     flags = ["--json", "--nproc-per-node", str(RANKS)]
     environment = ENVIRONMENT | {"UNBROKEN_FAULTS": json.dumps(KILL)}
     done = run_job(*flags, script(tmp_path, "killed_job"), tmp_path, env=environment)
@@ -262,7 +262,7 @@ def test_B28_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loader
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_B31_a_loader_with_its_own_order_is_refused_at_another_world_size(loaders_folder: Path, kind: str) -> None:
+def test_a_loader_with_its_own_order_is_refused_at_another_world_size(loaders_folder: Path, kind: str) -> None:
     words = r"world_size: the run was created with 3, now it is 1\n.*continues only at world size 3.*unbroken\.Batches"
     with pytest.raises(unbroken.LayoutMismatch, match=words) as caught:
         open_run(loaders_folder / kind / "parts", data=loader(kind), units=RANKS)
@@ -290,7 +290,7 @@ def test_augmentation_that_is_not_keyed_is_graded_by_its_order_only(tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_B31_the_same_in_one_process(tmp_path: Path, kind: str) -> None:
+def test_a_loader_with_its_own_order_resumes_exactly_in_one_process(tmp_path: Path, kind: str) -> None:
     whole = train(tmp_path / "whole", STEPS, data=loader(kind))
     assert train(tmp_path / "parts", 2, data=loader(kind)) + train(tmp_path / "parts", STEPS, data=loader(kind)) == whole
     assert root_of(tmp_path / "parts") == root_of(tmp_path / "whole")
@@ -329,7 +329,7 @@ def two_models(directory: Path, steps: int) -> list[float]:
 
 
 @pytest.mark.long
-def test_B18_several_models_optimizers_and_schedulers_go_on_exactly(tmp_path: Path) -> None:
+def test_several_models_optimizers_and_schedulers_go_on_exactly(tmp_path: Path) -> None:
     whole = two_models(tmp_path / "whole", STEPS)
     assert two_models(tmp_path / "parts", CUT) + two_models(tmp_path / "parts", STEPS) == whole
     assert unbroken.open(tmp_path / "parts").certify(tmp_path / "whole").grade == "exact"
@@ -345,7 +345,7 @@ def test_B18_several_models_optimizers_and_schedulers_go_on_exactly(tmp_path: Pa
 
 
 @pytest.mark.long
-def test_B18_a_compiled_model_has_the_names_and_bits_of_the_plain_one(tmp_path: Path) -> None:
+def test_a_compiled_model_has_the_names_and_bits_of_the_plain_one(tmp_path: Path) -> None:
     """Compiled for three steps, plain for the rest."""
     whole = train(tmp_path / "whole", STEPS)
     torch.manual_seed(3)

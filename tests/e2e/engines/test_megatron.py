@@ -1,4 +1,4 @@
-"""Megatron-Core through its door: the example, killed at random moments of steps and saves, ends in the bits of an uninterrupted run."""
+"""The Megatron integration: the example, killed at random moments of steps and saves, ends in the bits of an uninterrupted run."""
 
 from __future__ import annotations
 

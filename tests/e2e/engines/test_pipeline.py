@@ -1,4 +1,4 @@
-"""A loop of pipeline stages saves through the door for torch.distributed.checkpoint (I13)."""
+"""A loop of pipeline stages saves through the integration with torch.distributed.checkpoint (I13)."""
 
 from __future__ import annotations
 

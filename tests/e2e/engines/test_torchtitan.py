@@ -1,4 +1,4 @@
-"""torchtitan through its door: a loop of its parts, killed at random moments of steps and saves, ends in the bits of a whole run."""
+"""The torchtitan integration: a loop of its parts, killed at random moments of steps and saves, ends in the bits of a whole run."""
 
 from __future__ import annotations
 

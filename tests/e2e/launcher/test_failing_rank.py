@@ -1,4 +1,4 @@
-"""B37 (a), (b): one of three ranks fails, and all raise at once with its name and its words. Plain processes, without a launcher."""
+"""One of three ranks fails, and all raise at once with its name and its words. Plain processes, without a launcher."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def fail_together(directory: Path, rank: int, place: str, steps: int = 8, **aske
 
 @pytest.mark.real("False")
 @pytest.mark.parametrize("wait", [False, True])
-def test_B37_a_a_save_that_raises_on_one_rank_ends_all_with_its_name_and_words(tmp_path: Path, wait: bool) -> None:
+def test_a_save_that_raises_on_one_rank_ends_all_with_its_name_and_words(tmp_path: Path, wait: bool) -> None:
     """The error holds a lock: it could not be sent as an object. Waiting for the save must not mean waiting for the one that failed."""
     directory = tmp_path / "run"
     errors, codes = fail_together(directory, 1, "save", how="fail", places={"save": 3}, wait=wait)
@@ -49,7 +49,7 @@ def test_B37_a_a_save_that_raises_on_one_rank_ends_all_with_its_name_and_words(t
     assert archive.verify().ok
 
 
-def test_B37_b_a_shard_that_is_missing_on_one_rank_ends_all_with_its_name(tmp_path: Path) -> None:
+def test_a_shard_that_is_missing_on_one_rank_ends_all_with_its_name(tmp_path: Path) -> None:
     directory = tmp_path / "run"
     for process in start_ranks([str(ROOT / "tests/scripts/hanging.py"), str(directory), "2"], 3, {"PYTHONPATH": str(ROOT)}):
         assert process.communicate(timeout=100)[1] is not None
@@ -68,7 +68,7 @@ def test_B37_b_a_shard_that_is_missing_on_one_rank_ends_all_with_its_name(tmp_pa
     assert not any('"step":3' in line for line in records), "nothing was trained"
 
 
-def test_B37_a_a_state_that_cannot_be_read_at_the_start_ends_all_with_its_name(tmp_path: Path) -> None:
+def test_a_state_that_cannot_be_read_at_the_start_ends_all_with_its_name(tmp_path: Path) -> None:
     directory = tmp_path / "run"
     errors, codes = fail_together(directory, 1, "start", how="fail", places={"start": 0})
     assert codes == [1, 1, 1]

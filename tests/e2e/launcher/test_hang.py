@@ -1,4 +1,4 @@
-"""B37 (c), (d), (e): a hang is found, named and ended; what is only slow is left alone. Real ranks under `unbroken run`."""
+"""A hang is found, named and ended; what is only slow is left alone. Real ranks under `unbroken run`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> str:
     ("how", "rank", "frame"),
     [("sleep", 1, "in sleep_with_a_heartbeat"), ("lock", 2, "in hold_the_lock"), ("stop", 0, "in <lambda>")],
 )
-def test_B37_e_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Path, root: str, how: str, rank: int, frame: str) -> None:
+def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Path, root: str, how: str, rank: int, frame: str) -> None:
     directory = tmp_path / "run"
     code, out, err = finish(start(directory, *LAUNCHER, how=how, rank=rank, places={"unit": 4}, timeout="2s"))
     assert code == 0, err
@@ -80,7 +80,7 @@ def test_B37_e_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Pat
     assert unbroken.open(str(directory)).verify().ok
 
 
-def test_B37_e_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(tmp_path: Path, root: str) -> None:
+def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     process = start(directory, *LAUNCHER, places={"data": 0}, rank=1, timeout="2s", env={"WORKERS": "2"})
     code, out, err = finish(process)
@@ -95,7 +95,7 @@ def test_B37_e_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(tmp
     assert json.loads(out.splitlines()[-2])["root"] == root
 
 
-def test_B37_c_d_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path, root: str) -> None:
+def test_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     places = {"unit": 1, "save": 3, "eval": 5}
     code, out, err = finish(start(directory, *LAUNCHER, how="slow", seconds=2.5, rank=0, places=places, timeout="1s"))
@@ -106,7 +106,7 @@ def test_B37_c_d_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path,
     assert not (directory / "hangs").exists()
 
 
-def test_B37_under_plain_python_the_process_ends_itself_and_says_why(tmp_path: Path, root: str) -> None:
+def test_under_plain_python_the_process_ends_itself_and_says_why(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     code, _, err = finish(start(directory, how="lock", rank=0, places={"unit": 4}, timeout="1s"))
     assert code == 43
@@ -119,7 +119,7 @@ def test_B37_under_plain_python_the_process_ends_itself_and_says_why(tmp_path: P
     assert json.loads(out.splitlines()[-1])["root"] == root, "whoever supervises it starts it again"
 
 
-def test_B37_somebody_at_a_debuggers_prompt_is_no_hang(tmp_path: Path, root: str) -> None:
+def test_somebody_at_a_debuggers_prompt_is_no_hang(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     process = start(directory, how="pdb", rank=0, places={"unit": 4}, timeout="1s")
     wait_until(lambda: Path(f"{directory}.struck.0.unit").exists(), "the prompt", 60)
@@ -136,7 +136,7 @@ def finish_with(process: subprocess.Popen[str], text: str) -> tuple[int, str, st
     return process.returncode, out, err
 
 
-def test_B37_a_job_that_was_stopped_as_a_whole_goes_on_when_it_is_continued(tmp_path: Path, root: str) -> None:
+def test_a_job_that_was_stopped_as_a_whole_goes_on_when_it_is_continued(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     process = start(directory, *LAUNCHER, how="slow", seconds=0.9, rank=1, places={"unit": 4}, timeout="2s")
     wait_until(lambda: Path(f"{directory}.struck.1.unit").exists(), "the slow step", 60)

@@ -70,7 +70,7 @@ if ATTEMPT == 0:
 
 @pytest.mark.long
 @pytest.mark.parametrize("redirects", ["0", "3"])
-def test_B36_a_always_failing_uses_the_budget_and_names_code_and_logs(tmp_path: Path, redirects: str) -> None:
+def test_always_failing_uses_the_budget_and_names_code_and_logs(tmp_path: Path, redirects: str) -> None:
     with launched(tmp_path, "sys.exit(7)", "--max-restarts", "3", "--redirects", redirects) as job:
         assert job.wait() == 5
         assert len(job.marks()) == 4
@@ -87,7 +87,7 @@ def test_B36_a_always_failing_uses_the_budget_and_names_code_and_logs(tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("preload", ["", "json"], ids=["cold", "warm"])
-def test_B36_d_a_grandchild_that_ignores_sigterm_is_gone_before_the_next_attempt(tmp_path: Path, preload: str) -> None:
+def test_a_grandchild_that_ignores_sigterm_is_gone_before_the_next_attempt(tmp_path: Path, preload: str) -> None:
     """One in the worker's session, one in a session of its own, one that is another program in a session of its own."""
     script = """
 import subprocess
@@ -124,7 +124,7 @@ for found in marks("grandchild"):
 
 @pytest.mark.long
 @pytest.mark.parametrize("preload", ["", "json"], ids=["cold", "warm"])
-def test_B36_e_twenty_quick_restarts_while_workers_hold_the_port(tmp_path: Path, preload: str) -> None:
+def test_twenty_quick_restarts_while_workers_hold_the_port(tmp_path: Path, preload: str) -> None:
     script = """
 import socket
 held = socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), timeout=10)
@@ -190,7 +190,7 @@ if ATTEMPT == 0:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("sent", "got"), [("SIGUSR1", "SIGUSR1"), ("SIGINT", "SIGTERM")])
-def test_B34_a_wish_to_end_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path: Path, sent: str, got: str) -> None:
+def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path: Path, sent: str, got: str) -> None:
     script = """
 def finish(number, frame):
     mark("got", signal=signal.Signals(number).name)
@@ -208,7 +208,7 @@ time.sleep(600)
 
 
 @pytest.mark.long
-def test_B34_workers_that_do_not_end_are_killed_after_the_grace(tmp_path: Path) -> None:
+def test_workers_that_do_not_end_are_killed_after_the_grace(tmp_path: Path) -> None:
     script = "signal.signal(signal.SIGTERM, signal.SIG_IGN); mark('armed'); time.sleep(600)"
     with launched(tmp_path, script, "--nproc-per-node", "2", env={"UNBROKEN_GRACE_S": "0.5"}) as job:
         pids = [mark["pid"] for mark in job.wait_for_marks("armed", 2)]
@@ -219,7 +219,7 @@ def test_B34_workers_that_do_not_end_are_killed_after_the_grace(tmp_path: Path) 
 
 
 @pytest.mark.real
-def test_B36_no_worker_outlives_a_killed_launcher(tmp_path: Path) -> None:
+def test_no_worker_outlives_a_killed_launcher(tmp_path: Path) -> None:
     script = "signal.signal(signal.SIGTERM, signal.SIG_IGN); mark('armed'); time.sleep(600)"
     with launched(tmp_path, script, *THREE) as job:
         pids = [mark["pid"] for mark in job.wait_for_marks("armed", 3)]
@@ -372,7 +372,7 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
 
 
 @pytest.mark.long
-def test_B34_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(tmp_path: Path) -> None:
+def test_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(f"import time\nopen({str(tmp_path / 'warming')!r}, 'w').close()\ntime.sleep(600)\n")
     env = {"PYTHONPATH": str(tmp_path), "OMP_NUM_THREADS": "1"}
     with launched(tmp_path, "", "--preload", "slow", env=env) as job:
@@ -385,7 +385,7 @@ def test_B34_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(t
 
 @pytest.mark.long
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGINT])
-def test_B34_a_launcher_that_waits_for_other_nodes_ends_when_it_is_told_to(tmp_path: Path, sent: signal.Signals) -> None:
+def test_a_launcher_that_waits_for_other_nodes_ends_when_it_is_told_to(tmp_path: Path, sent: signal.Signals) -> None:
     (tmp_path / "toy.py").touch()
     command = [sys.executable, "-m", "unbroken", "run", "--nnodes", "2", "--rdzv-backend", "c10d", "--rdzv-endpoint", "localhost:0"]
     waiting = subprocess.Popen([*command, str(tmp_path / "toy.py")], stderr=subprocess.PIPE, text=True)

@@ -49,7 +49,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.parametrize(
     ("workers", "devices", "after"), [("1:3", "a,b,c", ["a", "c"]), ("3", "a,b,c,d", ["a", "d", "c"])], ids=["fewer", "spare"]
 )
-def test_B36_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
+def test_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
     tmp_path: Path, expected: str, workers: str, devices: str, after: list[str]
 ) -> None:
     flags = (*WARM, "--nproc-per-node", workers, "--max-restarts", "1")
@@ -68,7 +68,7 @@ def test_B36_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
 
 
 @pytest.mark.parametrize(("workers", "devices", "after"), [("1:2", "a,b", "acd"), ("2", "a,b,e", "aecd")], ids=["fewer", "spare"])
-def test_B36_a_device_is_left_out_on_one_of_two_nodes(tmp_path: Path, expected: str, workers: str, devices: str, after: str) -> None:
+def test_a_device_is_left_out_on_one_of_two_nodes(tmp_path: Path, expected: str, workers: str, devices: str, after: str) -> None:
     (script := tmp_path / "toy.py").write_text(MARK + DEVICE + STRIKES + TRAIN)
     with Cluster(tmp_path, [script], backend="static", workers=workers) as cluster:
         nodes = [cluster.start(index, env={"CUDA_VISIBLE_DEVICES": visible}) for index, visible in enumerate((devices, "c,d"))]

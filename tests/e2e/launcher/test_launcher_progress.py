@@ -30,7 +30,7 @@ for batch in run:
 """
 
 
-def test_B36_c_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:
+def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:
     fail = "def fail(step):\n    if step == 13 and RANK == ATTEMPT % 3: raise ValueError('bad batch')\n"
     with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3") as job:
         assert job.wait(180) == 5, job.stderr

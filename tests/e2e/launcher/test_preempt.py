@@ -1,4 +1,4 @@
-"""Asked to stop, anywhere and anyhow (B34): the step is finished and committed, all end in time, nothing is lost, nothing done twice.
+"""Asked to stop, anywhere and anyhow: the step is finished and committed, all end in time, nothing is lost, nothing done twice.
 
 Two ranks under `unbroken run`. With `lose_at_most="1000 steps"` only the stop itself commits, so what is committed is its work alone.
 """
@@ -67,14 +67,14 @@ SHORT = [
 
 @pytest.mark.real("import-one-0-SIGTERM")
 @pytest.mark.parametrize("strike", SHORT, ids=str)
-def test_B34_asked_to_stop(tmp_path: Path, strike: Strike) -> None:
+def test_a_job_that_is_asked_to_stop_commits_its_last_step_and_ends(tmp_path: Path, strike: Strike) -> None:
     struck = strike_job(tmp_path, strike)
     check(struck, strike)
     if strike.to == "all":
         check_resume(struck, strike)
 
 
-def test_B34_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) -> None:
+def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) -> None:
     """The boundary before it is in memory and becomes durable; the step that the evaluation belongs to is done again."""
     strike = Strike("evaluation", "launcher", dwell_s=600, lose="1 steps")
     struck = strike_job(tmp_path, strike)
@@ -86,8 +86,8 @@ def test_B34_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path
     check_resume(struck, strike)
 
 
-def test_B34_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> None:
-    """The launcher sees the last one end when it sees the first: that is the wish to stop, too, and nothing is started again."""
+def test_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> None:
+    """The launcher sees the last one end when it sees the first: that is a stop request, too, and nothing is started again."""
     with launched(tmp_path, "os.kill(os.getpid(), signal.SIGTERM)\ntime.sleep(60)", "--nproc-per-node", "1") as job:
         assert job.wait() == 128 + signal.SIGTERM, job.stderr
         assert len(job.marks("start")) == 1
@@ -114,14 +114,14 @@ TWENTY = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strike", AIMED + TWENTY, ids=str)
-def test_B34_campaign_signals_at_every_place(tmp_path: Path, strike: Strike) -> None:
+def test_campaign_signals_at_every_place(tmp_path: Path, strike: Strike) -> None:
     struck = strike_job(tmp_path, strike)
     check(struck, strike)
     check_resume(struck, strike)
 
 
 @pytest.mark.slow
-def test_B34_a_signal_named_by_the_user_asks_to_stop_too(tmp_path: Path) -> None:
+def test_a_signal_named_by_the_user_asks_to_stop_too(tmp_path: Path) -> None:
     for to in ("one", "launcher"):
         strike = Strike("", to, loaders=2, sig="SIGUSR2", after_s=0.1, flags=("--signals-to-handle", "SIGTERM,SIGUSR2"))
         (tmp_path / to).mkdir()

@@ -74,13 +74,13 @@ def ranks(directory: Path, case: Case, world_size: int = 3, **env: str) -> dict[
     return found
 
 
-# -- B38 ----------------------------------------------------------------------------------------------------------------------
+# -- Bad batches --------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("clip", [None, 1e6])
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
-def test_B38_a_bad_batch_is_skipped_and_every_other_is_applied_once(directory: Path, kind: str, clip: float | None) -> None:
+def test_a_bad_batch_is_skipped_and_every_other_is_applied_once(directory: Path, kind: str, clip: float | None) -> None:
     life = Life(directory, Case(bad={13: kind}, clip=clip))
     assert life.w == WITHOUT_13
     assert life.counted() == (19, 1)
@@ -94,7 +94,7 @@ def test_B38_a_bad_batch_is_skipped_and_every_other_is_applied_once(directory: P
     assert commits(directory)[-1].step == 20
 
 
-def test_B38_after_going_back_batches_are_there_once_each(directory: Path) -> None:
+def test_after_going_back_batches_are_there_once_each(directory: Path) -> None:
     """Poison is seen at 14, the newest checkpoint is of step 10: 11, 12 and 13 come again, 13 is skipped."""
     life = Life(directory, Case(bad={13: "gradient"}))
     assert [step for step, _ in life.seen] == [*range(1, 15), *range(11, 21)]
@@ -105,7 +105,7 @@ def test_B38_after_going_back_batches_are_there_once_each(directory: Path) -> No
 
 
 @pytest.mark.long
-def test_B38_B23_everything_goes_back_together(directory: Path, tmp_path: Path) -> None:
+def test_a_rollback_restores_all_parts_of_the_state_together(directory: Path, tmp_path: Path) -> None:
     """Weights, optimizer, EMA, rate, random streams and data: the end has the bits of a run that saw the poison at once."""
     late = Life(directory, Case(bad={13: "gradient"}, adam=True))
     at_once = Life(tmp_path / "other", Case(bad={13: "gradient"}, adam=True, clip=1e6))
@@ -117,7 +117,7 @@ def test_B38_B23_everything_goes_back_together(directory: Path, tmp_path: Path) 
     assert (certificate.grade, certificate.problems) == ("exact", [])
 
 
-def test_B38_the_average_and_the_rate_are_those_of_the_steps_that_count(directory: Path) -> None:
+def test_the_average_and_the_rate_are_those_of_the_steps_that_count(directory: Path) -> None:
     life = Life(directory, Case(bad={13: "gradient"}))
     assert int(life.extras["ema"].n_averaged) == 20  # run.step() is True for a skipped step, too: the loop's body has run once for each
     assert life.run._stack.parts.schedulers[""].last_epoch == 19
@@ -135,7 +135,7 @@ OWN = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("fields", OWN)
-def test_B38_poison_of_an_update_of_the_loops_own_is_passed_over(directory: Path, fields: dict[str, Any]) -> None:
+def test_poison_of_an_update_of_the_loops_own_is_passed_over(directory: Path, fields: dict[str, Any]) -> None:
     """Nothing can be skipped beforehand; so all go back, and the replay passes the step over."""
     case = Case(**fields)
     (bad,) = case.bad
@@ -152,7 +152,7 @@ def test_B38_poison_of_an_update_of_the_loops_own_is_passed_over(directory: Path
         assert after <= bad, "it is gone back from at once"
 
 
-def test_B38_a_bad_loss_that_an_own_update_holds_back_leaves_nothing_to_go_back_for(directory: Path) -> None:
+def test_a_bad_loss_that_an_own_update_holds_back_leaves_nothing_to_go_back_for(directory: Path) -> None:
     """The loss is NaN, its gradient is not: the loop has applied it, and the state is whole."""
     life = Life(directory, Case(bad={13: "odd"}, passes=1))
     assert life.w == 210 and life.counted() == (20, 0)
@@ -160,7 +160,7 @@ def test_B38_a_bad_loss_that_an_own_update_holds_back_leaves_nothing_to_go_back_
     assert [r["loss"] for r in journal(directory) if r["type"] == "step" and r["step"] == 13] == ["7ff8000000000001"]
 
 
-def test_B38_a_run_that_is_to_stop_at_nan_stops_before_an_own_update_applies_it(directory: Path) -> None:
+def test_a_run_that_is_to_stop_at_nan_stops_before_an_own_update_applies_it(directory: Path) -> None:
     case = Case(bad={13: "loss"}, passes=1, rules={"nan": "stop"})
     extras: dict[str, Any] = {}
     run = open_run(directory, case, extras)
@@ -171,13 +171,13 @@ def test_B38_a_run_that_is_to_stop_at_nan_stops_before_an_own_update_applies_it(
     assert commits(directory)[-1].step <= 12
 
 
-def test_B38_losses_that_are_not_told_are_no_bad_ones(directory: Path) -> None:
+def test_losses_that_are_not_told_are_no_bad_ones(directory: Path) -> None:
     life = Life(directory, Case(tells_loss=False, passes=1))
     assert life.w == 210 and life.counted() == (20, 0) and not life.anomalies
 
 
 @pytest.mark.long
-def test_B38_I13_three_ranks_go_back_from_an_own_update_like_one(directory: Path, tmp_path: Path) -> None:
+def test_I13_three_ranks_go_back_from_an_own_update_like_one(directory: Path, tmp_path: Path) -> None:
     case = Case(bad={13: "gradient"}, passes=2, units=3, unit=1, adam=True)
     found = ranks(directory, case)
     assert found["completed"] == 20 and list(skipped(directory)) == [13]
@@ -189,7 +189,7 @@ def test_B38_I13_three_ranks_go_back_from_an_own_update_like_one(directory: Path
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
-def test_B38_accumulating_two_one_bad_half_takes_the_whole_update(directory: Path, kind: str) -> None:
+def test_accumulating_two_one_bad_half_takes_the_whole_update(directory: Path, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind}, units=2, unit=1))
     assert (life.w, life.counted()) == (WITHOUT_13, (19, 1))
     assert list(skipped(directory)) == [13]
@@ -197,7 +197,7 @@ def test_B38_accumulating_two_one_bad_half_takes_the_whole_update(directory: Pat
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", ["loss", "gradient"])
-def test_B38_two_bad_batches(directory: Path, kind: str) -> None:
+def test_two_bad_batches_in_a_row_are_both_skipped(directory: Path, kind: str) -> None:
     life = Life(directory, Case(bad={13: kind, 14: kind}))
     assert (life.w, life.counted()) == (210 - 13 - 14, (18, 2))
     assert list(skipped(directory)) == [13, 14]
@@ -205,7 +205,7 @@ def test_B38_two_bad_batches(directory: Path, kind: str) -> None:
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("kind", "rules"), [("loss", {}), ("gradient", {}), ("gradient", {"max_skipped": 100})])
-def test_B38_when_all_are_bad_the_run_gives_up_and_the_newest_checkpoint_is_a_good_one(
+def test_when_all_are_bad_the_run_gives_up_and_the_newest_checkpoint_is_a_good_one(
     directory: Path, kind: str, rules: dict[str, Any]
 ) -> None:
     case = Case(bad=dict.fromkeys(range(13, 21), kind), rules=rules)
@@ -224,7 +224,7 @@ def test_B38_when_all_are_bad_the_run_gives_up_and_the_newest_checkpoint_is_a_go
 
 
 @pytest.mark.long
-def test_B38_one_ranks_nan_is_every_ranks_decision(tmp_path: Path) -> None:
+def test_one_ranks_nan_is_every_ranks_decision(tmp_path: Path) -> None:
     """Unit 1 of three is bad, which rank 1 of three computes: once by its loss, once by its gradient alone."""
     case = Case(bad={7: "loss", 13: "gradient"}, units=3, unit=1)
     assert ranks(tmp_path / "run", case) == {"w": 210.0 - 7 - 13, "completed": 20}
@@ -236,7 +236,7 @@ def test_B38_one_ranks_nan_is_every_ranks_decision(tmp_path: Path) -> None:
     assert commits(tmp_path / "alone")[-1].state_root == commits(tmp_path / "run")[-1].state_root
 
 
-def test_B38_I13_steps_in_a_row_are_counted_over_interruptions(directory: Path) -> None:
+def test_I13_steps_in_a_row_are_counted_over_interruptions(directory: Path) -> None:
     """Three are skipped, the run ends with them in its state and goes on elsewhere: the sixth is one too many, as without a stop."""
     case = Case(bad=dict.fromkeys(range(13, 21), "loss"))
     assert Life(directory, case, total_steps=15).counted() == (12, 3)
@@ -249,7 +249,7 @@ def test_B38_I13_steps_in_a_row_are_counted_over_interruptions(directory: Path) 
     assert commits(directory)[-1].step == 15
 
 
-def test_B38_the_certificate_says_to_people_what_was_skipped(directory: Path) -> None:
+def test_the_certificate_says_to_people_what_was_skipped(directory: Path) -> None:
     Life(directory, Case(bad={13: "gradient"}))
     result = CliRunner().invoke(app, ["certify", str(directory)], env={"COLUMNS": "200"})
     assert result.exit_code == 0
@@ -284,7 +284,7 @@ def test_a_mask_of_minus_infinity_and_an_infinite_best_are_no_poison(directory: 
     assert skipped(directory) == {}
 
 
-def test_what_is_born_poisoned_is_refused_by_name(directory: Path) -> None:
+def test_a_non_finite_initial_state_is_refused_by_name(directory: Path) -> None:
     torch.manual_seed(0)
     model = torch.nn.Linear(2, 1)
     with torch.no_grad():
@@ -485,7 +485,7 @@ def test_two_spikes_make_two_windows_that_do_not_meet(directory: Path) -> None:
     assert life.w == 210 - sum(range(8, 16))
 
 
-def test_a_window_that_reaches_back_to_the_birth(directory: Path) -> None:
+def test_a_rollback_window_may_reach_back_to_the_first_step(directory: Path) -> None:
     """The checkpoint that the window needs is kept although there are newer ones."""
     case = Case(bad={13: "spike"}, spike=RULE | {"action": "rollback", "back": 13}, every=2)
     life = Life(directory, case, keep=1)

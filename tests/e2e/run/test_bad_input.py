@@ -482,7 +482,7 @@ def test_a_mistake_in_the_loop_is_named_and_costs_no_finished_step(tmp_path: Pat
     assert unbroken.open(tmp_path / "run").certify().certified
 
 
-def test_runs_that_were_born_with_other_units_are_told_why_their_bits_differ(tmp_path: Path) -> None:
+def test_runs_that_were_created_with_other_units_are_told_why_their_bits_differ(tmp_path: Path) -> None:
     for name, units in (("a", 1), ("b", 2)):
         train(tmp_path / name, 2, units=units)
         end_agent(tmp_path / name)

@@ -74,7 +74,7 @@ def test_a_loop_that_an_item_has_ended_is_begun_again_and_does_not_take_that_for
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
-# -- B23: averages, scalers, counters ------------------------------------------------------------------------------------------
+# -- Averages, scalers, counters -----------------------------------------------------------------------------------------------
 
 
 class One(nn.Module):
@@ -94,7 +94,7 @@ def one_run(directory: Path, steps: int, extras: dict[str, Any], model: One) -> 
 
 
 @pytest.mark.parametrize("kind", ["tensor", "module"])
-def test_B23_a_the_average_and_the_raw_weight_come_back_each_as_itself(tmp_path: Path, kind: str) -> None:
+def test_the_average_and_the_raw_weight_come_back_each_as_itself(tmp_path: Path, kind: str) -> None:
     """Saved after step 2 from inside an evaluation for which the average was swapped in, resumed, trained to step 4."""
 
     def life(steps: int, save_at: int) -> tuple[list[float], list[float]]:
@@ -132,7 +132,7 @@ def scaler_at(scale: float, tracker: int) -> torch.amp.GradScaler:
     return made
 
 
-def test_B23_b_a_scaler_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_scaler_goes_on_where_it_was(tmp_path: Path) -> None:
     train(tmp_path / "run", 1, scaler=scaler_at(256.0, 1998))
     end_agent(tmp_path / "run")
     fresh = torch.amp.GradScaler("cpu")
@@ -141,7 +141,7 @@ def test_B23_b_a_scaler_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("order", [("scaler", "optimizer"), ("optimizer", "scaler")])
-def test_B23_b_in_either_order_of_loading(tmp_path: Path, order: tuple[str, str]) -> None:
+def test_in_either_order_of_loading(tmp_path: Path, order: tuple[str, str]) -> None:
     def objects(scaler: torch.amp.GradScaler) -> tuple[nn.Linear, dict[str, Any]]:
         model = nn.Linear(2, 1)
         made = {"scaler": scaler, "optimizer": torch.optim.AdamW(model.parameters())}
@@ -187,7 +187,7 @@ def early_stopping(directory: Path, interrupt_after: int = 0) -> tuple[int, dict
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 5])
-def test_B23_c_d_patience_goes_on_counting_and_a_job_that_has_stopped_trains_no_further(tmp_path: Path, k: int) -> None:
+def test_patience_goes_on_counting_and_a_job_that_has_stopped_trains_no_further(tmp_path: Path, k: int) -> None:
     first, _ = early_stopping(tmp_path / "run", interrupt_after=k)
     second, found = early_stopping(tmp_path / "run")
     assert (first + second, found) == (5, {"at": 5, "best": 0.5, "bad": 3, "stopped": True})

@@ -1,4 +1,4 @@
-"""B40 for a Run: thirty checkpoints leave trainer and agent as large as five did; thousands of small tensors are no trouble."""
+"""Thirty checkpoints leave trainer and agent as large as five did; thousands of small tensors are no trouble."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Wide(nn.Module):
         return self.w[0] * x
 
 
-def test_B40_a_B10_neither_trainer_nor_agent_nor_folder_grows_with_checkpoints(tmp_path: Path) -> None:
+def test_neither_trainer_nor_agent_nor_folder_grows_with_checkpoints(tmp_path: Path) -> None:
     model = Wide()
     run = unbroken.Run(
         tmp_path / "run",
@@ -87,7 +87,7 @@ class Small(nn.Module):
 
 
 @pytest.mark.parametrize("num", [4000])
-def test_B40_c_thousands_of_small_parameters_and_their_optimizer_state(tmp_path: Path, num: int) -> None:
+def test_thousands_of_small_parameters_and_their_optimizer_state(tmp_path: Path, num: int) -> None:
     def life(steps: int) -> Small:
         model = Small(num)
         run = unbroken.Run(

@@ -1,4 +1,4 @@
-"""Public failure cases that concern a whole run: random streams, schedules, accumulation, several committers."""
+"""What a whole run keeps over an interruption: random streams, schedules, accumulation, several committers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def numbers(n: int) -> TensorDataset:
     return TensorDataset(torch.arange(n, dtype=torch.float64))
 
 
-# -- B26 -----------------------------------------------------------------------------------------------------------------------
+# -- Schedules -----------------------------------------------------------------------------------------------------------------
 
 RATES = [0.025, 0.05, 0.075, 0.1, 0.1, 0.083333, 0.066667, 0.05, 0.033333, 0.016667]
 
@@ -81,12 +81,12 @@ def rates(directory: Path, stop_after: int | None, steps: int = 10, make: Any = 
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", range(11))
-def test_B26_rates_after_an_interruption_at_every_step(tmp_path: Path, k: int) -> None:
+def test_learning_rates_are_the_same_after_an_interruption_at_any_step(tmp_path: Path, k: int) -> None:
     used = rates(tmp_path, k) + rates(tmp_path, None)
     assert used == pytest.approx(RATES, abs=1e-6)
 
 
-def test_B26_step_drop_happens_at_four_not_five(tmp_path: Path) -> None:
+def test_step_drop_happens_at_four_not_five(tmp_path: Path) -> None:
     def drop(optimizer: Any) -> Any:
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: 1000.0 if s < 4 else 100.0)
 
@@ -94,7 +94,7 @@ def test_B26_step_drop_happens_at_four_not_five(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_B26_cosine_resumed_at_45(tmp_path: Path) -> None:
+def test_a_cosine_schedule_continues_at_the_resumed_step(tmp_path: Path) -> None:
     def cosine(optimizer: Any) -> Any:
         optimizer.param_groups[0]["lr"] = optimizer.param_groups[0].setdefault("initial_lr", 1e-3)
         return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=100)
@@ -105,7 +105,7 @@ def test_B26_cosine_resumed_at_45(tmp_path: Path) -> None:
     assert used[45] == pytest.approx(0.5e-3 * (1 + math.cos(math.pi * 45 / 100)), rel=1e-6)
 
 
-def test_B26_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Path) -> None:
+def test_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Path) -> None:
     """Needs a metric, so it is the user's to step, as an extra."""
     metrics = [1.0, 1.1, 1.2, 1.3, 1.4, 1.5]
 
@@ -133,7 +133,7 @@ def test_B26_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path:
     assert life(3) + life(6) == pytest.approx([0.1, 0.1, 0.1, 0.1, 0.01, 0.01])
 
 
-def test_B26_a_missing_scheduler_entry_is_an_error(tmp_path: Path) -> None:
+def test_a_missing_scheduler_entry_is_an_error(tmp_path: Path) -> None:
     model = One()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     data = unbroken.Batches(numbers(8), global_batch=1)
@@ -143,7 +143,7 @@ def test_B26_a_missing_scheduler_entry_is_an_error(tmp_path: Path) -> None:
         unbroken.Run(tmp_path, model=model, optimizer=optimizer, scheduler=scheduler, data=data)
 
 
-def test_B26_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -> None:
+def test_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -> None:
     model = One()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
@@ -169,7 +169,7 @@ def test_B26_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -
     assert unbroken.open(str(tmp_path)).load(keys=["/counters"])["/counters"]["skipped"] == 1
 
 
-# -- B27 -----------------------------------------------------------------------------------------------------------------------
+# -- Accumulation --------------------------------------------------------------------------------------------------------------
 
 
 def accumulate(directory: Path, samples: int, epochs: int, stop_at: int | None = None) -> Iterator[float]:
@@ -192,7 +192,7 @@ def accumulate(directory: Path, samples: int, epochs: int, stop_at: int | None =
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", range(24))
-def test_B27_interrupted_at_every_micro_batch(tmp_path: Path, k: int) -> None:
+def test_interrupted_at_every_micro_batch(tmp_path: Path, k: int) -> None:
     with pytest.raises(Interrupted):
         list(accumulate(tmp_path, 24, 1, k))
     w, steps = accumulate(tmp_path, 24, 1)
@@ -203,7 +203,7 @@ def test_B27_interrupted_at_every_micro_batch(tmp_path: Path, k: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("k", [3, 9, 10, 11, 17])
-def test_B27_a_window_that_crosses_the_epoch(tmp_path: Path, k: int) -> None:
+def test_a_window_that_crosses_the_epoch(tmp_path: Path, k: int) -> None:
     expected = list(accumulate(tmp_path / "whole", 10, 2))
     with pytest.raises(Interrupted):
         list(accumulate(tmp_path / "cut", 10, 2, k))
@@ -211,7 +211,7 @@ def test_B27_a_window_that_crosses_the_epoch(tmp_path: Path, k: int) -> None:
     assert expected[1] == 5
 
 
-# -- B24 -----------------------------------------------------------------------------------------------------------------------
+# -- Random streams ------------------------------------------------------------------------------------------------------------
 
 STREAMS = """
 import json, os, random, sys
@@ -257,7 +257,7 @@ def whole_streams(tmp_path_factory: pytest.TempPathFactory) -> list[Any]:
 
 
 @pytest.mark.long
-def test_B24_a_b_each_rank_continues_its_own_streams(tmp_path: Path, whole_streams: list[Any]) -> None:
+def test_each_rank_continues_its_own_streams(tmp_path: Path, whole_streams: list[Any]) -> None:
     streams(tmp_path, "parts", 1, 2)
     second = streams(tmp_path, "parts", 2, 2, "disturbed")
     for rank in range(2):
@@ -273,7 +273,9 @@ def test_B24_a_b_each_rank_continues_its_own_streams(tmp_path: Path, whole_strea
         (3, "ranks beyond the 2 of the checkpoint start random streams of their own"),
     ],
 )
-def test_B24_d_other_numbers_of_ranks(tmp_path: Path, whole_streams: list[Any], ranks: int, rule: str) -> None:
+def test_known_ranks_continue_their_streams_and_new_ranks_get_their_own(
+    tmp_path: Path, whole_streams: list[Any], ranks: int, rule: str
+) -> None:
     """Ranks that are known continue, others have streams of their own, and the rule is said."""
     streams(tmp_path, "run", 1, 2)
     script = tmp_path / "streams.py"
@@ -285,7 +287,7 @@ def test_B24_d_other_numbers_of_ranks(tmp_path: Path, whole_streams: list[Any], 
     assert rule in outs[0]
 
 
-# -- B12 -----------------------------------------------------------------------------------------------------------------------
+# -- Several committers --------------------------------------------------------------------------------------------------------
 
 COMMITTERS = """
 import sys, torch, unbroken
@@ -305,7 +307,7 @@ print("ok")
 
 
 @pytest.mark.long
-def test_B12_b_four_ranks_commit_together_fifty_times(tmp_path: Path) -> None:
+def test_four_ranks_commit_together_fifty_times(tmp_path: Path) -> None:
     script = tmp_path / "committers.py"
     script.write_text(COMMITTERS)
     outs = run_ranks([str(script), str(tmp_path / "run")], 4)
@@ -317,11 +319,11 @@ def test_B12_b_four_ranks_commit_together_fifty_times(tmp_path: Path) -> None:
     assert not left
 
 
-# -- B08 -----------------------------------------------------------------------------------------------------------------------
+# -- A folder that one rank cannot see -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
-def test_B08_f_a_rank_that_does_not_see_the_folder_stops_all(tmp_path: Path) -> None:
+def test_a_rank_that_does_not_see_the_folder_stops_all(tmp_path: Path) -> None:
     """Rank 1 has an empty file system over the run's folder: nobody may start, and all say why."""
     folder = tmp_path / "seen"
     folder.mkdir()

@@ -148,7 +148,7 @@ def test_I13_a_killed_run_on_two_dimensions_is_exact_at_its_degree(
     assert any("model/parallel/ranks: None -> 2" in text for text in certificate.differences), certificate
 
 
-def test_a_sharded_run_is_born_from_a_checkpoint_as_a_plain_one_is(tmp_path: Path, reference: Path) -> None:
+def test_a_sharded_run_starts_from_a_checkpoint_as_a_plain_one_is(tmp_path: Path, reference: Path) -> None:
     """Weights, moments and an average, of which each rank takes its part. A loss scaler and updates of the loop's own do as ever, too."""
     source = {"UNBROKEN_START_FROM": str(reference)}
     assert train(tmp_path / "plain", 6, "plain+own", **source) == train(tmp_path / "sharded", 6, "fsdp+own", 3, **source)

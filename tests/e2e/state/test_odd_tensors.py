@@ -1,4 +1,4 @@
-"""B16: odd tensors through a Store and through a Run, saved at each world size and loaded at each other one.
+"""Odd tensors through a Store and through a Run, saved at each world size and loaded at each other one.
 
 State is replicated in this version: every rank holds every tensor. Sharded tensors (and so a rank with an empty shard) do not exist yet.
 """
@@ -30,18 +30,18 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", MAKERS)
-def test_B16_a_store_keeps_dtype_shape_and_bits(store: Path, name: str) -> None:
+def test_a_store_keeps_dtype_shape_and_bits(store: Path, name: str) -> None:
     back = unbroken.Store(store).load()[name]
     assert bits(back) == bits(MAKERS[name]())
     assert isinstance(back, torch.Tensor) is isinstance(MAKERS[name](), torch.Tensor)
 
 
-def test_B16_a_transposed_one_has_its_values_in_logical_order(store: Path) -> None:
+def test_a_transposed_one_has_its_values_in_logical_order(store: Path) -> None:
     assert unbroken.Store(store).load()["transposed"].tolist() == [[0, 3], [1, 4], [2, 5]]
 
 
 @pytest.mark.parametrize("name", [name for name in MAKERS if name != "expanded"])
-def test_B16_a_store_loads_them_in_place(store: Path, name: str) -> None:
+def test_a_store_loads_them_in_place(store: Path, name: str) -> None:
     """Strides are the target's, values the checkpoint's."""
     wanted, target = MAKERS[name](), MAKERS[name]()
     if isinstance(target, torch.Tensor):
@@ -57,7 +57,7 @@ def test_B16_a_store_loads_them_in_place(store: Path, name: str) -> None:
 OPAQUE = torch.eye(3).to_mkldnn()
 
 
-def test_B16_what_cannot_be_stored_is_named_before_a_store_writes(store: Path) -> None:
+def test_what_cannot_be_stored_is_named_before_a_store_writes(store: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in store.rglob("*")}
     writer = unbroken.Store(store)
     with pytest.raises(TypeError, match=r"layer\.opaque: cannot store a tensor of layout torch._mkldnn; store tensor.to_dense\(\)"):
@@ -67,7 +67,7 @@ def test_B16_what_cannot_be_stored_is_named_before_a_store_writes(store: Path) -
     assert unbroken.Store(store).latest() == 1
 
 
-def test_B16_what_cannot_be_stored_is_named_before_a_run_begins_and_harms_no_checkpoint(tmp_path: Path) -> None:
+def test_what_cannot_be_stored_is_named_before_a_run_begins_and_harms_no_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match=r"extras\.opaque: cannot store a tensor of layout torch._mkldnn"):
         open_run(tmp_path / "new", extras={"opaque": OPAQUE})
     assert not (tmp_path / "new").exists()
@@ -145,7 +145,7 @@ print(json.dumps("all"))
 
 
 @pytest.mark.long
-def test_B16_a_run_saves_them_at_each_world_size_and_loads_them_at_each(tmp_path: Path) -> None:
+def test_a_run_saves_them_at_each_world_size_and_loads_them_at_each(tmp_path: Path) -> None:
     """Sixteen pairs, in four processes that form worlds of 1 to 4; each also trains a step on, so uneven blocks take part."""
     ranks = [start_python("-c", SCRIPT, tmp_path, str(rank)) for rank in range(4)]
     watch = threading.Timer(110, lambda: [process.kill() for process in ranks])

@@ -65,7 +65,7 @@ def newest_in(url: str, lineage: str = "main") -> int:
         return -1
 
 
-def test_B01_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_from_s3(tmp_path: Path, url: str) -> None:
+def test_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_from_s3(tmp_path: Path, url: str) -> None:
     """Everything of the job is killed on two ranks, the folder removed; the next job brings the newest checkpoint back and is hit again."""
     expected = reference(tmp_path / "reference", STEPS)
     directory, slow = tmp_path / "hot", {"UNBROKEN_COPY_TO": url, "TORTURE_INTERVAL": "1 steps", "TORTURE_SLEEP": "0.2"}

@@ -94,7 +94,7 @@ def test_what_full_every_accepts_is_said() -> None:
 
 
 @pytest.mark.long
-def test_I3_B10_a_run_that_is_pruned_and_compacted_in_between_ends_in_the_same_bits(tmp_path: Path) -> None:
+def test_I3_a_run_that_is_pruned_and_compacted_in_between_ends_in_the_same_bits(tmp_path: Path) -> None:
     root = train(tmp_path / "plain", 10)
     folder = tmp_path / "run"
     train(folder, 6, full_every="1000 steps")

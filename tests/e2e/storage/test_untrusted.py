@@ -1,4 +1,4 @@
-"""B39: files that somebody else has written. Nothing is unpickled, nothing outside the folder is touched, old files are read.
+"""Files that somebody else has written. Nothing is unpickled, nothing outside the folder is touched, old files are read.
 
 Each for a Store and for a Run; the Run's folder is read by `unbroken.open`, and started from.
 """
@@ -93,7 +93,7 @@ def test_the_bomb_goes_off_when_it_is_unpickled(tmp_path: Path) -> None:
 
 @pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("kind", ["run.json", "manifest", "pack", "log", "journal"])
-def test_B39_a_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_path: Path, kind: str) -> None:
+def test_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_path: Path, kind: str) -> None:
     patterns = {"manifest": "manifests/*", "pack": "packs/*/*", "log": "runs/main/log/*", "journal": "runs/main/journal/*"}
     files = sorted(folder.glob(patterns.get(kind, kind)))
     assert files
@@ -105,7 +105,7 @@ def test_B39_a_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_
 
 
 @pytest.mark.parametrize("kind", ["manifest", "pack"])
-def test_B39_a_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(folder: Path, tmp_path: Path, kind: str) -> None:
+def test_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(folder: Path, tmp_path: Path, kind: str) -> None:
     newest = Repository.open(DiskTier(str(folder))).visible()[-1]
     (manifest,) = Repository.open(DiskTier(str(folder))).manifests(newest)
     before = Repository.open(DiskTier(str(folder))).visible()[-2]
@@ -118,7 +118,7 @@ def test_B39_a_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(folder
     assert not (tmp_path / "marker").exists()
 
 
-def test_B39_b_random_states_are_stored_with_the_defaults_and_go_on(tmp_path: Path) -> None:
+def test_random_states_are_stored_with_the_defaults_and_go_on(tmp_path: Path) -> None:
     """As plain arrays of words, whichever NumPy wrote them."""
 
     def generators() -> dict[str, Any]:
@@ -160,7 +160,7 @@ def test_B39_b_random_states_are_stored_with_the_defaults_and_go_on(tmp_path: Pa
     assert all(not kind.startswith("py:bytes") for kind in kinds), "nothing opaque"
 
 
-def test_B39_b_a_runs_random_states_survive_a_start_with_the_defaults(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_a_runs_random_states_survive_a_start_with_the_defaults(folders: dict[str, Path], tmp_path: Path) -> None:
     shutil.copytree(folders["run"], tmp_path / "run")
     train(tmp_path / "run", 4)
     train(tmp_path / "whole", 4)
@@ -174,7 +174,7 @@ OUTSIDE = ["../../x", "/x", "packs/../../x.pack", "packs/aa/../../../x", "manife
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", [*OUTSIDE, "absolute"])
 @pytest.mark.parametrize("where", ["pack", "manifest"])
-def test_B39_c_a_name_that_leads_outside_is_refused_for_load_and_for_delete(folder: Path, tmp_path: Path, name: str, where: str) -> None:
+def test_a_name_that_leads_outside_is_refused_for_load_and_for_delete(folder: Path, tmp_path: Path, name: str, where: str) -> None:
     outside = tmp_path / "x"
     outside.write_bytes(b"mine")
     (tmp_path / "x.pack").write_bytes(b"mine")
@@ -218,7 +218,7 @@ FIRST = {"run": "run.json", "log": "runs/main/log/00000000.json"}
 
 
 @pytest.mark.parametrize("kind", ["run", "log", "journal", "pack", "manifest"])
-def test_B39_d_a_newer_format_is_named_with_both_versions(folder: Path, kind: str) -> None:
+def test_a_newer_format_is_named_with_both_versions(folder: Path, kind: str) -> None:
     if kind == "journal":
         (file,) = folder.glob("runs/main/journal/*")
         raw = file.read_bytes()
@@ -239,14 +239,14 @@ def test_B39_d_a_newer_format_is_named_with_both_versions(folder: Path, kind: st
 
 
 @pytest.mark.parametrize("missing", ["format", "min_reader", "magic", "checksum"])
-def test_B39_d_a_missing_version_is_a_clear_error(folder: Path, missing: str) -> None:
+def test_a_missing_version_is_a_clear_error(folder: Path, missing: str) -> None:
     rewritten(folder / "run.json", lambda envelope: envelope.pop(missing))
     with pytest.raises(Damaged, match=f"run.json: not a sealed file.*{missing}"):
         unbroken.open(folder)
 
 
 @pytest.mark.parametrize("version", ["v1", "v1b"])
-def test_B39_d_files_of_the_first_release_are_read_with_equal_values(tmp_path: Path, version: str) -> None:
+def test_files_of_the_first_release_are_read_with_equal_values(tmp_path: Path, version: str) -> None:
     shutil.copytree(GOLDEN / version / "run", tmp_path / "run")
     state = unbroken.open(tmp_path / "run").load(2, keys=["/model/w"])["/model/w"]
     assert state.numpy().tobytes() == np.full(50, 2.0, np.float32).tobytes()
@@ -256,7 +256,7 @@ def test_B39_d_files_of_the_first_release_are_read_with_equal_values(tmp_path: P
     assert unbroken.open(tmp_path / "run").verify().ok
 
 
-def test_B39_d_an_unknown_field_is_passed_over(folder: Path) -> None:
+def test_an_unknown_field_is_passed_over(folder: Path) -> None:
     """In an envelope; in a body too, where the checksum is made anew."""
     rewritten(folder / "run.json", lambda envelope: envelope.update(flavour="new"))
     assert unbroken.open(folder).steps()[-1].step == 2
@@ -295,7 +295,7 @@ def large_chunk(manifest: Manifest) -> Manifest:
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("change", [huge, repeated, large_chunk])
-def test_B39_e_a_size_that_lies_is_an_error_before_memory_is_set_aside(folder: Path, change: Callable[[Manifest], Manifest]) -> None:
+def test_a_size_that_lies_is_an_error_before_memory_is_set_aside(folder: Path, change: Callable[[Manifest], Manifest]) -> None:
     step = forge(folder, change)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with pytest.raises(Damaged):
@@ -313,7 +313,7 @@ def test_B39_e_a_size_that_lies_is_an_error_before_memory_is_set_aside(folder: P
 
 
 @pytest.mark.long
-def test_B39_e_a_file_that_is_too_large_to_be_ours_is_not_read(folder: Path) -> None:
+def test_a_file_that_is_too_large_to_be_ours_is_not_read(folder: Path) -> None:
     entry = folder / "runs/main/log/00000001.json"
     with open(entry, "r+b") as file:
         file.truncate(300 * MIB)  # sparse

@@ -148,7 +148,7 @@ def test_a_run_that_adopts_tells_what_the_source_lacks(plain: Any, tmp_path: Pat
 
 
 @pytest.mark.long
-def test_a_run_is_born_from_what_a_trainer_has_resumed_by_itself(plain: Any, tmp_path: Path) -> None:
+def test_a_run_starts_from_what_a_trainer_has_resumed_by_itself(plain: Any, tmp_path: Path) -> None:
     with pytest.raises(ArithmeticError):
         train(tmp_path / "run", Breaks(5), resume_from=checkpoint(plain, 4), collate=stacked)
     # the script asks for the newest of the Trainer's own, which lies beyond the newest snapshot, in another pass: ours counts
@@ -251,7 +251,7 @@ def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what:
         huggingface.TrainerLoop(trainer, None)
 
 
-def test_a_version_that_the_door_is_not_made_for_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unsupported_version_of_transformers_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert versions.require("transformers", *huggingface.VERSIONS, extra="hf")
     for version in ("5.2.9", "4.57.1"):
         monkeypatch.setattr(versions.metadata, "version", lambda package, version=version: version)

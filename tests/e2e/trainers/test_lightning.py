@@ -315,7 +315,7 @@ def ordered() -> dict[str, Any]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("data", [ordered, lambda: {"data": Flow(), "loader": {"shuffle": False}}], ids=["workers", "stream"])
-def test_a_run_is_born_from_what_lightning_has_resumed_at_the_very_batch(
+def test_a_run_starts_from_what_lightning_has_resumed_at_the_very_batch(
     data: Callable[[], dict[str, Any]], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     own = ModelCheckpoint(tmp_path / "own", filename="{step}", every_n_train_steps=2, save_top_k=-1)

@@ -46,7 +46,7 @@ def test_I3_the_next_generation_anchors_also_what_was_still_in_memory(folder: Ru
     assert folder.repository.verify().ok
 
 
-def test_B01_a_start_names_the_torn_run_json_with_its_folder_and_the_remedy(folder: RunFolder) -> None:
+def test_a_start_names_the_torn_run_json_with_its_folder_and_the_remedy(folder: RunFolder) -> None:
     open_run(folder)
     folder.close()
     facts = Path(folder.directory, "run.json")
@@ -103,7 +103,7 @@ def test_a_folder_whose_newest_entry_is_another_is_forgotten(folder: RunFolder, 
     assert folder.changed()
 
 
-def test_a_run_that_never_made_a_checkpoint_is_born_again_from_the_same_state_only(folder: RunFolder) -> None:
+def test_a_run_that_never_made_a_checkpoint_starts_again_from_the_same_state_only(folder: RunFolder) -> None:
     def born_from(origin: dict[str, str]) -> None:
         plan = folder.begin(Begin(world_size=1, resume="auto", options={"units": 1}), [], witnessed=True, last_applied=None)
         folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root, origin=origin))

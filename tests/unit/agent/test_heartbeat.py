@@ -136,7 +136,7 @@ def test_I11_stacks_without_end_fill_the_page_and_no_more(page: HeartbeatPage) -
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -1.0, 1e300, 99.0])
-def test_B39_a_confused_rank_does_not_harm_the_reader(page: HeartbeatPage, value: float) -> None:
+def test_a_confused_rank_does_not_harm_the_reader(page: HeartbeatPage, value: float) -> None:
     os.pwrite(page.fd, struct.pack("d", value) * (HEAD_BYTES // 8), 0)
     reading = page.read()
     assert reading.phase == Phase.OUTSIDE

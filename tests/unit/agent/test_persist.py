@@ -80,7 +80,7 @@ def weights(value: float) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_B38_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, value: float) -> None:
+def test_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, value: float) -> None:
     live = open_run(folder)
     job = job_of(folder, live, 0, weights(value), weights(value))
     with pytest.raises(Poisoned, match=rf"state of step 0 is poisoned: /model/parameters/w holds {'NaN' if value != value else 'inf'}"):
@@ -90,7 +90,7 @@ def test_B38_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, valu
     assert steps(folder) == [0]
 
 
-def test_B38_who_asks_for_it_gets_poisoned_checkpoints(folder: RunFolder) -> None:
+def test_who_asks_for_it_gets_poisoned_checkpoints(folder: RunFolder) -> None:
     folder.begin(Begin(world_size=2, resume="auto", rules=Rules(allow_nonfinite=True)), [], witnessed=False, last_applied=None)
     live = folder.opened(Opened(generation=0, step=0, loaded_root=""))
     save(job_of(folder, live, 0, weights(math.nan), weights(math.nan)), folder)

@@ -98,7 +98,7 @@ def test_I9_a_place_that_is_off_is_told_once_and_used_again_when_it_is_on(make: 
     assert copier.take_events() == []
 
 
-def test_B12_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Callable[[Tier], tuple[Trainer, Copier]]) -> None:
+def test_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Callable[[Tier], tuple[Trainer, Copier]]) -> None:
     tier = MemoryTier()
     trainer, copier = make(Stripped(tier))  # type: ignore[arg-type]
     events: list[EventRecord] = []

@@ -118,7 +118,7 @@ def test_a_rank_that_went_unnoticed_during_the_vote_denies_the_retry() -> None:
     assert "rank 1 is gone" in refusals.refuse(refusal(2), {0, 2}, 3, 100.0).verdict.reason
 
 
-def test_B37_why_a_member_left_is_told_to_those_who_refused_before_and_after() -> None:
+def test_why_a_member_left_is_told_to_those_who_refused_before_and_after() -> None:
     refusals = RetryVotes()
     assert refusals.left(2, "OSError: wet disk") is None
     early = refusals.refuse(refusal(0), ALL, 3, 100.0)
@@ -133,7 +133,7 @@ def test_B37_why_a_member_left_is_told_to_those_who_refused_before_and_after() -
     assert refuse_all(refusals, [0, 1]) is None, "the next generation has another rank 2"
 
 
-def test_B37_a_the_rank_that_said_why_is_named_before_those_that_merely_went_after_it() -> None:
+def test_the_rank_that_said_why_is_named_before_those_that_merely_went_after_it() -> None:
     refusals = RetryVotes()
     refusals.left(2, "OSError: wet disk")
     refusals.left(1)

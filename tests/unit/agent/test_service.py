@@ -74,7 +74,7 @@ def test_a_cut_without_its_step_in_the_journal_is_not_committed_yet(directory: s
     job.committed()
 
 
-def test_B38_a_poisoned_snapshot_is_neither_a_checkpoint_nor_a_source(directory: str) -> None:
+def test_a_poisoned_snapshot_is_neither_a_checkpoint_nor_a_source(directory: str) -> None:
     job = FakeJob(directory, 2)
     job.start()
     job.save()
@@ -371,7 +371,7 @@ def test_a_removed_run_folder_is_not_made_again_by_an_agent_that_ends(directory:
 
 
 @pytest.mark.long
-def test_B12_a_second_live_job_is_refused_and_told_who_holds_the_run(directory: str) -> None:
+def test_a_second_live_job_is_refused_and_told_who_holds_the_run(directory: str) -> None:
     code = f"""
 import os, sys, time
 from unbroken.agent.channel import connect
@@ -399,7 +399,7 @@ time.sleep(60)
     assert FakeRank(directory, 0, 1).hello()
 
 
-def test_B12_the_same_process_takes_its_own_run_over(directory: str) -> None:
+def test_the_same_process_takes_its_own_run_over(directory: str) -> None:
     first = FakeRank(directory, 0, 1)
     first.hello()
     second = FakeRank(directory, 0, 1)
@@ -411,7 +411,7 @@ def test_B12_the_same_process_takes_its_own_run_over(directory: str) -> None:
 
 
 @pytest.mark.long
-def test_B12_a_run_held_by_another_host_is_refused(directory: str) -> None:
+def test_a_run_held_by_another_host_is_refused(directory: str) -> None:
     os.mkdir(directory)
     writer = Writer(host="elsewhere", pid=1, boot_id="x", since="2026-01-01T00:00:00.000Z")
     lease = WriterLease.acquire(directory, writer)

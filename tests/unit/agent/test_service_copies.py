@@ -228,7 +228,7 @@ def _planned(job: FakeJob, copy: str) -> m.Plan:
 
 @pytest.mark.long
 @pytest.mark.parametrize("point", ["copying.objects", "copying.before_commit"])
-def test_B01_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directory: str, copy: str, point: str) -> None:
+def test_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directory: str, copy: str, point: str) -> None:
     trained(directory, copy)
     gone(directory)
     with prepared_agent(directory, f"arm({point!r}, lambda: os.kill(os.getpid(), signal.SIGKILL))") as pid:

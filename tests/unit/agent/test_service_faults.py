@@ -102,7 +102,7 @@ arm("drain.written", strike)
 
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
-def test_B03_a_full_disk_is_reported_and_older_checkpoints_stay(directory: str) -> None:
+def test_a_full_disk_is_reported_and_older_checkpoints_stay(directory: str) -> None:
     os.mkdir(directory)
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", directory], capture_output=True, check=False)
     if mounted.returncode != 0:
@@ -258,7 +258,7 @@ def test_a_keeper_keeps_the_agent_over_a_restart(directory: str) -> None:
 
 
 @pytest.mark.long
-def test_B34_a_signal_to_the_whole_job_ends_the_agent_only_after_its_trainers(directory: str) -> None:
+def test_a_signal_to_the_whole_job_ends_the_agent_only_after_its_trainers(directory: str) -> None:
     with prepared_agent(directory, "") as pid:
         job = FakeJob(directory, 1)
         job.start()
@@ -423,7 +423,7 @@ def test_the_log_of_the_agent_is_for_people(directory: str) -> None:
 
 
 @pytest.mark.parametrize("says_why", [True, False])
-def test_B37_a_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, says_why: bool) -> None:
+def test_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, says_why: bool) -> None:
     job = FakeJob(directory, 3)
     job.start()
     job.save()
@@ -443,7 +443,7 @@ def test_B37_a_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, sa
 
 
 @pytest.mark.long
-def test_B37_a_rank_whose_part_is_whole_may_go(directory: str, gate) -> None:
+def test_a_rank_whose_part_is_whole_may_go(directory: str, gate) -> None:
     with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 3)
         job.start()

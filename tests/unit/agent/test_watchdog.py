@@ -121,7 +121,7 @@ WAITING = "heartbeat.mark(Phase.COLLECTIVE); time.sleep(1000)"
 
 
 @pytest.mark.long
-def test_B37_e_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Bench) -> None:
+def test_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Bench) -> None:
     bench.rank(0, 2, WAITING)
     bench.rank(1, 2, STUCK, aloud=True)
     bench.look_until(lambda: None not in bench.codes)
@@ -182,7 +182,7 @@ def test_who_has_come_in_the_place_of_the_ended_is_not_killed_in_their_stead(ben
     assert bench.codes == [None]
 
 
-def test_B37_learned_times_survive_a_restart_and_are_forgotten_in_another_world(bench: Bench) -> None:
+def test_learned_times_survive_a_restart_and_are_forgotten_in_another_world(bench: Bench) -> None:
     def learned(rank: int, world_size: int) -> int:
         client = Client(rank, world_size, os.getpid())
         bench.dog.answer(client, Watch())  # type: ignore[arg-type]

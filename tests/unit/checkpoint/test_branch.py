@@ -99,7 +99,7 @@ def test_both_go_on_by_themselves(tier: DiskTier) -> None:
     assert_whole(tier, "main", "hot")
 
 
-def test_B10_I2_what_a_branch_stands_on_outlives_its_lineage_and_goes_with_the_last_that_needs_it(tier: DiskTier) -> None:
+def test_I2_what_a_branch_stands_on_outlives_its_lineage_and_goes_with_the_last_that_needs_it(tier: DiskTier) -> None:
     branch(tier, 1, "hot")
     main = start(tier, nonces=SystemNonces())
     for step in (4, 5):
@@ -175,7 +175,7 @@ def test_a_damaged_base_is_refused(tier: DiskTier, tmp_path: Path) -> None:
     assert names(tier) == ["main"]
 
 
-def test_B12_while_another_process_makes_it_the_name_is_taken(tier: DiskTier) -> None:
+def test_while_another_process_makes_it_the_name_is_taken(tier: DiskTier) -> None:
     lease = WriterLease.acquire(tier.root, WRITER, "hot")  # of another host, which may still live
     (Path(tier.root) / "runs/hot/writer.json").write_text('{"host":"elsewhere","pid":1,"boot_id":"x","since":"now"}')
     lease._fd = -1

@@ -1,4 +1,4 @@
-"""B04: whatever is done to whatever file, what is loaded is what was saved, or there is an error that names the file."""
+"""Whatever is done to whatever file, what is loaded is what was saved, or there is an error that names the file."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def cuts(raw: bytes) -> Iterator[bytes]:
     [("with one bit flipped", flips), ("cut", cuts), ("with a byte more", lambda raw: iter([raw + b"\0", raw + b"\n", raw + raw[-1:]]))],
     ids=["flip", "cut", "append"],
 )
-def test_B04_I3_no_harm_to_a_file_is_silent(
+def test_I3_no_harm_to_a_file_is_silent(
     folder: Path, right: dict[int, dict[str, bytes]], how: str, make: Callable[[bytes], Iterator[bytes]]
 ) -> None:
     assert sorted(right) == [10, 20, 30]
@@ -124,7 +124,7 @@ def test_B04_I3_no_harm_to_a_file_is_silent(
 
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("what", ["packs", "manifests", "runs/main/log"])
-def test_B04_I3_a_file_in_the_place_of_another_is_not_taken_for_it(
+def test_I3_a_file_in_the_place_of_another_is_not_taken_for_it(
     folder: Path, right: dict[int, dict[str, bytes]], what: str, tmp_path: Path
 ) -> None:
     """Swapped, replaced by the one of another step, and two names for one."""

@@ -37,7 +37,7 @@ def diff(folder: Path, a: int = 1, b: int = 2) -> list[Difference]:
 
 
 @pytest.mark.parametrize("name", MAKERS)
-def test_B16_an_odd_tensor_equals_itself(tmp_path: Path, name: str) -> None:
+def test_an_odd_tensor_equals_itself(tmp_path: Path, name: str) -> None:
     one, two = saved(tmp_path / "a", {"x": MAKERS[name]()}), saved(tmp_path / "b", {"x": MAKERS[name]()})
     found = unbroken.open(one).diff(two)
     assert (found.equal, found.state_equal, found.differences) == (True, True, [])
@@ -175,7 +175,7 @@ def test_elements_that_lie_across_extents_are_compared_whole(cuts: list[int]) ->
 
 
 @pytest.mark.long
-def test_B40_memory_does_not_grow_with_the_piece(tmp_path: Path) -> None:
+def test_memory_does_not_grow_with_the_piece(tmp_path: Path) -> None:
     """192 MiB on each side, of which every chunk differs."""
     big = torch.zeros(48 * MIB)
     saved(tmp_path, {"x": big}, {"x": big + torch.arange(48 * MIB)})

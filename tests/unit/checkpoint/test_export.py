@@ -170,7 +170,7 @@ def odd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", MAKERS)
-def test_B16_an_odd_tensor_is_exported_with_its_bits(odd: Path, name: str) -> None:
+def test_an_odd_tensor_is_exported_with_its_bits(odd: Path, name: str) -> None:
     wanted = MAKERS[name]()
     plain = torch.load(odd / "out.pt", weights_only=True)["odd"][name]
     assert bits(plain) == bits(torch.from_numpy(wanted.copy()) if isinstance(wanted, np.ndarray) else wanted)
@@ -298,7 +298,7 @@ def test_a_fault_leaves_nothing(store: Path, tmp_path: Path, format: str) -> Non
 
 
 @pytest.mark.parametrize("format", ["safetensors", "torch"])
-def test_B03_a_disk_that_is_full_half_way_is_named(tmp_path: Path, format: str) -> None:
+def test_a_disk_that_is_full_half_way_is_named(tmp_path: Path, format: str) -> None:
     """Both libraries have errors of their own for it."""
     with unbroken.Store(tmp_path / "store") as made:
         made.save(1, {"w": torch.zeros(1 << 20)})

@@ -1,4 +1,4 @@
-"""B13: a folder that is moved, copied, linked, read while it changes, made under another umask, or mounted read-only; Store and Run."""
+"""A folder that is moved, copied, linked, read while it changes, made under another umask, or mounted read-only; Store and Run."""
 
 from __future__ import annotations
 
@@ -38,9 +38,7 @@ def mentions(folder: Path, text: str) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
 
 
-def test_B13_a_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_its_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old = tmp_path / "a place of its own"
     old.mkdir()
     monkeypatch.chdir(old)
@@ -60,7 +58,7 @@ def test_B13_a_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_i
     assert newest(tmp_path / "moved") == 3 and not (old / "ckpt").exists()
 
 
-def test_B13_a_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_place(tmp_path: Path) -> None:
+def test_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_place(tmp_path: Path) -> None:
     old, new = tmp_path / "a place of its own", tmp_path / "moved"
     train(old, 3)
     end_agent(old)
@@ -72,7 +70,7 @@ def test_B13_a_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_pl
     assert certificate.certified and certificate.steps == 5
 
 
-def test_B13_b_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_that_keeps_all(tmp_path: Path) -> None:
+def test_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_that_keeps_all(tmp_path: Path) -> None:
     made(tmp_path, 1, 2)
     with unbroken.Store(tmp_path, keep=99) as store:
         assert whole(store.load()) == 2
@@ -83,7 +81,7 @@ def test_B13_b_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_th
 
 
 @pytest.mark.long
-def test_B13_c_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_back(tmp_path: Path) -> None:
+def test_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_back(tmp_path: Path) -> None:
     made(tmp_path, 0)
     seen: list[int] = []
     failures: list[BaseException] = []
@@ -112,7 +110,7 @@ def test_B13_c_who_asks_for_the_newest_while_it_changes_never_fails_and_never_go
 
 @pytest.mark.long
 @pytest.mark.parametrize("flags", ["-r", "-rL", "-a"])
-def test_B13_d_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_path: Path, flags: str) -> None:
+def test_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_path: Path, flags: str) -> None:
     made(tmp_path / "run", 1, 2, 3)
     subprocess.run(["cp", flags, str(tmp_path / "run"), str(tmp_path / "copy")], check=True, timeout=60)
     (tmp_path / "link").symlink_to(tmp_path / "copy")
@@ -127,7 +125,7 @@ def test_B13_d_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_pat
 
 
 @pytest.mark.parametrize(("umask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)])
-def test_B13_e_modes_follow_the_umask(tmp_path: Path, umask: int, file_mode: int, folder_mode: int) -> None:
+def test_modes_follow_the_umask(tmp_path: Path, umask: int, file_mode: int, folder_mode: int) -> None:
     before = os.umask(umask)
     try:
         made(tmp_path / "run", 1, 2)
@@ -161,7 +159,7 @@ def read_only(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.long
-def test_B13_f_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_written(read_only: Path) -> None:
+def test_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_written(read_only: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in read_only.rglob("*")}
     archive = unbroken.open(read_only)
     assert [one.step for one in archive.steps()] == [1, 2] and whole(archive.load()) == 2 and whole(archive.load(1)) == 1
@@ -177,7 +175,7 @@ def test_B13_f_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_w
 
 
 @pytest.mark.long
-def test_B13_f_writing_to_a_read_only_mount_is_an_error_with_its_errno(read_only: Path) -> None:
+def test_writing_to_a_read_only_mount_is_an_error_with_its_errno(read_only: Path) -> None:
     if os.access(read_only, os.W_OK) or os.statvfs(read_only).f_flag & os.ST_RDONLY == 0:
         pytest.skip("needs a mount that takes no writes: a superuser may write to any folder")
     with pytest.raises(unbroken.SaveFailed) as failed:

@@ -109,7 +109,7 @@ def test_a_dead_writers_leftovers_go_with_their_bytes_counted(tmp_path: Path) ->
     assert not temporary.exists() and len(tier.list(paths.PACKS)) == len(tier.list(paths.MANIFESTS)) == 1
 
 
-def test_B12_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> None:
+def test_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path) as store:
         for k in (1, 2):
             store.save(k, s(k), wait=True)
@@ -122,7 +122,7 @@ def test_B12_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> Non
     assert steps_of(unbroken.open(tmp_path).prune(keep=1)) == ([3], [1, 2])
 
 
-def test_B12_a_dry_run_beside_a_living_writer_takes_nothing_of_its_for_a_leftover(tmp_path: Path) -> None:
+def test_a_dry_run_beside_a_living_writer_takes_nothing_of_its_for_a_leftover(tmp_path: Path) -> None:
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
     lease = WriterLease.acquire(str(tmp_path), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
@@ -201,7 +201,7 @@ def test_an_older_history_stays(tmp_path: Path) -> None:
     assert len(tier.list(paths.MANIFESTS)) == 3
 
 
-def test_B12_a_dead_writers_number_that_is_taken_again_stops_nobody(tmp_path: Path) -> None:
+def test_a_dead_writers_number_that_is_taken_again_stops_nobody(tmp_path: Path) -> None:
     """As in containers, whose processes have the same numbers every time."""
     saved(tmp_path, 1, 2)
     alike = Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="long ago")

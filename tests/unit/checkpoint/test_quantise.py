@@ -172,7 +172,7 @@ def test_I9_where_the_newest_is_damaged_nothing_is_changed(tmp_path: Path) -> No
     assert all(is_exact(commit) for commit in all_of(tier))
 
 
-def test_B12_it_is_refused_while_somebody_writes(tmp_path: Path) -> None:
+def test_it_is_refused_while_somebody_writes(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path / "run", keep=9) as store:
         for step in (1, 2, 3):
             store.save(step, {"a": step}, wait=True)

@@ -12,7 +12,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.memory import MemoryTier
 
 
-def test_B10_a_reader_that_retention_has_outrun_reads_the_newest_and_calls_nothing_damaged() -> None:
+def test_a_reader_that_retention_has_outrun_reads_the_newest_and_calls_nothing_damaged() -> None:
     tier = MemoryTier()
     trainer = start(tier)
     trainer.save(10)

@@ -73,12 +73,12 @@ def test_the_newest_step_wins_and_memory_wins_at_the_same_step(
         (14, ("disk", 10, 0)),
     ],
 )
-def test_B38_who_goes_back_gets_nothing_newer_than_asked_for(at_most: int | None, expected: Key) -> None:
+def test_who_goes_back_gets_nothing_newer_than_asked_for(at_most: int | None, expected: Key) -> None:
     choice = choose([cut(30), cut(15)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=at_most)
     assert choice.key == expected
 
 
-def test_B38_nothing_old_enough_to_go_back_to_is_said() -> None:
+def test_nothing_old_enough_to_go_back_to_is_said() -> None:
     with pytest.raises(NoCheckpoint, match="no checkpoint of step 9 or an earlier one is left to go back to"):
         choose([cut(30)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=9)
 

@@ -1,4 +1,4 @@
-"""B10: retention removes what it says, when it says so, and nothing else; for a Store and for a Run."""
+"""Retention removes what it says, when it says so, and nothing else; for a Store and for a Run."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def packs(folder: Path) -> int:
 # -- a Store ------------------------------------------------------------------------------------------------------------------
 
 
-def test_B10_a_a_store_refuses_to_start_over_among_another_runs_higher_numbers(tmp_path: Path) -> None:
+def test_a_store_refuses_to_start_over_among_another_runs_higher_numbers(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path) as other:
         for k in (500, 600, 700):
             other.save(k, s(k))
@@ -54,7 +54,7 @@ def test_B10_a_a_store_refuses_to_start_over_among_another_runs_higher_numbers(t
     assert whole(unbroken.Store(tmp_path).load()) == 700
 
 
-def test_B10_a_whoever_goes_back_leaves_the_higher_numbers_behind_and_resumes_from_its_own(tmp_path: Path) -> None:
+def test_whoever_goes_back_leaves_the_higher_numbers_behind_and_resumes_from_its_own(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path, keep=9) as store:
         for k in (100, 500, 600):
             store.save(k, s(k))
@@ -67,7 +67,7 @@ def test_B10_a_whoever_goes_back_leaves_the_higher_numbers_behind_and_resumes_fr
     assert unbroken.Store(tmp_path).latest() == 400
 
 
-def test_B10_b_the_best_is_a_milestone_and_stays_beside_the_newest(tmp_path: Path) -> None:
+def test_the_best_is_a_milestone_and_stays_beside_the_newest(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path, keep=1) as store:
         for k in (1, 2, 3):
             store.save(k, s(k), milestone=k == 1)
@@ -76,7 +76,7 @@ def test_B10_b_the_best_is_a_milestone_and_stays_beside_the_newest(tmp_path: Pat
 
 
 @pytest.mark.parametrize("keep", [0, -1, 1.5, True, None])
-def test_B10_c_a_keep_that_would_empty_the_folder_is_refused(tmp_path: Path, keep: Any) -> None:
+def test_a_keep_that_would_empty_the_folder_is_refused(tmp_path: Path, keep: Any) -> None:
     with pytest.raises(ValueError, match="keep"):
         unbroken.Store(tmp_path / "store", keep=keep)
     with pytest.raises(ValueError, match="keep"):
@@ -84,7 +84,7 @@ def test_B10_c_a_keep_that_would_empty_the_folder_is_refused(tmp_path: Path, kee
     assert list(tmp_path.iterdir()) == []
 
 
-def test_B10_d_after_each_save_so_many_are_there_and_a_failed_save_leaves_them(tmp_path: Path) -> None:
+def test_after_each_save_so_many_are_there_and_a_failed_save_leaves_them(tmp_path: Path) -> None:
     counts = []
     with unbroken.Store(tmp_path, keep=3) as store:
         for k in range(1, 7):
@@ -96,7 +96,7 @@ def test_B10_d_after_each_save_so_many_are_there_and_a_failed_save_leaves_them(t
     assert counts == [1, 2, 3, 3, 3, 3]
 
 
-def test_B10_e_a_smaller_keep_counts_from_the_next_save_on(tmp_path: Path) -> None:
+def test_a_smaller_keep_counts_from_the_next_save_on(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path, keep=5) as store:
         for k in range(1, 7):
             store.save(k, s(k))
@@ -122,7 +122,7 @@ def failing_deletes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [39, 16])
-def test_B10_f_a_file_that_cannot_be_removed_is_removed_later(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
+def test_a_file_that_cannot_be_removed_is_removed_later(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
     with unbroken.Store(tmp_path, keep=1) as store:
         store.save(1, s(1), wait=True)
         failing_deletes += [number] * 2
@@ -137,7 +137,7 @@ def test_B10_f_a_file_that_cannot_be_removed_is_removed_later(tmp_path: Path, fa
     assert len(list(tmp_path.glob("packs/*/*")) + list(tmp_path.glob("manifests/*"))) == 2
 
 
-def test_B10_g_two_clean_ups_at_once_are_one(tmp_path: Path) -> None:
+def test_two_clean_ups_at_once_are_one(tmp_path: Path) -> None:
     trainer = start(DiskTier(str(tmp_path)), nonces=SystemNonces())
     for k in range(1, 9):
         trainer.save(k)
@@ -162,7 +162,7 @@ def test_B10_g_two_clean_ups_at_once_are_one(tmp_path: Path) -> None:
 # -- a Run --------------------------------------------------------------------------------------------------------------------
 
 
-def test_B10_a_a_run_takes_another_runs_folder_for_its_own_or_refuses(tmp_path: Path) -> None:
+def test_a_run_takes_another_runs_folder_for_its_own_or_refuses(tmp_path: Path) -> None:
     train(tmp_path, 3)
     other = unbroken.Batches(TensorDataset(torch.zeros(8, 4), torch.zeros(8, dtype=torch.long)), global_batch=8, seed=1)
     with pytest.raises(LayoutMismatch, match="the data is not what this run was created with"):
@@ -172,7 +172,7 @@ def test_B10_a_a_run_takes_another_runs_folder_for_its_own_or_refuses(tmp_path: 
     assert held(tmp_path) == [1, 2, 3]
 
 
-def test_B10_b_a_runs_milestone_stays_beside_the_newest(tmp_path: Path) -> None:
+def test_a_runs_milestone_stays_beside_the_newest(tmp_path: Path) -> None:
     run = open_run(tmp_path, keep=1, total_steps=3)
     for batch in run:
         for micro in batch:
@@ -183,7 +183,7 @@ def test_B10_b_a_runs_milestone_stays_beside_the_newest(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_B10_b_a_rule_makes_milestones(tmp_path: Path) -> None:
+def test_a_rule_makes_milestones(tmp_path: Path) -> None:
     """Also where no snapshot would have been due."""
     run = open_run(tmp_path, keep=1, total_steps=7, milestone_every="3 steps", lose_at_most="5 steps")
     for batch in run:
@@ -211,7 +211,7 @@ def test_a_rule_for_milestones_counts_steps(text: Any) -> None:
 
 
 @pytest.mark.long
-def test_B10_d_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more(tmp_path: Path) -> None:
+def test_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more(tmp_path: Path) -> None:
     counts, sizes = [], []
     run = open_run(tmp_path, total_steps=8, width=5000)
     for batch in run:
@@ -227,7 +227,7 @@ def test_B10_d_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more
 
 
 @pytest.mark.long
-def test_B10_e_a_smaller_keep_of_a_run_counts_from_the_next_checkpoint_on(tmp_path: Path) -> None:
+def test_a_smaller_keep_of_a_run_counts_from_the_next_checkpoint_on(tmp_path: Path) -> None:
     train(tmp_path, 6, keep=5)
     assert held(tmp_path) == [2, 3, 4, 5, 6]
     train(tmp_path, 7, keep=2)
@@ -235,7 +235,7 @@ def test_B10_e_a_smaller_keep_of_a_run_counts_from_the_next_checkpoint_on(tmp_pa
 
 
 @pytest.mark.parametrize("number", [39, 16])
-def test_B10_f_I9_the_agents_clean_up_fails_and_the_checkpoint_stands(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
+def test_I9_the_agents_clean_up_fails_and_the_checkpoint_stands(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
     """The agent's own code, in this process; training is told nothing but the commit."""
     folder = RunFolder(str(tmp_path), SystemClock(), SystemNonces())
     trainer = start(DiskTier(str(tmp_path)), nonces=SystemNonces())
@@ -268,7 +268,7 @@ def logging(directory: Path, steps: int, losses: dict[int, float], **options: An
 
 
 @pytest.mark.long
-def test_B10_b_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_its_rules(tmp_path: Path) -> None:
+def test_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_its_rules(tmp_path: Path) -> None:
     rule = {"keep": 1, "keep_best": "val_loss min 2"}
     logging(tmp_path, 5, {1: 0.5, 2: float("nan"), 3: 0.7, 4: 0.6}, **rule)
     assert held(tmp_path) == [1, 4, 5]
@@ -296,7 +296,7 @@ def test_a_run_keeps_one_every_so_many_steps_and_the_environment_may_say_so(tmp_
 
 
 @pytest.mark.parametrize("option", [{"keep_every": "1h"}, {"keep_hours": 0}, {"keep_best": "max"}, {"keep": 0}])
-def test_B10_c_a_rule_that_is_none_is_refused_by_store_and_run_before_anything_is_made(tmp_path: Path, option: dict[str, Any]) -> None:
+def test_a_rule_that_is_none_is_refused_by_store_and_run_before_anything_is_made(tmp_path: Path, option: dict[str, Any]) -> None:
     (name,) = option
     with pytest.raises(ValueError, match=name):
         unbroken.Store(tmp_path / "store", **option)
@@ -312,7 +312,7 @@ def test_a_stores_metrics_are_checked_before_anything_is_written(tmp_path: Path,
     assert not (tmp_path / "store").exists()
 
 
-def test_B10_b_a_store_keeps_the_best_in_any_number_type(tmp_path: Path) -> None:
+def test_a_store_keeps_the_best_in_any_number_type(tmp_path: Path) -> None:
     values = [torch.tensor(0.3), np.float32(0.1), 0.2, True, 7]
     with unbroken.Store(tmp_path, keep=1, keep_best="val 2") as store:
         for k, value in enumerate(values):
@@ -320,7 +320,7 @@ def test_B10_b_a_store_keeps_the_best_in_any_number_type(tmp_path: Path) -> None
     assert held(tmp_path) == [1, 2, 4]
 
 
-def test_B10_d_what_is_not_kept_is_no_checkpoint_when_the_save_returns_and_its_files_go_by_themselves(tmp_path: Path) -> None:
+def test_what_is_not_kept_is_no_checkpoint_when_the_save_returns_and_its_files_go_by_themselves(tmp_path: Path) -> None:
     """Nobody waits for the deletion of large files."""
     is_going, may_go = threading.Event(), threading.Event()
 

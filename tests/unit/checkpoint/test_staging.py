@@ -53,7 +53,7 @@ class Stop(BaseException):
     """As a keyboard interrupt."""
 
 
-def test_B05_a_save_that_is_interrupted_while_it_copies_leaves_nothing_and_the_next_one_works(
+def test_a_save_that_is_interrupted_while_it_copies_leaves_nothing_and_the_next_one_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = tree.write_item
@@ -79,7 +79,7 @@ def test_B05_a_save_that_is_interrupted_while_it_copies_leaves_nothing_and_the_n
     assert all(torch.equal(value, STATE[name]) for name, value in archive.load(2).items())
 
 
-def test_B05_a_change_after_the_call_is_not_in_the_checkpoint(tmp_path: Path) -> None:
+def test_a_change_after_the_call_is_not_in_the_checkpoint(tmp_path: Path) -> None:
     state = {f"w{n}": torch.zeros(300_000) for n in range(8)}
     with unbroken.Store(tmp_path / "run", keep=20) as store:
         for step in range(6):

@@ -76,7 +76,7 @@ def test_urls_of_other_kinds_are_refused(url: str, words: str) -> None:
 
 
 @pytest.mark.parametrize("keep", [0, -1, 1.5, True])
-def test_B10_c_keep_below_one_is_refused(keep: Any, folder: Path) -> None:
+def test_keep_below_one_is_refused(keep: Any, folder: Path) -> None:
     with pytest.raises(ValueError, match="keep"):
         Store(folder, keep=keep)
 
@@ -88,7 +88,7 @@ def test_a_step_is_a_whole_number(step: Any, folder: Path) -> None:
     assert not folder.exists()
 
 
-# --- B08: the step that is meant ------------------------------------------------------------------------------------------------
+# --- The step that is meant -----------------------------------------------------------------------------------------------------
 
 
 def saved(folder: Path, *steps: int, keep: int = 9) -> Store:
@@ -98,18 +98,18 @@ def saved(folder: Path, *steps: int, keep: int = 9) -> Store:
     return Store(folder, keep=keep)
 
 
-def test_B08_a_steps_are_numbers(folder: Path) -> None:
+def test_steps_are_ordered_as_numbers(folder: Path) -> None:
     store = saved(folder, 9, 999, 1000)
     assert store.latest() == 1000 and whole(store.load()) == 1000
     assert [info.step for info in unbroken.open(folder).steps()] == [9, 999, 1000]
 
 
-def test_B08_b_wider_numbers_come_after_narrower_ones(folder: Path) -> None:
+def test_wider_numbers_come_after_narrower_ones(folder: Path) -> None:
     store = saved(folder, 99_999, 100_000, 900_000, 10_000_000, 10**11)
     assert store.latest() == 10**11
 
 
-def test_B08_c_strays_change_nothing(folder: Path) -> None:
+def test_strays_change_nothing(folder: Path) -> None:
     store = saved(folder, 10, 20)
     for name in ("handpicked", "step_abc", "step_-5", ".step_2000.tmp", "manifests/step_5000", "packs/zz", "runs/other"):
         (folder / name).mkdir(parents=True)
@@ -128,7 +128,7 @@ def test_B08_c_strays_change_nothing(folder: Path) -> None:
     store.close()
 
 
-def test_B08_d_an_explicit_step_is_that_step_or_an_error(folder: Path) -> None:
+def test_an_explicit_step_is_that_step_or_an_error(folder: Path) -> None:
     store = saved(folder, 100, 200)
     assert whole(store.load(step=100)) == 100
     with pytest.raises(NoCheckpoint, match=r"no checkpoint of step 150; there are 100, 200"):
@@ -136,7 +136,7 @@ def test_B08_d_an_explicit_step_is_that_step_or_an_error(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["missing", "empty", "only strays"])
-def test_B08_e_I10_nothing_to_load_is_an_error_with_exit_code(what: str, folder: Path) -> None:
+def test_I10_nothing_to_load_is_an_error_with_exit_code(what: str, folder: Path) -> None:
     if what != "missing":
         folder.mkdir()
     if what == "only strays":
@@ -153,7 +153,7 @@ def test_B08_e_I10_nothing_to_load_is_an_error_with_exit_code(what: str, folder:
     assert sorted(folder.rglob("*")) == before
 
 
-def test_B08_f_B12_b_only_rank_0_writes_and_every_rank_reads(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_rank_0_writes_and_every_rank_reads(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stores = [Store(folder) for _ in range(4)]
     for step in range(1, 6):
         for rank, store in enumerate(stores):
@@ -248,7 +248,7 @@ def test_retention_keeps_the_newest_and_milestones(folder: Path) -> None:
 # --- loading in place, and what cannot be stored ------------------------------------------------------------------------------------
 
 
-def test_B17_ties_and_slices_survive_the_disk(folder: Path) -> None:
+def test_ties_and_slices_survive_the_disk(folder: Path) -> None:
     weight, large = torch.arange(10.0), torch.arange(1_000_000.0)
     with Store(folder) as store:
         store.save(1, {"emb": weight, "head": weight, "slice": large[:10]})
@@ -258,7 +258,7 @@ def test_B17_ties_and_slices_survive_the_disk(folder: Path) -> None:
     assert sum(len(raw) for name, raw in files(folder).items() if name.startswith("packs/")) < 10_000
 
 
-def test_B18_c_one_error_lists_all_and_not_strict_reports(folder: Path) -> None:
+def test_one_error_lists_all_and_not_strict_reports(folder: Path) -> None:
     with Store(folder) as store:
         store.save(7, {"a": torch.ones(1), "b": torch.ones(1)})
     into = {"b": torch.zeros(1), "c": torch.zeros(1)}
@@ -271,7 +271,7 @@ def test_B18_c_one_error_lists_all_and_not_strict_reports(folder: Path) -> None:
     assert into["b"].item() == 1
 
 
-def test_B18_a_cast_on_request_only(folder: Path) -> None:
+def test_a_cast_on_request_only(folder: Path) -> None:
     with Store(folder) as store:
         store.save(1, {"x": torch.tensor([1.0009765625, 3.0])})
     into = {"x": torch.zeros(2, dtype=torch.bfloat16)}
@@ -281,7 +281,7 @@ def test_B18_a_cast_on_request_only(folder: Path) -> None:
     assert into["x"].tolist() == [1.0, 3.0]
 
 
-def test_B19_a_types_survive_two_cycles_through_the_disk(folder: Path) -> None:
+def test_types_survive_two_cycles_through_the_disk(folder: Path) -> None:
     state = {
         "ms": {25: 1, 50: 2},
         1.5: "y",
@@ -303,7 +303,7 @@ def test_B19_a_types_survive_two_cycles_through_the_disk(folder: Path) -> None:
     assert roots[0] == roots[1]
 
 
-def test_B19_d_what_cannot_be_stored_is_named_and_nothing_is_written(folder: Path) -> None:
+def test_what_cannot_be_stored_is_named_and_nothing_is_written(folder: Path) -> None:
     bad = {"sched": {"fns": [lambda: 0]}}
     with pytest.raises(TypeError, match=r"^sched\.fns\[0\]"):
         Store(folder).save(1, bad)

@@ -109,7 +109,7 @@ def test_I10_a_branch_is_never_begun_afresh(run: Path) -> None:
 
 
 @pytest.mark.long
-def test_birth_facts_are_those_of_the_folder(run: Path) -> None:
+def test_creation_options_are_those_of_the_folder(run: Path) -> None:
     unbroken.open(run).branch(3, "hot")
     with pytest.raises(LayoutMismatch, match="units: created with 2, now 4"):
         train(run, 5, lineage="hot", units=4)
@@ -128,7 +128,7 @@ def test_two_runs_of_one_process_train_two_lineages_in_turns(run: Path) -> None:
 
 
 @pytest.mark.long
-def test_B12_a_second_writer_of_a_branch_is_refused(run: Path) -> None:
+def test_a_second_writer_of_a_branch_is_refused(run: Path) -> None:
     unbroken.open(run).branch(3, "hot")
     first = open_run(run, total_steps=7, lineage="hot")
     code = f"from tests.rigs.tiny_run import *; train(Path({str(run)!r}), 5, lineage='hot')"

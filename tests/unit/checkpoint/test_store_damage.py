@@ -84,7 +84,7 @@ def folder_instead(path: Path) -> None:
 
 @pytest.mark.parametrize("which", range(3), ids=["manifest", "pack", "log entry"])
 @pytest.mark.parametrize("harm", [delete, cut, empty, folder_instead])
-def test_B01_a_b_c_any_file_missing_or_cut_falls_back_with_one_warning(
+def test_any_file_missing_or_cut_falls_back_with_one_warning(
     harm: Callable[[Path], None], which: int, copy: tuple[Path, dict[int, list[str]]]
 ) -> None:
     folder, added = copy
@@ -100,7 +100,7 @@ def test_B01_a_b_c_any_file_missing_or_cut_falls_back_with_one_warning(
         store.close()
 
 
-def test_B01_c_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, added = copy
     for name in added[30]:
         (folder / name).unlink()
@@ -109,7 +109,7 @@ def test_B01_c_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, d
 
 
 @pytest.mark.long
-def test_B01_d_left_over_temporary_names_are_ignored_and_removed(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_left_over_temporary_names_are_ignored_and_removed(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, _ = copy
     child = os.fork()
     if child == 0:
@@ -146,7 +146,7 @@ def _last(fd: int) -> int:
 
 
 @pytest.mark.long
-def test_B01_e_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) -> None:
+def test_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) -> None:
     folder, rng, promised = tmp_path / "run", random.Random(7), 0
     for life in range(30):
         begun, returned = os.pipe(), os.pipe()
@@ -182,7 +182,7 @@ def test_B01_e_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) ->
     assert not [p for p in paths(folder) if ".tmp-" in p]
 
 
-def test_B01_f_I10_all_damaged_is_an_error_that_lists_them_never_a_fresh_start(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_I10_all_damaged_is_an_error_that_lists_them_never_a_fresh_start(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, added = copy
     for name in paths(folder):
         if name.startswith("packs/") and name in added[10] + added[20] + added[30]:
@@ -284,7 +284,7 @@ def test_an_archive_falls_back_too_and_names_what_it_passed_over(copy: tuple[Pat
     assert unbroken.open(folder).damage
 
 
-# --- B12: two writers ---------------------------------------------------------------------------------------------------------------
+# --- Two writers --------------------------------------------------------------------------------------------------------------------
 
 
 def forked(work: Callable[[], None]) -> int:
@@ -310,7 +310,7 @@ def all_of(value: float) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.long
-def test_B12_a_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_path: Path) -> None:
+def test_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_path: Path) -> None:
     folder, ready = tmp_path / "run", os.pipe()
 
     def first() -> None:
@@ -341,7 +341,7 @@ def test_B12_a_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_
 
 
 @pytest.mark.long
-def test_B12_a_a_reader_is_not_alarmed_by_a_save_under_way(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_a_reader_is_not_alarmed_by_a_save_under_way(copy: tuple[Path, dict[int, list[str]]]) -> None:
     folder, ready, go_on = copy[0], os.pipe(), os.pipe()
 
     def slow() -> None:
@@ -383,7 +383,7 @@ def test_I6_a_writer_whose_run_went_on_elsewhere_stays_fenced(tmp_path: Path) ->
     old.close()
 
 
-def test_B12_c_a_folder_that_somebody_else_made_first_is_tolerated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_that_somebody_else_made_first_is_tolerated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("makedirs", "mkdir"):
         real, failed = getattr(os, name), []
 
@@ -401,7 +401,7 @@ def test_B12_c_a_folder_that_somebody_else_made_first_is_tolerated(tmp_path: Pat
 
 
 @pytest.mark.long
-def test_B12_d_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path: Path) -> None:
+def test_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path: Path) -> None:
     folder = tmp_path / "run"
 
     def killed() -> None:
@@ -419,7 +419,7 @@ def test_B12_d_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path:
 
 
 @pytest.mark.long
-def test_B12_d_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("unbroken.store.logs.lease.EXPIRY_S", 0.1)
     folder = tmp_path / "run"
     with Store(folder) as store:
@@ -433,7 +433,7 @@ def test_B12_d_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, m
     store.close()
 
 
-def test_B12_the_same_process_takes_over_its_own_folder_and_the_older_store_is_fenced(tmp_path: Path) -> None:
+def test_the_same_process_takes_over_its_own_folder_and_the_older_store_is_fenced(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     old = Store(folder)
     old.save(1, s(1), wait=True)

@@ -48,7 +48,7 @@ def test_I2_what_a_kept_difference_stands_on_is_kept(tmp_path: Path) -> None:
     assert all(torch.equal(value, moved(11)[name]) for name, value in archive.load().items())
 
 
-def test_B04_a_damaged_base_makes_what_stands_on_it_unusable_and_that_is_said(tmp_path: Path) -> None:
+def test_a_damaged_base_makes_what_stands_on_it_unusable_and_that_is_said(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path, keep=99, full_every="2 steps") as store:
         for step in range(4):
             store.save(step, moved(step), wait=True)

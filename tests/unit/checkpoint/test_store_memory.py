@@ -1,4 +1,4 @@
-"""B40: memory does not grow with saves, loading needs the state once, many small tensors cost what they should."""
+"""Memory does not grow with saves, loading needs the state once, many small tensors cost what they should."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def in_child(code: str, folder: Path) -> list[int]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("wait", [True, False], ids=["sync", "async"])
-def test_B40_a_memory_does_not_grow_with_saves_and_one_copy_is_all_it_takes(tmp_path: Path, wait: bool) -> None:
+def test_memory_does_not_grow_with_saves_and_one_copy_is_all_it_takes(tmp_path: Path, wait: bool) -> None:
     """64 MiB, thirty saves; between two asynchronous ones the first is written, as in a training."""
     code = f"""
 state = {{"w": torch.zeros(16 * MIB)}}
@@ -71,7 +71,7 @@ print(seen[4] - before, seen[29] - seen[4], peak() - before)
 
 
 @pytest.mark.long
-def test_B40_a_two_saves_in_flight_are_two_copies_and_no_more(tmp_path: Path) -> None:
+def test_two_saves_in_flight_are_two_copies_and_no_more(tmp_path: Path) -> None:
     code = """
 state = {"w": torch.zeros(16 * MIB)}
 before = forget_peak()
@@ -88,7 +88,7 @@ print(peak() - before)
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["dict", "one", "anew"])
-def test_B40_b_loading_needs_the_state_once(tmp_path: Path, kind: str) -> None:
+def test_loading_needs_the_state_once(tmp_path: Path, kind: str) -> None:
     """Peak above the imported library: the state, its largest tensor and 32 MiB; in place, the target is the state."""
     num, each = (1, 64) if kind == "one" else (8, 8)
     state = {f"w{i}": torch.full((each * MIB // 4,), float(i + 1)) for i in range(num)}
@@ -113,7 +113,7 @@ print(peak() - before)
 
 
 @pytest.mark.long
-def test_B40_c_twenty_thousand_small_tensors(tmp_path: Path) -> None:
+def test_twenty_thousand_small_tensors_take_linear_work_and_few_files(tmp_path: Path) -> None:
     """Saving and loading take linear work and few files."""
     folders = (tmp_path / str(number) for number in itertools.count())
 
@@ -131,7 +131,7 @@ def test_B40_c_twenty_thousand_small_tensors(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_B40_d_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
+def test_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
     """256 pieces per rank: laid out, checked, committed, read back and chosen from."""
 
     def commit_and_choose(num_ranks: int) -> None:
@@ -150,7 +150,7 @@ def test_B40_d_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
     assert_linear(commit_and_choose, 8)
 
 
-def test_B40_e_a_rank_reads_what_is_its_own_and_not_what_is_another_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rank_reads_what_is_its_own_and_not_what_is_another_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Four ranks of 8 MiB each, nothing in common: each reads a quarter of the bytes. (What all have in common, each reads.)"""
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, world_size=4)

@@ -1,4 +1,4 @@
-"""Mixed precision through the public door: copies that take nothing, loaded whole and in parts, exported, compared, pruned, repaired."""
+"""Mixed precision through the public API: copies that take nothing, loaded whole and in parts, exported, compared, pruned, repaired."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def gate() -> Iterator[threading.Event]:
         event.set()
 
 
-# --- B05: what the call saw -----------------------------------------------------------------------------------------------------
+# --- What the call saw ----------------------------------------------------------------------------------------------------------
 
 
 def two_views(x: torch.Tensor) -> list[torch.Tensor]:
@@ -83,7 +83,7 @@ def optimizer_at(step: int) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_B05_a_save_holds_the_values_of_the_call(kind: str, folder: Path, gate: threading.Event) -> None:
+def test_a_save_holds_the_values_of_the_call(kind: str, folder: Path, gate: threading.Event) -> None:
     make, fill, values = KINDS[kind]
     value, hist = make(), []
     state: dict[str, Any] = {"v": value, "n": 0, "hist": hist}
@@ -110,7 +110,7 @@ def test_B05_a_save_holds_the_values_of_the_call(kind: str, folder: Path, gate: 
             assert back["hist"] == [x for j in range(1, k) for x in (j, -1)] + [k]
 
 
-def test_B05_two_saves_in_flight_a_third_waits(folder: Path, gate: threading.Event) -> None:
+def test_two_saves_in_flight_a_third_waits(folder: Path, gate: threading.Event) -> None:
     with Store(folder) as store:
         store.save(0, {}, wait=True)
         gate.clear()
@@ -126,7 +126,7 @@ def test_B05_two_saves_in_flight_a_third_waits(folder: Path, gate: threading.Eve
     assert [whole(Store(folder).load(k)) for k in (1, 2, 3)] == [1, 2, 3]
 
 
-def test_B05_buffers_are_reused_and_grow(folder: Path) -> None:
+def test_buffers_are_reused_and_grow(folder: Path) -> None:
     with Store(folder, keep=8) as store:
         for k in range(1, 8):
             store.save(k, {"x": torch.full((k * 10_000,), float(k))})
@@ -135,11 +135,11 @@ def test_B05_buffers_are_reused_and_grow(folder: Path) -> None:
         assert x.shape == (k * 10_000,) and x.min() == x.max() == k
 
 
-# --- B07: failures are heard ------------------------------------------------------------------------------------------------------
+# --- Failures are heard -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("heard_at", ["save", "wait", "close"])
-def test_B07_a_I9_a_failed_save_is_raised_at_the_next_call_and_harms_nothing(heard_at: str, folder: Path) -> None:
+def test_I9_a_failed_save_is_raised_at_the_next_call_and_harms_nothing(heard_at: str, folder: Path) -> None:
     store = Store(folder, keep=1)
     store.save(10, s(10), wait=True)
     with struck(no_space):
@@ -155,7 +155,7 @@ def test_B07_a_I9_a_failed_save_is_raised_at_the_next_call_and_harms_nothing(hea
     store.close()
 
 
-def test_B07_a_a_failure_that_is_no_disk_error_keeps_type_and_text(folder: Path) -> None:
+def test_a_failure_that_is_no_disk_error_keeps_type_and_text(folder: Path) -> None:
     def broken() -> None:
         raise RuntimeError("cable pulled")
 
@@ -171,7 +171,7 @@ def test_B07_a_a_failure_that_is_no_disk_error_keeps_type_and_text(folder: Path)
 @pytest.mark.parametrize(
     "place", ["store.create.part", BEFORE_FSYNC, "store.create.before_link", "store.append.before_fsync", "saving.before_commit"]
 )
-def test_B07_a_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path) -> None:
+def test_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path) -> None:
     with Store(folder, keep=1) as store:
         store.save(10, s(10), wait=True)
         for _ in range(2):
@@ -186,7 +186,7 @@ def test_B07_a_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path)
 
 
 @pytest.mark.long
-def test_B07_b_killed_between_dispatch_and_finish(folder: Path) -> None:
+def test_killed_between_dispatch_and_finish(folder: Path) -> None:
     with Store(folder, keep=1) as store:
         store.save(10, s(10))
     child = os.fork()
@@ -203,7 +203,7 @@ def test_B07_b_killed_between_dispatch_and_finish(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_B07_c_a_normal_exit_right_after_save_finishes_it(folder: Path) -> None:
+def test_a_normal_exit_right_after_save_finishes_it(folder: Path) -> None:
     done = run_script(
         """
         import sys, time, torch, unbroken
@@ -219,7 +219,7 @@ def test_B07_c_a_normal_exit_right_after_save_finishes_it(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_B07_c_I9_a_failure_that_nobody_asked_for_is_told_at_exit(folder: Path) -> None:
+def test_I9_a_failure_that_nobody_asked_for_is_told_at_exit(folder: Path) -> None:
     done = run_script(
         """
         import sys, unbroken
@@ -246,7 +246,7 @@ def test_I9_a_folder_that_cannot_be_begun_is_told_at_once(place: str, folder: Pa
     assert whole(store.load()) == 1
 
 
-def test_B07_d_the_training_error_surfaces_and_the_save_error_is_noted(folder: Path) -> None:
+def test_the_training_error_surfaces_and_the_save_error_is_noted(folder: Path) -> None:
     with Store(folder) as store:
         store.save(10, s(10))
     with pytest.raises(ZeroDivisionError) as caught, struck(no_space), Store(folder) as store:
@@ -257,7 +257,7 @@ def test_B07_d_the_training_error_surfaces_and_the_save_error_is_noted(folder: P
     assert Store(folder).latest() == 10
 
 
-def test_B07_d_without_a_save_error_nothing_is_added(folder: Path) -> None:
+def test_without_a_save_error_nothing_is_added(folder: Path) -> None:
     with pytest.raises(ZeroDivisionError) as caught, Store(folder) as store:
         store.save(20, s(20))
         raise ZeroDivisionError("training")
@@ -265,7 +265,7 @@ def test_B07_d_without_a_save_error_nothing_is_added(folder: Path) -> None:
     assert Store(folder).latest() == 20
 
 
-def test_B07_e_after_a_failure_the_next_save_works_and_then_the_old_one_may_go(folder: Path) -> None:
+def test_after_a_failure_the_next_save_works_and_then_the_old_one_may_go(folder: Path) -> None:
     with Store(folder, keep=1) as store:
         store.save(10, s(10), wait=True)
         with struck(no_space), pytest.raises(SaveFailed):

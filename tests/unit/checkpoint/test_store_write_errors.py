@@ -1,4 +1,4 @@
-"""B03 for a Store: wherever a save fails, the one before stays, nothing half is listed, its errno is seen, and the next save works."""
+"""Wherever a Store's save fails, the one before stays, nothing half is listed, its errno is seen, and the next save works."""
 
 from __future__ import annotations
 
@@ -83,9 +83,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("breaking", CASES, indirect=True, ids=lambda case: f"{case[0]}-{case[1].strip('/')}-{errno.errorcode[case[2]]}")
-def test_B03_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_checkpoint_before_stays(
-    tmp_path: Path, breaking: Breaking
-) -> None:
+def test_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_checkpoint_before_stays(tmp_path: Path, breaking: Breaking) -> None:
     store = unbroken.Store(tmp_path, keep=1)
     store.save(10, s(10), wait=True)
     for _ in range(2):
@@ -106,9 +104,7 @@ def test_B03_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_check
 
 @pytest.mark.parametrize("what", ["pack", "manifest", "log"])
 @pytest.mark.parametrize("part", ["nothing", "a byte", "half", "all but a byte"])
-def test_B03_I9_a_write_that_ends_anywhere_leaves_no_file_behind(
-    tmp_path: Path, what: str, part: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(tmp_path: Path, what: str, part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file system takes so many bytes of a file, then it is full."""
     sizes: dict[str, int] = {}
     write_new = disk._write_new
@@ -160,9 +156,7 @@ class Apart:
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EROFS])
-def test_B03_I9_a_folder_that_cannot_be_made_is_an_error_with_its_errno(
-    tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_I9_a_folder_that_cannot_be_made_is_an_error_with_its_errno(tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def refusing(path: Any, *args: Any, **kwargs: Any) -> None:
         raise OSError(number, os.strerror(number))
 
@@ -201,7 +195,7 @@ def trained(tier: MemoryTier, over: Any) -> list[str]:
 
 @pytest.mark.parametrize("pattern", ["manifests/*", "runs/main/log/*", "runs/main/journal/00000001.jsonl"])
 @pytest.mark.parametrize("kind", ["transient", "applied", "short"])
-def test_B03_b_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_error_is_seen(pattern: str, kind: Any) -> None:
+def test_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_error_is_seen(pattern: str, kind: Any) -> None:
     clean, failing, bare = MemoryTier(), MemoryTier(), MemoryTier()
     call: Any = "append" if "journal" in pattern else "create"
     if (call, kind) == ("append", "short"):
@@ -219,7 +213,7 @@ def test_B03_b_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_th
 
 
 @pytest.mark.parametrize("breaking", [("fsync", "packs/", errno.ENOSPC)], indirect=True)
-def test_B03_c_the_training_error_is_the_one_that_surfaces_and_the_save_error_is_attached(tmp_path: Path, breaking: Breaking) -> None:
+def test_the_training_error_is_the_one_that_surfaces_and_the_save_error_is_attached(tmp_path: Path, breaking: Breaking) -> None:
     with pytest.raises(ZeroDivisionError) as caught, unbroken.Store(tmp_path) as store:
         store.save(10, s(10), wait=True)
         breaking.is_on = True

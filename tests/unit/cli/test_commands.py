@@ -76,7 +76,7 @@ def test_ls_for_people_names_every_step(run: Path) -> None:
     assert lines[-1].endswith("on disk in all")
 
 
-def test_B01_ls_says_what_is_damaged_where_the_log_has_lost_its_entries(run: Path) -> None:
+def test_ls_says_what_is_damaged_where_the_log_has_lost_its_entries(run: Path) -> None:
     for entry in (run / "runs/main/log").iterdir():
         entry.unlink()
     done = unbroken("ls", run, code=1)
@@ -92,7 +92,7 @@ def test_ls_says_which_entry_of_the_log_is_damaged(run: Path) -> None:
     assert f"damaged: runs/main/log/{entry.name}" in unbroken("ls", run).stderr
 
 
-def test_B01_a_torn_run_json_is_named_with_its_folder_and_the_remedy(run: Path) -> None:
+def test_a_torn_run_json_is_named_with_its_folder_and_the_remedy(run: Path) -> None:
     facts = run / "run.json"
     facts.write_bytes(facts.read_bytes()[:-9])
     for command in ("ls", "show", "certify"):
@@ -111,7 +111,7 @@ def test_verify_json_has_the_fixed_fields(run: Path) -> None:
     assert "all good" in unbroken("verify", run).stdout
 
 
-def test_B01_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) -> None:
+def test_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) -> None:
     pack = damage(run)
     report = json_of("verify", run, code=1)
     assert report["ok"] is False
@@ -122,7 +122,7 @@ def test_B01_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) ->
 
 
 @pytest.mark.long
-def test_B01_verify_reads_the_branches_too(run: Path) -> None:
+def test_verify_reads_the_branches_too(run: Path) -> None:
     unbroken("branch", run, "6", "hot")
     both = json_of("verify", run)
     assert (both["ok"], both["num_checkpoints"]) == (True, len(json_of("ls", run)))
@@ -232,7 +232,7 @@ def test_a_foreign_folder_is_exit_4(tmp_path: Path, command: str) -> None:
 
 
 @pytest.mark.parametrize("command", READING)
-def test_B39_a_newer_format_is_exit_4(run: Path, command: str) -> None:
+def test_a_newer_format_is_exit_4(run: Path, command: str) -> None:
     path = run / "run.json"
     path.write_bytes(path.read_bytes().replace(b'"format":1', b'"format":9').replace(b'"min_reader":1', b'"min_reader":9'))
     error = json_of(command, run, code=4)["error"]

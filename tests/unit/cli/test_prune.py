@@ -59,14 +59,14 @@ def test_people_are_told_what_went_what_stays_and_why(tier: DiskTier) -> None:
 
 
 @pytest.mark.parametrize("option", [("--keep", "0"), ("--keep-every", "1h"), ("--keep-hours", "-1"), ("--keep-best", "max 3")])
-def test_B10_c_nonsense_is_a_usage_error_that_names_the_option(tier: DiskTier, option: tuple[str, str]) -> None:
+def test_nonsense_is_a_usage_error_that_names_the_option(tier: DiskTier, option: tuple[str, str]) -> None:
     error = json_of("prune", tier.root, *option, code=2)["error"]
     assert option[0].removeprefix("--").replace("-", "_") in error["text"]
     assert steps(tier) == [1, 2, 3, 4]
 
 
 @pytest.mark.long
-def test_B12_refused_with_exit_code_4_while_somebody_writes_and_3_where_nothing_is(tier: DiskTier, tmp_path: Path) -> None:
+def test_refused_with_exit_code_4_while_somebody_writes_and_3_where_nothing_is(tier: DiskTier, tmp_path: Path) -> None:
     lease = WriterLease.acquire(tier.root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
     done = run_python("-m", "unbroken", "prune", tier.root, "--keep", "1", "--json")  # another process than the writer
     error = json.loads(done.stdout)["error"]

@@ -51,7 +51,7 @@ def process(tmp_path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
             one.kill()
 
 
-def test_B37_stacks_are_written_and_the_process_ends_although_it_never_gives_the_interpreters_lock_back(tmp_path: Path) -> None:
+def test_stacks_are_written_and_the_process_ends_although_it_never_gives_the_interpreters_lock_back(tmp_path: Path) -> None:
     with process(tmp_path, "stuck") as one:
         assert process_facts(one.pid).catches(DUMP_SIGNAL)
         os.kill(one.pid, DUMP_SIGNAL)

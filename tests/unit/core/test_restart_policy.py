@@ -37,7 +37,7 @@ def test_nothing_failed() -> None:
     assert decide(0.0, [], Options()) == Verdict("done", "all workers ended by themselves")
 
 
-def test_B36_a_a_budget_of_three_means_four_launches() -> None:
+def test_a_budget_of_three_means_four_launches() -> None:
     options = Options(max_restarts=3, same_start=None)
     assert decisions([failure(7)] * 10, options) == ["restart"] * 3 + ["stop"]
     assert decide(42.0, [failure(7, at_s=2.0)] * 4, options) == Verdict(
@@ -45,7 +45,7 @@ def test_B36_a_a_budget_of_three_means_four_launches() -> None:
     )
 
 
-def test_B36_b_ranks_share_one_budget() -> None:
+def test_ranks_share_one_budget() -> None:
     history = [failure(1, rank=num % 2, text=f"of its own {num}") for num in range(9)]
     assert decisions(history, Options(max_restarts=3, same_start=None)) == ["restart"] * 3 + ["stop"]
 
@@ -54,7 +54,7 @@ def test_no_budget_no_restart() -> None:
     assert decisions([failure()], Options(max_restarts=0)) == ["stop"]
 
 
-def test_B36_c_only_a_new_committed_step_refills_the_budget() -> None:
+def test_only_a_new_committed_step_refills_the_budget() -> None:
     options = Options(max_restarts=2)
     stuck = [failure(committed=10, step=step) for step in (11, 12, 13)]
     assert decisions(stuck, options) == ["restart", "restart", "stop"]
@@ -62,12 +62,12 @@ def test_B36_c_only_a_new_committed_step_refills_the_budget() -> None:
     assert decisions(moving, options) == ["restart"] * 6
 
 
-def test_B36_c_falling_back_and_committing_the_same_steps_anew_is_no_progress() -> None:
+def test_falling_back_and_committing_the_same_steps_anew_is_no_progress() -> None:
     history = [failure(committed=committed, step=step) for step, committed in ((16, 15), (11, 10), (17, 15), (18, 15))]
     assert decisions(history, Options(max_restarts=3)) == ["restart"] * 3 + ["stop"]
 
 
-def test_B36_c_steps_of_several_runs_of_one_script_are_told_apart() -> None:
+def test_steps_of_several_runs_of_one_script_are_told_apart() -> None:
     """The second begins to count at 0 again: that is progress, and the same step of another run is another step."""
     history = [
         failure(run=run, step=13, committed=committed) for run, committed in (("a", 900), ("a", 900), ("b", 0), ("b", 5), ("a", 900))
@@ -76,7 +76,7 @@ def test_B36_c_steps_of_several_runs_of_one_script_are_told_apart() -> None:
     assert decisions(history[:4], Options(max_restarts=2)) == ["restart"] * 4
 
 
-def test_B36_c_the_same_step_and_error_three_times_is_named() -> None:
+def test_the_same_step_and_error_three_times_is_named() -> None:
     history = [failure(1, step=13, committed=10, text="ValueError: bad batch", rank=rank) for rank in (0, 2, 1)]
     assert decisions(history, Options()) == ["restart", "restart", "stop"]
     reason = decide(0.0, history, Options()).reason
@@ -128,7 +128,7 @@ def test_a_mistake_of_all_ranks_before_any_step_stops_at_once_with_its_code(run:
     assert exit_code([mistake] * 3, None, by_hand) == 5
 
 
-def test_after_a_wish_to_end_nothing_is_started_again() -> None:
+def test_after_a_stop_request_nothing_is_started_again() -> None:
     asked = Failure(at_s=0.0, codes=((1, -15),), rank=1, error="SIGTERM", asked_to_end=True)
     assert decide(0.0, [asked], Options()) == Verdict("stop", "asked to end, and rank 1 ended with SIGTERM")
     assert exit_code([asked], 15) == 143

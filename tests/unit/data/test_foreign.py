@@ -56,7 +56,7 @@ def rows(source: Source, num_batches: int) -> list[list[int]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("make", [direct, loader(0), loader(2)], ids=["direct", "loader", "workers"])
-def test_B28_a_stream_of_hugging_faces_is_whole_in_every_pass(make: Callable[[], Any]) -> None:
+def test_a_stream_of_hugging_faces_is_whole_in_every_pass(make: Callable[[], Any]) -> None:
     source = opened(make())
     whole = rows(source, 3 * PASS)
     source.close()
@@ -74,7 +74,7 @@ def test_B28_a_stream_of_hugging_faces_is_whole_in_every_pass(make: Callable[[],
         second.close()
 
 
-def test_B28_a_shuffle_buffer_would_lose_samples_and_is_refused() -> None:
+def test_a_shuffle_buffer_would_lose_samples_and_is_refused() -> None:
     lossy = table().shuffle(seed=7, buffer_size=100).map(lambda row: row)
     for data in (lossy, StatefulDataLoader(lossy, batch_size=SIZE), datasets.concatenate_datasets([table(), lossy])):
         with pytest.raises(ValueError, match=r"shuffle\(\) of IterableDataset would lose what is in its buffer"):

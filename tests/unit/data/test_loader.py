@@ -66,7 +66,7 @@ def sampled(dataset: Any = None, **options: Any) -> DataLoader[Any]:
 
 
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
-def test_I7_B31_units_are_the_same_at_any_world_size(make: Callable[[], Any]) -> None:
+def test_I7_units_are_the_same_at_any_world_size(make: Callable[[], Any]) -> None:
     alone = all_ranks(make, 1)
     assert len(alone) == 48
     for world_size in (2, 3, 4, 6):
@@ -74,7 +74,7 @@ def test_I7_B31_units_are_the_same_at_any_world_size(make: Callable[[], Any]) ->
 
 
 @pytest.mark.long
-def test_B31_workers_from_two_to_none_change_nothing() -> None:
+def test_workers_from_two_to_none_change_nothing() -> None:
     assert all_ranks(lambda: batches(num_workers=2), 1) == all_ranks(batches, 1) == all_ranks(lambda: sampled(num_workers=1), 1)
 
 
@@ -88,13 +88,13 @@ def test_I7_samples_do_not_depend_on_the_number_of_units() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_B24_loading_leaves_the_processs_own_streams_alone(make: Callable[..., Any], num_workers: int) -> None:
+def test_loading_leaves_the_processs_own_streams_alone(make: Callable[..., Any], num_workers: int) -> None:
     before = streams()
     take(bound(make(num_workers=num_workers)), 3)
     assert streams() == before
 
 
-def test_B24_an_own_gauss_in_waiting_survives_loading() -> None:
+def test_an_own_gauss_in_waiting_survives_loading() -> None:
     random.seed(1)
     np.random.seed(1)
     expected_pair = [random.gauss(0, 1), random.gauss(0, 1)], np.random.standard_normal(2).tolist()
@@ -105,7 +105,7 @@ def test_B24_an_own_gauss_in_waiting_survives_loading() -> None:
     assert ([first[0], random.gauss(0, 1)], [first[1], np.random.standard_normal()]) == expected_pair
 
 
-def test_B24_the_three_libraries_draw_different_numbers() -> None:
+def test_the_three_libraries_draw_different_numbers() -> None:
     class Draws(Augmented):
         def __getitem__(self, index: int) -> tuple[float, ...]:
             return random.random(), float(np.random.random()), float(torch.rand((), dtype=torch.float64))
@@ -176,7 +176,7 @@ def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(bend: s
     assert all(u.data[0].tolist() == u.ids.tolist() for u in units), "the ids are not those of the samples"
 
 
-def test_B31_a_short_last_step_has_smaller_and_empty_units() -> None:
+def test_a_short_last_step_has_smaller_and_empty_units() -> None:
     source = bound(Batches(Augmented(10), global_batch=4, epochs=1))
     units = take(source, 10)
     assert source.num_steps() == 3
@@ -204,7 +204,7 @@ def test_seek_repeats_a_step_and_ends_earlier_iterators() -> None:
         source.close()
 
 
-def test_B28_iterating_outside_a_run_gives_whole_epochs_that_differ() -> None:
+def test_iterating_outside_a_run_gives_whole_epochs_that_differ() -> None:
     loader = sampled()
     epochs = [[i for batch in loader for i in batch[0].tolist()] for _ in range(3)]
     assert len(loader) == 50
@@ -272,7 +272,7 @@ class Vast:
         return index
 
 
-def test_B32_a_trillion_samples_cost_no_memory() -> None:
+def test_a_trillion_samples_cost_no_memory() -> None:
     take(bound(batches()), 1)
     before = psutil.Process().memory_info().rss
     source = bound(Batches(Vast(), global_batch=64, seed=7))
@@ -374,7 +374,7 @@ def test_default_units_follow_the_world_size_or_the_batch_size() -> None:
     assert as_source(Resumable(10, 7), units=6).default_units(3) == 6
 
 
-def test_B31_changed_data_is_named_by_its_facts() -> None:
+def test_changed_data_is_named_by_its_facts() -> None:
     born = as_source(batches()).facts()
     for change, name in (
         (batches(seed=8), "seed"),
@@ -416,12 +416,12 @@ def test_a_distributed_sampler_keeps_torchs_own_order_in_each_epoch() -> None:
     assert came_out == due[: len(came_out)] and len(came_out) > 100
 
 
-def test_B24_two_ranks_augment_differently() -> None:
+def test_two_ranks_augment_differently() -> None:
     draws = [[x for u in take(bound(Foreign.make(rank, 2), 4, rank, 2), 5) for x in u.data[2].tolist()] for rank in range(2)]
     assert len(set(draws[0] + draws[1])) == 40
 
 
-def test_B28_a_users_set_epoch_in_between_disturbs_nothing() -> None:
+def test_a_users_set_epoch_in_between_disturbs_nothing() -> None:
     loader = Foreign.make(0, 1)
     whole = plain(take(bound(Foreign.make(0, 1)), 20))
     source = bound(loader)
@@ -434,7 +434,7 @@ def test_B28_a_users_set_epoch_in_between_disturbs_nothing() -> None:
     assert plain(seen) == whole
 
 
-def test_B31_a_foreign_loader_at_another_world_size_is_refused_with_both_numbers() -> None:
+def test_a_foreign_loader_at_another_world_size_is_refused_with_both_numbers() -> None:
     born = as_source(Foreign.make(0, 4), units=12, rank=0, world_size=4).facts()
     now = as_source(Foreign.make(0, 3), units=12, rank=0, world_size=3).facts()
     with pytest.raises(Exception, match=r"created with 4, now it is 3\n.*start that many ranks"):

@@ -1,4 +1,4 @@
-"""Position and randomness of data over interrupts: B24 (c), B27, B28, each life in a new process."""
+"""Position and randomness of data over interrupts. Each resume is a new process."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def lives(setting: Setting, interrupts: tuple[int, ...], validate_at: tuple[int,
 
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS, ids=name_of)
-def test_B28_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(setting: Setting) -> None:
+def test_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(setting: Setting) -> None:
     uninterrupted, _, _ = in_new_process(live, Life(setting, 0, 300))
     joined, validated = lives(setting, INTERRUPTS, VALIDATE_AT)
     if setting.kind.startswith("torchdata"):  # seeds no item; a Run continues the process's own streams besides
@@ -69,14 +69,14 @@ def test_B28_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(set
 
 
 @pytest.mark.long
-def test_B28_workers_and_kinds_change_nothing() -> None:
+def test_workers_and_kinds_change_nothing() -> None:
     plain, _, _ = in_new_process(live, Life(Setting("batches"), 0, 300))
     for setting in (Setting("batches", num_workers=2), Setting("sampler"), Setting("sampler", num_workers=2, persistent=True)):
         assert in_new_process(live, Life(setting, 0, 300))[0] == plain
 
 
 @pytest.mark.long
-def test_B28_a_run_that_was_over_gives_nothing_more() -> None:
+def test_a_run_that_was_over_gives_nothing_more() -> None:
     _, state, _ = in_new_process(live, Life(Setting("batches"), 0, 300))
     assert in_new_process(live, Life(Setting("batches"), 300, 400, state))[0] == []
 
@@ -104,7 +104,7 @@ def resumed_draws(step: int) -> list[int]:
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:This DataLoader will create 4 worker processes")
-def test_B24c_forked_workers_draw_differently_and_continue_where_they_were() -> None:
+def test_forked_workers_draw_differently_and_continue_where_they_were() -> None:
     by_worker, in_order = in_new_process(draws_by_worker, 4)
     assert len(by_worker) == 8
     assert len({tuple(draws) for draws in by_worker.values()}) == 8
@@ -114,7 +114,7 @@ def test_B24c_forked_workers_draw_differently_and_continue_where_they_were() -> 
 
 
 @pytest.mark.long
-def test_B27_optimizer_steps_are_no_batch_counts() -> None:
+def test_optimizer_steps_are_no_batch_counts() -> None:
     source = make(Setting("distributed", num_samples=100, global_batch=4, units=4, epochs=None))
     assert isinstance(source, IndexedLoader)
     assert source.position(501) == (20, 0)
@@ -127,7 +127,7 @@ def test_B27_optimizer_steps_are_no_batch_counts() -> None:
 
 
 @pytest.mark.parametrize("kind", ["batches", "sampler", "distributed", "stateful"])
-def test_B27_an_accumulation_window_crosses_the_epoch(kind: str) -> None:
+def test_an_accumulation_window_crosses_the_epoch(kind: str) -> None:
     setting = Setting(kind, num_samples=10, global_batch=4, units=4, epochs=2)
     whole, _, _ = live(Life(setting, 0, 5))
     assert [(step, unit) for step, unit, _, _ in whole] == [(step, unit) for step in range(1, 6) for unit in range(4)]

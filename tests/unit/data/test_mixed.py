@@ -39,7 +39,7 @@ def two(**options: Any) -> Batches:
 
 
 @pytest.mark.long
-def test_I7_B31_a_mixture_is_the_same_at_any_world_size_and_number_of_workers() -> None:
+def test_I7_a_mixture_is_the_same_at_any_world_size_and_number_of_workers() -> None:
     alone = all_ranks(two, 1)
     for world_size in (2, 3, 4):
         assert all_ranks(two, world_size) == alone
@@ -90,7 +90,7 @@ def test_I8_facts_give_the_digests_of_a_mixture_with_skips() -> None:
         ({"skip": {"web": [5]}}, "datasets.web.skip.num: the run was created with None, now it is 1"),
     ],
 )
-def test_B31_changed_weights_and_skips_are_refused_by_their_facts(change: dict[str, Any], words: str) -> None:
+def test_changed_weights_and_skips_are_refused_by_their_facts(change: dict[str, Any], words: str) -> None:
     with pytest.raises(LayoutMismatch, match=words):
         check_same(as_source(two()).facts(), as_source(two(**change)).facts())
 

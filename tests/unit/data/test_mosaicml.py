@@ -48,7 +48,7 @@ def has_all(units: list[list[int]]) -> bool:
 
 
 @pytest.mark.long
-def test_B28_B31_by_index_each_sample_comes_once_at_any_number_of_ranks(shards: str) -> None:
+def test_by_index_each_sample_comes_once_at_any_number_of_ranks(shards: str) -> None:
     def batches() -> Batches:
         return Batches(LocalDataset(shards), global_batch=2 * SIZE, seed=7)
 
@@ -63,7 +63,7 @@ def stream(shards: str) -> Any:
 
 
 @pytest.mark.long
-def test_B28_a_stream_goes_on_where_it_was(shards: str) -> None:
+def test_a_stream_goes_on_where_it_was(shards: str) -> None:
     source = opened(stream(shards))
     whole = rows(source, 2 * PASS)
     source.close()
@@ -79,7 +79,7 @@ def test_B28_a_stream_goes_on_where_it_was(shards: str) -> None:
         second.close()
 
 
-def test_B28_closing_a_stream_leaves_the_place_that_its_ranks_share(shards: str) -> None:
+def test_closing_a_stream_leaves_the_place_that_its_ranks_share(shards: str) -> None:
     loader = stream(shards)
     source = opened(loader)
     source.load_state({"loader": loader.state_dict(), "epoch": 0, "batches_in_epoch": 0, "samples": 0}, 0)

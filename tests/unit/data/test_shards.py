@@ -56,7 +56,7 @@ def loader(num_workers: int) -> Callable[[IterableDataset], Any]:
     [("json", write_json, plain), ("parquet", write_parquet, loader(0)), ("webdataset", write_tar, loader(1))],
     ids=["json", "parquet-torchdata", "tar-workers"],
 )
-def test_I7_B28_B31_shards_are_read_once_per_pass_at_any_number_of_ranks(tmp_path: Path, kind: str, write: Any, batches: Any) -> None:
+def test_I7_shards_are_read_once_per_pass_at_any_number_of_ranks(tmp_path: Path, kind: str, write: Any, batches: Any) -> None:
     files = [tmp_path / f"{shard}.{kind}" for shard in range(NUM_SHARDS)]
     for shard, file in enumerate(files):
         write(file, range(shard * ROWS, (shard + 1) * ROWS))

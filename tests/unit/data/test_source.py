@@ -55,7 +55,7 @@ def drawing(samples: list[Any]) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("draws", [False, True])
-def test_B24_one_call_per_unit_gives_what_one_call_per_sample_gives(draws: bool) -> None:
+def test_one_call_per_unit_gives_what_one_call_per_sample_gives(draws: bool) -> None:
     many = Many(draws)
     found = plain(take(bound(Batches(many, global_batch=8, seed=7, collate_fn=drawing)), 6))
     assert found == plain(take(bound(Batches(OneByOne(Many(draws)), global_batch=8, seed=7, collate_fn=drawing)), 6))

@@ -69,21 +69,21 @@ def lives(*worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripe
 
 
 @pytest.mark.long
-def test_I7_B31_a_stream_goes_on_at_any_number_of_ranks() -> None:
+def test_I7_a_stream_goes_on_at_any_number_of_ranks() -> None:
     whole = lives((1, 30))
     assert [(step, unit) for step, unit, _ in whole] == [(step, unit) for step in range(1, 31) for unit in range(UNITS)]
     assert lives((3, 30)) == lives((2, 30), repeated=12) == whole
     assert lives((3, 5), (2, 6), (5, 16), (1, 17), (3, 30), repeated=6) == whole
 
 
-def test_B28_each_stripe_is_read_once_in_each_of_its_passes() -> None:
+def test_each_stripe_is_read_once_in_each_of_its_passes() -> None:
     for unit in range(UNITS):
         own = [int(found[0]) - 100 * unit for step, number, found in lives((3, 8), (2, 30)) if number == unit]
         length = 5 + unit
         assert all(sorted(own[start : start + length]) == list(range(length)) for start in range(0, 3 * length, length))
 
 
-def test_B31_another_number_of_stripes_is_refused() -> None:
+def test_another_number_of_stripes_is_refused() -> None:
     with pytest.raises(LayoutMismatch, match="stripes: the run was created with 4, now it is 8"):
         check_same(as_source(stripes()).facts(), as_source(Stripes(lambda unit, units: None, units=8)).facts())
     with pytest.raises(ValueError, match="cut into 4 stripes, one per unit: leave units= of the Run out"):

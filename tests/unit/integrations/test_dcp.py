@@ -1,4 +1,4 @@
-"""The door for torch.distributed.checkpoint in one process: what is kept, what is refused, and what damage does."""
+"""The integration with torch.distributed.checkpoint in one process: what is kept, what is refused, and what damage does."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_everything_comes_back_bit_by_bit_and_typed(tmp_path: Path) -> None:
     assert load(tmp_path) == 20 and load(tmp_path, 10) == 10 and latest(tmp_path) == 20
 
 
-def test_B16_odd_tensors(tmp_path: Path) -> None:
+def test_odd_tensors_come_back_with_their_bits(tmp_path: Path) -> None:
     odd = {name: one for name, one in odd_tensors().items() if isinstance(one, torch.Tensor)}
     dcp.save(dict(odd), storage_writer=StorageWriter(tmp_path, step=0))
     blank = {name: torch.zeros(one.shape, dtype=one.dtype) for name, one in odd.items()}
@@ -199,7 +199,7 @@ def test_torchtitans_names_of_checkpoints_are_steps_of_one_folder(tmp_path: Path
     assert found["step"] == 999
 
 
-def test_B08_a_step_that_is_not_there_is_an_error_that_lists_those_there_are(tmp_path: Path) -> None:
+def test_a_step_that_is_not_there_is_an_error_that_lists_those_there_are(tmp_path: Path) -> None:
     save(tmp_path, 100, 200)
     with pytest.raises(CheckpointException, match="no checkpoint of step 150; there are 100, 200"):
         load(tmp_path, 150)
@@ -230,7 +230,7 @@ def test_nothing_that_is_stored_is_a_pickle(tmp_path: Path) -> None:
     assert not [path for path in files(tmp_path) if b"\x80\x02" in path.read_bytes()[:64] or b"ctorch" in path.read_bytes()]
 
 
-def test_B10_retention(tmp_path: Path) -> None:
+def test_retention_keeps_the_newest_checkpoints_and_the_milestones(tmp_path: Path) -> None:
     dcp.save(state(1), storage_writer=StorageWriter(tmp_path, step=1, keep=2, milestone=True))
     save(tmp_path, 2, 3, 4, keep=2)
     assert [one.step for one in unbroken.open(tmp_path).steps()] == [1, 3, 4]
@@ -259,7 +259,7 @@ def test_a_step_that_is_saved_once_more_replaces_the_first_one(tmp_path: Path) -
 
 
 @pytest.mark.long
-def test_B12_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path) -> None:
+def test_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path) -> None:
     save(tmp_path, 10)
     dcp_folder.shared(str(tmp_path)).leave()
     ready, done = os.pipe(), os.pipe()
@@ -319,7 +319,7 @@ def test_folders_of_others_are_neither_written_nor_read(tmp_path: Path) -> None:
     assert files(tmp_path / "other") == [tmp_path / "other" / "thesis.txt"]
 
 
-def test_B18_another_dtype_is_an_error_unless_it_is_to_be_converted(tmp_path: Path) -> None:
+def test_another_dtype_is_an_error_unless_it_is_to_be_converted(tmp_path: Path) -> None:
     dcp.save({"w": torch.full((3,), 1.5)}, storage_writer=StorageWriter(tmp_path, step=1))
     other = {"w": torch.zeros(3, dtype=torch.bfloat16)}
     with pytest.raises(CheckpointException) as caught:
@@ -376,7 +376,7 @@ def test_a_planner_that_caches_its_plans_saves_the_new_values(tmp_path: Path) ->
     assert [load(tmp_path, step) for step in (1, 2, 3)] == [1, 2, 3]
 
 
-def test_B05_an_async_save_has_the_values_of_the_call(tmp_path: Path) -> None:
+def test_an_async_save_has_the_values_of_the_call(tmp_path: Path) -> None:
     w, n, history = torch.zeros(100_000), torch.tensor(0), []
     for k in (1, 2, 3):
         w.fill_(k), n.fill_(k), history.append(k)
@@ -388,7 +388,7 @@ def test_B05_an_async_save_has_the_values_of_the_call(tmp_path: Path) -> None:
         assert found["w"].min() == found["w"].max() == found["n"] == k and len(found["history"]) == 2 * k - 1
 
 
-def test_B03_B07_a_save_that_fails_says_so_and_the_next_one_works(tmp_path: Path) -> None:
+def test_a_save_that_fails_says_so_and_the_next_one_works(tmp_path: Path) -> None:
     save(tmp_path, 10)
 
     def strike() -> None:
@@ -407,7 +407,7 @@ def test_B03_B07_a_save_that_fails_says_so_and_the_next_one_works(tmp_path: Path
 
 
 @pytest.mark.parametrize("how", ["deleted", "halved"])
-def test_B01_a_torn_file_of_the_newest_is_passed_over_with_one_warning(tmp_path: Path, how: str) -> None:
+def test_a_torn_file_of_the_newest_is_passed_over_with_one_warning(tmp_path: Path, how: str) -> None:
     save(tmp_path / "a", 10, 20)
     old = set(files(tmp_path / "a"))
     save(tmp_path / "a", 30)
@@ -425,7 +425,7 @@ def test_B01_a_torn_file_of_the_newest_is_passed_over_with_one_warning(tmp_path:
 
 
 @pytest.mark.long
-def test_B04_I3_no_changed_bit_of_any_file_is_read_silently(tmp_path: Path) -> None:
+def test_I3_no_changed_bit_of_any_file_is_read_silently(tmp_path: Path) -> None:
     save(tmp_path / "a", 10, 20)
     for path in files(tmp_path / "a"):
         whole = path.read_bytes()
@@ -447,7 +447,7 @@ def command(*words: object) -> tuple[int, Any]:
     return done.exit_code, json.loads(done.stdout.splitlines()[-1])
 
 
-def test_the_commands_read_and_prune_what_this_door_has_written(tmp_path: Path) -> None:
+def test_the_commands_read_and_prune_what_dcp_has_written(tmp_path: Path) -> None:
     save(tmp_path, 10, 20, 30)
     dcp.save(state(40), storage_writer=StorageWriter(tmp_path, step=40, keep=9, milestone=True))
     save(tmp_path, 50)
@@ -474,7 +474,7 @@ def test_the_commands_read_and_prune_what_this_door_has_written(tmp_path: Path) 
     assert load(tmp_path) == 60 and unbroken.open(tmp_path).verify().ok
 
 
-def test_B01_verify_and_prune_name_the_damaged_shard_of_the_newest(tmp_path: Path) -> None:
+def test_verify_and_prune_name_the_damaged_shard_of_the_newest(tmp_path: Path) -> None:
     save(tmp_path, 10, 20)
     StorageWriter(tmp_path, step=30).close()
     before, newest = (packs_of(tmp_path, commit) for commit in commits(tmp_path))
@@ -488,7 +488,7 @@ def test_B01_verify_and_prune_name_the_damaged_shard_of_the_newest(tmp_path: Pat
 
 
 @pytest.mark.long
-def test_B12_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     url = s3.place()

@@ -112,7 +112,7 @@ def test_memory_that_cannot_be_had_is_an_error_with_bytes_and_remedy(table: Slot
 
 
 @pytest.mark.parametrize(("size", "num"), [(SIZE, 0), (SIZE, 1000), (10, 2), (-1, 2)])
-def test_a_senseless_wish_is_refused(table: SlotTable, size: int, num: int) -> None:
+def test_an_invalid_request_for_slots_is_refused(table: SlotTable, size: int, num: int) -> None:
     with pytest.raises(ValueError, match="ask for"):
         table.need(0, size, num)
 

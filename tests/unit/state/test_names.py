@@ -1,4 +1,4 @@
-"""Names without the marks of wrappers, which are known by their class; everything else keeps its name (B18)."""
+"""Names without the marks of wrappers, which are known by their class; everything else keeps its name."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def world_of_one() -> Iterator[None]:
         lambda m: fully_shard(compiled(checkpoint_wrapper(m))),
     ],
 )
-def test_B18_wrappers_leave_no_mark(wrap: Any, world_of_one: None) -> None:
+def test_wrappers_do_not_change_parameter_names(wrap: Any, world_of_one: None) -> None:
     inner = Inner()
     model = wrap(inner)
     assert names.unwrap(model) is inner
@@ -77,13 +77,13 @@ def test_B18_wrappers_leave_no_mark(wrap: Any, world_of_one: None) -> None:
     assert names.parameters(model)["first.weight"] is inner.first.weight
 
 
-def test_B18_a_compiled_submodule_leaves_no_mark_either() -> None:
+def test_a_compiled_submodule_does_not_change_parameter_names() -> None:
     model = nn.Sequential(compiled(nn.Linear(2, 2)), nn.Sequential(DataParallel(nn.Linear(2, 1, bias=False))))
     assert list(names.parameters(model)) == ["0.weight", "0.bias", "1.0.weight"]
 
 
 @pytest.mark.parametrize("child", ["module", "_orig_mod"])
-def test_B18_f_a_real_child_with_a_wrappers_name_keeps_it(child: str) -> None:
+def test_a_real_child_with_a_wrappers_name_keeps_it(child: str) -> None:
     class Plain(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -94,7 +94,7 @@ def test_B18_f_a_real_child_with_a_wrappers_name_keeps_it(child: str) -> None:
     assert list(names.parameters(DataParallel(model))) == [f"{child}.weight", f"{child}.bias"]
 
 
-def test_B18_an_average_keeps_its_own_counter_and_the_name_of_what_it_averages() -> None:
+def test_an_average_keeps_its_own_counter_and_the_name_of_what_it_averages() -> None:
     """It is no shell: without `n_averaged` a resumed average would start over."""
     average = AveragedModel(Inner(), use_buffers=True)
     assert list(names.parameters(average)) == [f"module.{name}" for name in PARAMETERS]
@@ -108,7 +108,7 @@ def tied() -> nn.Module:
     return model
 
 
-def test_B18_a_tied_parameter_stands_under_each_name_and_is_called_by_the_first() -> None:
+def test_a_tied_parameter_stands_under_each_name_and_is_called_by_the_first() -> None:
     model = tied()
     assert list(names.parameters(model)) == ["embedding.weight", "body.weight", "body.bias", "head.weight", "again.weight", "again.bias"]
     assert list(names.parameter_names({"": model}).values()) == ["embedding.weight", "body.weight", "body.bias"]

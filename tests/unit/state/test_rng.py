@@ -78,7 +78,7 @@ def through_a_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("drawn", [0, 1, 2, 700])
-def test_B24_what_is_read_can_be_stored_and_continues_at_the_very_place(drawn: int) -> None:
+def test_what_is_read_can_be_stored_and_continues_at_the_very_place(drawn: int) -> None:
     """With half a Gaussian pair pending or not, and past the 624 words of a state."""
     streams = Streams(7, CPU)
     for _ in range(drawn):
@@ -100,7 +100,7 @@ def test_a_state_for_another_device_leaves_this_ones_alone() -> None:
     assert draw() == expected
 
 
-def test_B24_a_rank_that_no_checkpoint_knows_gets_a_stream_unlike_any_other() -> None:
+def test_a_rank_that_no_checkpoint_knows_gets_a_stream_unlike_any_other() -> None:
     def started(seed: int, generation: int, rank: int) -> Draw:
         Streams(seed, CPU).start_anew(generation, rank)
         return draw()

@@ -100,7 +100,7 @@ def test_restoring_fills_the_live_tensors_and_keeps_every_reference() -> None:
     assert model.again.weight is model.first.weight
 
 
-def test_B24_the_streams_of_another_rank_are_not_taken_over() -> None:
+def test_the_streams_of_another_rank_are_not_taken_over() -> None:
     stored = pieces_of(full(2)[0])
     stack, _ = full(3)
     expected = stack.streams.read()["torch"]["cpu"].clone()
@@ -126,7 +126,7 @@ def test_modes_and_frozen_parameters_are_part_of_the_state() -> None:
 # -- optimizers ----------------------------------------------------------------------------------------------------------------
 
 
-def test_B18_optimizer_state_goes_by_name_whatever_the_order_within_a_group() -> None:
+def test_optimizer_state_goes_by_name_whatever_the_order_within_a_group() -> None:
     """And the state has the same bytes then: otherwise the loaded state would not pass for the stored one."""
 
     def made(backwards: bool) -> tuple[Net, torch.optim.Optimizer]:
@@ -316,7 +316,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
-def test_B18_a_difference_is_named_and_nothing_is_touched(what: str) -> None:
+def test_a_difference_is_named_and_nothing_is_touched(what: str) -> None:
     stored = pieces_of(full(2)[0])
     stack = changed(what)
     before = contents(stack)
@@ -327,7 +327,7 @@ def test_B18_a_difference_is_named_and_nothing_is_touched(what: str) -> None:
     assert contents(stack) == before, "not a bit of the live state may have changed"
 
 
-def test_B18_a_layer_that_was_tied_and_is_no_longer_gets_the_value_under_both_names() -> None:
+def test_a_layer_that_was_tied_and_is_no_longer_gets_the_value_under_both_names() -> None:
     stored_stack, model = full(2)
     stored = pieces_of(stored_stack)
     stack = changed("untied")
@@ -337,7 +337,7 @@ def test_B18_a_layer_that_was_tied_and_is_no_longer_gets_the_value_under_both_na
     assert torch.equal(live.again.weight, live.first.weight) and torch.equal(live.first.weight, model.first.weight)
 
 
-def test_B18_all_differences_are_listed_at_once() -> None:
+def test_all_differences_are_listed_at_once() -> None:
     stored = pieces_of(full(2)[0])
     stack, model = full(3)
     model.extra = nn.Parameter(torch.zeros(1))

@@ -180,7 +180,7 @@ ODD_TENSORS = {
 
 
 @pytest.mark.parametrize("name", ODD_TENSORS)
-def test_B16_odd_tensors_keep_dtype_shape_and_bits(name: str) -> None:
+def test_odd_tensors_keep_dtype_shape_and_bits(name: str) -> None:
     tensor = ODD_TENSORS[name]
     back = cycle({"x": tensor, "f": torch.tensor(1.5, dtype=torch.float64)})["x"]
     assert same(back, tensor)
@@ -234,10 +234,10 @@ def test_labels_go_into_every_piece() -> None:
     ]
 
 
-# --- B17: aliases -------------------------------------------------------------------------------------------------------------
+# --- Aliases ------------------------------------------------------------------------------------------------------------------
 
 
-def test_B17_a_tied_weights_stay_tied_and_are_stored_once() -> None:
+def test_tied_weights_stay_tied_and_are_stored_once() -> None:
     class Tied(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -252,32 +252,32 @@ def test_B17_a_tied_weights_stay_tied_and_are_stored_once() -> None:
     assert torch.equal(back["emb.weight"], back["head.weight"])
 
 
-def test_B17_b_tensors_that_drifted_apart_stay_apart() -> None:
+def test_tensors_that_drifted_apart_stay_apart() -> None:
     emb = torch.arange(4.0)
     back = cycle({"emb": emb, "head": emb + 1.0, "tied": True})
     assert torch.equal(back["head"] - back["emb"], torch.ones(4))
 
 
-def test_B17_c_a_slice_stores_only_its_elements() -> None:
+def test_a_slice_stores_only_its_elements() -> None:
     big = torch.arange(1_000_000.0)
     items = flatten({"x": big[:10]})
     assert sum(i.nbytes for i in items) < 1000
     assert torch.equal(rebuild(stored(items))["x"], big[:10])
 
 
-def test_B17_d_overlapping_views_keep_their_values() -> None:
+def test_overlapping_views_keep_their_values() -> None:
     x = torch.arange(20.0)
     back = cycle({"a": x[:10], "b": x[5:15]})
     assert torch.equal(back["a"], x[:10]) and torch.equal(back["b"], x[5:15])
 
 
-def test_B17_e_a_complex_tensor_and_its_parts() -> None:
+def test_a_complex_tensor_and_its_parts() -> None:
     a = torch.randn(10, dtype=torch.complex64)
     back = cycle({"a": a, "re": a.real, "im": a.imag})
     assert torch.equal(back["a"], a) and torch.equal(back["a"].real, back["re"]) and torch.equal(back["a"].imag, back["im"])
 
 
-def test_B17_f_one_dict_in_two_places_is_right_twice_and_a_cycle_is_an_error() -> None:
+def test_one_dict_in_two_places_is_right_twice_and_a_cycle_is_an_error() -> None:
     shared = {"x": 1}
     assert cycle({"a": shared, "b": [shared, shared]}) == {"a": {"x": 1}, "b": [{"x": 1}, {"x": 1}]}
     loop: list[Any] = [1]
@@ -298,10 +298,10 @@ def test_a_conjugate_view_is_no_alias() -> None:
     assert same(back, [x, x.conj().resolve_conj(), x.imag, -x.imag])
 
 
-# --- B19: containers, keys, things that cannot be stored ------------------------------------------------------------------------
+# --- Containers, keys, things that cannot be stored -----------------------------------------------------------------------------
 
 
-def test_B19_a_types_of_keys_and_values_survive_two_cycles() -> None:
+def test_types_of_keys_and_values_survive_two_cycles() -> None:
     state = {
         "ms": {25: 1, 50: 2},
         1.5: "y",
@@ -348,7 +348,7 @@ UNSTORABLE = {
 
 
 @pytest.mark.parametrize("what", UNSTORABLE)
-def test_B19_d_what_cannot_be_stored_is_named_by_its_path(what: str) -> None:
+def test_what_cannot_be_stored_is_named_by_its_path(what: str) -> None:
     value = UNSTORABLE[what]()
     with pytest.raises(TypeError, match=r"^sched\.fns\[0\]: cannot store "):
         flatten({"ok": 1, "sched": {"fns": [value]}})
@@ -416,7 +416,7 @@ def test_generators_go_on_where_they_stood() -> None:
         assert draws[name](back[name]) == draws[name](generator), name
 
 
-def test_B24_a_the_known_fourth_draw() -> None:
+def test_a_stored_generator_continues_with_its_next_draw() -> None:
     generator = random.Random(0)
     for _ in range(3):
         generator.random()

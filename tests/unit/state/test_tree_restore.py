@@ -60,10 +60,10 @@ def test_strided_targets_and_parameters_are_filled() -> None:
     assert parameter.requires_grad and parameter.tolist() == [1, 1]
 
 
-# --- B18 ----------------------------------------------------------------------------------------------------------------------
+# --- Targets that do not fit --------------------------------------------------------------------------------------------------
 
 
-def test_B18_a_a_narrower_dtype_is_an_error_and_cast_only_on_request() -> None:
+def test_a_narrower_dtype_is_an_error_and_cast_only_on_request() -> None:
     state = {"x": torch.tensor([1.0009765625, 3.0])}
     into = {"x": torch.zeros(2, dtype=torch.bfloat16)}
     text = str(refused(state, into))
@@ -72,12 +72,12 @@ def test_B18_a_a_narrower_dtype_is_an_error_and_cast_only_on_request() -> None:
     assert into["x"].tolist() == [1.0, 3.0]
 
 
-def test_B18_a_a_cast_that_changes_the_kind_is_refused_even_on_request() -> None:
+def test_a_cast_that_changes_the_kind_is_refused_even_on_request() -> None:
     refused({"x": torch.ones(2)}, {"x": torch.zeros(2, dtype=torch.int64)}, cast=True)
     refused({"x": np.ones(2)}, {"x": np.zeros(2, np.int64)}, cast=True)
 
 
-def test_B18_a_arrays_too() -> None:
+def test_an_array_is_narrowed_only_on_request() -> None:
     state, into = {"x": np.ones(2, np.float64)}, {"x": np.zeros(2, np.float32)}
     assert "np.array:float64" in str(refused(state, into))
     load_into(saved(state), into, cast=True)
@@ -85,13 +85,13 @@ def test_B18_a_arrays_too() -> None:
 
 
 @pytest.mark.parametrize(("stored", "live"), [((4,), (2,)), ((1,), (4,)), ((4,), (2, 2)), ((), (1,)), ((0,), ())])
-def test_B18_b_a_shape_is_never_cut_broadcast_or_reshaped(stored: tuple[int, ...], live: tuple[int, ...]) -> None:
+def test_a_shape_is_never_cut_broadcast_or_reshaped(stored: tuple[int, ...], live: tuple[int, ...]) -> None:
     error = refused({"x": torch.ones(stored)}, {"x": torch.zeros(live)})
     assert error.mismatched == (f"x: float32{list(stored)} in the checkpoint, float32{list(live)} in the target",)
 
 
 @pytest.mark.parametrize("make", [lambda v: torch.full((2,), float(v)), int], ids=["tensors", "plain values"])
-def test_B18_c_one_error_lists_all_missing_and_unexpected(make: Any) -> None:
+def test_one_error_lists_all_missing_and_unexpected(make: Any) -> None:
     state, into = {"a": make(1), "b": make(2)}, {"b": make(0), "c": make(0)}
     error = refused(state, into)
     assert (error.missing, error.unexpected) == (("c",), ("a",))
@@ -100,7 +100,7 @@ def test_B18_c_one_error_lists_all_missing_and_unexpected(make: Any) -> None:
     assert saved(into) == saved({"b": make(2), "c": make(0)})
 
 
-def test_B18_d_the_target_is_untouched_when_the_last_of_many_does_not_fit() -> None:
+def test_the_target_is_untouched_when_the_last_of_many_does_not_fit() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     state = {"first": torch.ones(2), "model": nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), "rng": random.Random(1), "n": 5}
     into = {"first": torch.zeros(2), "model": model, "rng": random.Random(2), "n": 1, "last": torch.zeros(1)}
@@ -110,7 +110,7 @@ def test_B18_d_the_target_is_untouched_when_the_last_of_many_does_not_fit() -> N
     assert refused(state, into).mismatched == ("last: float32[3] in the checkpoint, float32[1] in the target",)
 
 
-def test_B18_d_damage_is_found_before_the_target_is_touched() -> None:
+def test_damage_is_found_before_the_target_is_touched() -> None:
     pieces = saved({"a": torch.ones(2), "flag": torch.tensor([True]), "n": [1, "x"]})
     for pointer, raw in (("/flag", b"\7"), ("/n/1", b"\xff"), ("/a", b"\0" * 7)):
         into = {"a": torch.zeros(2), "flag": torch.tensor([False]), "n": [0, ""]}
@@ -125,7 +125,7 @@ WRAPS = ["", "module.", "_orig_mod.", "_orig_mod.module.", "module._orig_mod."]
 
 @pytest.mark.parametrize("stored", WRAPS)
 @pytest.mark.parametrize("live", WRAPS)
-def test_B18_e_wrapper_prefixes_are_seen_through(stored: str, live: str) -> None:
+def test_wrapper_prefixes_are_seen_through(stored: str, live: str) -> None:
     def state(prefix: str, value: float) -> dict[str, torch.Tensor]:
         return {f"{prefix}0.weight": torch.full((2,), value), f"{prefix}1.weight": torch.full((2,), value + 1)}
 
@@ -144,7 +144,7 @@ class Wrapper(nn.Module):
 
 
 @pytest.mark.parametrize("name", ["module", "_orig_mod"])
-def test_B18_e_wrapped_modules_and_inner_wrappers_load_each_other(name: str) -> None:
+def test_wrapped_modules_and_inner_wrappers_load_each_other(name: str) -> None:
     def plain() -> nn.Module:
         return nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
 
@@ -170,7 +170,7 @@ class Holder(nn.Module):
         self.head = nn.Linear(2, 2)
 
 
-def test_B18_f_a_real_child_called_module_keeps_its_name() -> None:
+def test_a_real_child_called_module_keeps_its_name() -> None:
     source, target = Holder(), Holder()
     pieces = saved(source)
     assert "/module.weight" in pieces
@@ -182,21 +182,21 @@ def test_B18_f_a_real_child_called_module_keeps_its_name() -> None:
     refused(source, nn.ModuleDict({"other": nn.Linear(2, 2), "head": nn.Linear(2, 2)}))
 
 
-def test_B18_names_that_would_fall_together_do_not_match() -> None:
+def test_names_that_would_fall_together_do_not_match() -> None:
     assert match_names(["a", "module.a"], ["module.a", "_orig_mod.a"]) is None
     assert match_names(["module.a", "a"], ["module.module.a", "module.a"]) == {"module.a": "module.module.a", "a": "module.a"}
     assert match_names([], []) == {}
     assert match_names(["a"], []) is None
 
 
-def test_B18_zero_keys_are_never_a_success() -> None:
+def test_zero_keys_are_never_a_success() -> None:
     for strict in (True, False):
         refused({"x.w": torch.ones(1)}, {"y.w": torch.zeros(1)}, strict=strict)
         refused({"m": {"x.w": torch.ones(1)}}, {"m": nn.Linear(1, 1)}, strict=strict)
         refused({}, {"w": torch.zeros(1)}, strict=strict)
 
 
-def test_B18_a_kind_of_value_is_not_turned_into_another() -> None:
+def test_a_kind_of_value_is_not_turned_into_another() -> None:
     refused({"x": 1}, {"x": torch.zeros(1)})
     refused({"x": torch.ones(())}, {"x": 0.0})
     refused({"x": [torch.ones(1)]}, {"x": {"a": torch.ones(1)}})
@@ -233,10 +233,10 @@ def test_targets_that_cannot_be_filled_are_named() -> None:
         load_into(saved(1), 0)
 
 
-# --- B17 on the way back --------------------------------------------------------------------------------------------------------
+# --- Aliases --------------------------------------------------------------------------------------------------------------------
 
 
-def test_B17_a_a_tie_loads_into_tied_and_untied_targets() -> None:
+def test_a_tie_loads_into_tied_and_untied_targets() -> None:
     shared = torch.arange(3.0)
     pieces = saved({"emb": shared, "head": shared})
     one = torch.zeros(3)
@@ -247,7 +247,7 @@ def test_B17_a_a_tie_loads_into_tied_and_untied_targets() -> None:
     assert untied["emb"].tolist() == untied["head"].tolist() == [0, 1, 2]
 
 
-def test_B17_b_two_values_for_one_tensor_are_an_error_not_the_last_one() -> None:
+def test_two_values_for_one_tensor_are_an_error_not_the_last_one() -> None:
     emb = torch.arange(3.0)
     one = torch.zeros(3)
     error = refused({"emb": emb, "head": emb + 1}, {"emb": one, "head": one})
@@ -275,10 +275,10 @@ def test_tensors_made_for_one_look_are_no_ties() -> None:
     assert all(torch.equal(state[name].weight, into[name].weight) for name in state)
 
 
-# --- B19 on the way back ----------------------------------------------------------------------------------------------------------
+# --- Containers -------------------------------------------------------------------------------------------------------------------
 
 
-def test_B19_b_lists_become_exactly_the_saved_ones_both_ways() -> None:
+def test_lists_become_exactly_the_saved_ones_both_ways() -> None:
     hist: list[Any] = []
     into = {"hist": hist, "w": torch.zeros(1)}
     load_into(saved({"hist": [{"a": 1}, {"b": 2}], "w": torch.ones(1)}), into)
@@ -287,7 +287,7 @@ def test_B19_b_lists_become_exactly_the_saved_ones_both_ways() -> None:
     assert into["hist"] is hist and hist == []
 
 
-def test_B19_b_dicts_sets_counters_and_deques_too() -> None:
+def test_dicts_sets_counters_and_deques_too() -> None:
     into = {
         "d": {25: 1},
         "o": OrderedDict(x=1),
@@ -311,12 +311,12 @@ def test_B19_b_dicts_sets_counters_and_deques_too() -> None:
     assert saved(into) == saved(state)
 
 
-def test_B19_b_a_list_that_holds_tensors_must_keep_its_length() -> None:
+def test_a_list_that_holds_tensors_must_keep_its_length() -> None:
     error = refused({"l": [torch.ones(1)]}, {"l": [torch.zeros(1), torch.zeros(1)]})
     assert error.mismatched == ("l: 1 items in the checkpoint, 2 in the target",)
 
 
-def test_B19_c_a_plain_value_takes_the_saved_one() -> None:
+def test_a_plain_value_takes_the_saved_one() -> None:
     into = {"epoch": 0, "name": None, "best": math.inf}
     load_into(saved({"epoch": 20, "name": "x", "best": 0.5}), into)
     assert into == {"epoch": 20, "name": "x", "best": 0.5}
@@ -391,7 +391,7 @@ def test_optimizer_state_of_another_shape_is_named() -> None:
     ]
 
 
-def test_B18_a_optimizer_state_wider_than_its_parameter_is_not_narrowed() -> None:
+def test_optimizer_state_wider_than_its_parameter_is_not_narrowed() -> None:
     def parts() -> tuple[nn.Parameter, torch.optim.Optimizer]:
         parameter = nn.Parameter(torch.zeros(1, dtype=torch.bfloat16))
         return parameter, torch.optim.SGD([parameter], momentum=0.9)

@@ -89,7 +89,7 @@ def test_the_newest_are_kept_after_every_save() -> None:
         (3, 30, {20, 30, 40, 50}),
     ],
 )
-def test_B38_one_that_a_rollback_may_need_is_kept_besides(keep: int, reach_back: int, kept: set[int]) -> None:
+def test_one_that_a_rollback_may_need_is_kept_besides(keep: int, reach_back: int, kept: set[int]) -> None:
     tier = MemoryTier()
     trainer = start(tier)
     for step in range(10, 60, 10):

@@ -220,7 +220,7 @@ def test_I2_what_a_branch_needs_stays_where_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("read", ["newest", "step"])
-def test_B13_c_a_reader_finds_the_bits_in_the_new_files_when_the_old_ones_go_meanwhile(tmp_path: Path, read: str) -> None:
+def test_a_reader_finds_the_bits_in_the_new_files_when_the_old_ones_go_meanwhile(tmp_path: Path, read: str) -> None:
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, encoding=Encoding(max_depth=9))
     for step in (1, 2, 3, 4):

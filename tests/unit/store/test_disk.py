@@ -62,7 +62,7 @@ def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(tmp
 
 
 @pytest.mark.long
-def test_B01_d_a_killed_create_leaves_a_temporary_that_is_never_seen_and_is_swept(tmp_path: Path) -> None:
+def test_a_killed_create_leaves_a_temporary_that_is_never_seen_and_is_swept(tmp_path: Path) -> None:
     tier = DiskTier(str(tmp_path))
 
     def die_before_link(say: Callable[[str], None]) -> None:
@@ -171,7 +171,7 @@ def test_what_is_no_regular_file_is_refused_without_waiting(tmp_path: Path) -> N
     assert tier.list("") == []
 
 
-def test_B12_c_a_folder_that_another_writer_makes_first_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_that_another_writer_makes_first_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = os.mkdir
 
     def mkdir(path: str, *args: int) -> None:

@@ -151,7 +151,7 @@ def test_I9_nothing_is_glued_onto_half_a_line() -> None:
     assert read(tier) == []
 
 
-def test_B12_a_second_writer_of_a_journal_is_refused_before_it_writes() -> None:
+def test_a_second_writer_of_a_journal_is_refused_before_it_writes() -> None:
     tier, _ = written(2)
     before = tier.snapshot()
     second = JournalWriter(tier, "main", 2, NONCE)
@@ -243,7 +243,7 @@ def test_a_journal_whose_end_cannot_be_read_has_no_durable_head() -> None:
     assert durable_head(tier, "main", 2, NONCE) == ""
 
 
-def test_B01_what_a_power_loss_left_of_an_append_does_not_count() -> None:
+def test_what_a_power_loss_left_of_an_append_does_not_count() -> None:
     """A block of it reads as zeros, a later one is there, whole lines and all."""
     tier, writer = written(5)
     durable, head = tier.read(PATH), writer.head

@@ -38,7 +38,7 @@ def try_in_child(root: str) -> list[str]:
 
 
 @pytest.mark.long
-def test_B12_a_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
+def test_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     (said,) = try_in_child(str(tmp_path))
     assert re.search(rf"fenced .*process {os.getpid()} on {re.escape(hostname())} \(since 2026-01-01", said)
@@ -47,7 +47,7 @@ def test_B12_a_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: 
 
 
 @pytest.mark.long
-def test_B12_d_the_lease_of_a_dead_process_is_taken_over_and_said_so(tmp_path: Path) -> None:
+def test_the_lease_of_a_dead_process_is_taken_over_and_said_so(tmp_path: Path) -> None:
     def die_holding(say: Callable[[str], None]) -> None:
         WriterLease.acquire(str(tmp_path), me(pid=os.getpid()))
         say(str(os.getpid()))
@@ -61,7 +61,7 @@ def test_B12_d_the_lease_of_a_dead_process_is_taken_over_and_said_so(tmp_path: P
     lease.release()
 
 
-def test_B12_d_what_another_boot_of_this_host_left_is_taken_over(tmp_path: Path) -> None:
+def test_what_another_boot_of_this_host_left_is_taken_over(tmp_path: Path) -> None:
     (tmp_path / "writer.json").write_bytes(msgspec.json.encode(me(pid=1, boot_id="an earlier boot")))
     lease = WriterLease.acquire(str(tmp_path), me())
     assert lease.took_over is not None
@@ -226,7 +226,7 @@ def a_link_to_nothing(path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [a_link, a_link_to_nothing, Path.mkdir, os.mkfifo])
-def test_B12_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_through_it(tmp_path: Path, make: Callable[[Path], None]) -> None:
+def test_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_through_it(tmp_path: Path, make: Callable[[Path], None]) -> None:
     (tmp_path / "precious.txt").write_text("my thesis")
     (tmp_path / "run").mkdir()
     path = tmp_path / "run" / "writer.json"

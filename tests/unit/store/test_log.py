@@ -123,7 +123,7 @@ def test_visible_is_the_lineage_rule(entries: list[Entry], expected: list[tuple[
     assert visible_after(entries) == expected
 
 
-def test_B08_a_b_newest_is_by_number_not_by_name() -> None:
+def test_newest_is_by_number_not_by_name() -> None:
     assert visible_after([opens(0), commit(9), commit(999), commit(1000), commit(100000), commit(900000)])[-1] == (900000, 0)
 
 
@@ -154,7 +154,7 @@ def test_the_head_is_found_though_list_lags() -> None:
         assert (log.head, steps(log), log.damage) == (2, [(10, 0), (20, 0)], [])
 
 
-def test_B08_c_strays_in_the_folder_are_ignored() -> None:
+def test_strays_in_the_folder_are_ignored() -> None:
     tier, _ = log_of(opens(0), commit(10))
     for name in (
         "5000.json",
@@ -170,7 +170,7 @@ def test_B08_c_strays_in_the_folder_are_ignored() -> None:
     assert (log.head, log.damage) == (1, [])
 
 
-def test_B01_a_a_hole_below_the_head_is_damage_and_stays_a_hole() -> None:
+def test_a_hole_below_the_head_is_damage_and_stays_a_hole() -> None:
     tier, _ = log_of(opens(0), commit(10), commit(20), commit(30))
     holed = without(tier, 2)
     log = Log.open(holed)
@@ -181,7 +181,7 @@ def test_B01_a_a_hole_below_the_head_is_damage_and_stays_a_hole() -> None:
     assert "runs/main/log/00000002.json" not in dict(holed.snapshot())
 
 
-def test_B01_b_an_unreadable_entry_is_passed_over_and_never_rewritten() -> None:
+def test_an_unreadable_entry_is_passed_over_and_never_rewritten() -> None:
     tier, _ = log_of(opens(0), commit(10), commit(20))
     bad = changed(tier, 2)
     before = dict(bad.snapshot())

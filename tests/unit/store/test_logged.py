@@ -168,7 +168,7 @@ def test_rules_that_cannot_be_read_are_not_guessed(facts: dict[str, int], tmp_pa
         in_force(tier)
 
 
-def test_a_runs_birth_says_how_many() -> None:
+def test_the_creation_options_say_how_many_checkpoints_are_kept() -> None:
     assert born_with(FACTS) == Keep()
     for given, newest in ((5, 5), (0, 3), ("7", 3), (True, 3)):
         facts = type(FACTS)(run_id="r", created="", options={"keep": given})

@@ -73,7 +73,7 @@ def test_a_create_whose_answer_is_lost_is_found_to_be_ours(url: str, proxy: Loss
 
 
 @pytest.mark.long
-def test_B12_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_ours(s3: S3Server, url: str, proxy: LossyProxy) -> None:
+def test_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_ours(s3: S3Server, url: str, proxy: LossyProxy) -> None:
     ObjectTier(url, endpoint=s3.endpoint).create("log/1", [b"equal"])
     proxy.lose = 1
     with pytest.raises(FileExistsError):

@@ -21,7 +21,7 @@ from unbroken.store import paths
         ("runs/main/log/99999999999999999999.json", None),
     ],
 )
-def test_B08_c_numbers_have_one_spelling(name: str, number: int | None) -> None:
+def test_numbers_have_one_spelling(name: str, number: int | None) -> None:
     assert paths.number(name) == number
 
 

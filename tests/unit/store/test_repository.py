@@ -204,7 +204,7 @@ def test_uncommitted_chunks_are_not_reused() -> None:
 
 
 @pytest.mark.long
-def test_B12_b_all_ranks_may_commit_the_same_checkpoint() -> None:
+def test_all_ranks_may_commit_the_same_checkpoint() -> None:
     tier = MemoryTier()
     trainer = start(tier)
     for step in range(1, 51):
@@ -373,7 +373,7 @@ def of_step(tier: MemoryTier, step: int) -> list[str]:
 
 @pytest.mark.parametrize("kind", range(3))
 @pytest.mark.parametrize("harm", ["gone", "half", "empty", "flipped"])
-def test_B01_a_b_c_a_harmed_file_of_the_newest_makes_the_next_older_the_newest(kind: int, harm: str) -> None:
+def test_a_harmed_file_of_the_newest_makes_the_next_older_the_newest(kind: int, harm: str) -> None:
     tier = three()
     path = of_step(tier, 30)[kind]
     raw = tier.read(path)
@@ -393,7 +393,7 @@ def test_B01_a_b_c_a_harmed_file_of_the_newest_makes_the_next_older_the_newest(k
         assert path in repository.log.damage[0]
 
 
-def test_B01_f_when_all_are_damaged_each_is_listed_with_its_reason() -> None:
+def test_when_all_are_damaged_each_is_listed_with_its_reason() -> None:
     good = tier = three()
     for step in (10, 20, 30):
         tier = flipped(tier, next(p for p in of_step(good, step) if p.startswith("packs")), 4100)
@@ -401,7 +401,7 @@ def test_B01_f_when_all_are_damaged_each_is_listed_with_its_reason() -> None:
         start(tier)
 
 
-def test_B08_a_c_the_newest_is_by_number_and_strays_change_nothing() -> None:
+def test_the_newest_is_by_number_and_strays_change_nothing() -> None:
     tier = MemoryTier()
     trainer = start(tier)
     for step in (9, 999, 1000):

@@ -74,7 +74,7 @@ def test_clocks_that_jump_are_not_times_and_unreadable_times_are_no_hours() -> N
     assert stays(zones, Keep(newest=1, hours=9)) == [2], "the same hour in UTC"
 
 
-def test_B10_b_the_best_stay_beside_the_newest() -> None:
+def test_the_best_stay_beside_the_newest() -> None:
     state = log(*map(commit, [1, 2, 3, 4]))
     values = logged(s1=0.1, s2=0.5, s3=0.3)
     assert stays(state, Keep(newest=1, best=Best(metric="m")), values) == [1, 4]
@@ -167,7 +167,7 @@ def test_I2_whatever_the_rules_the_newest_and_the_milestones_stay(seed: int) -> 
         ("keep_best", "/x max", "It cannot start with"),
     ],
 )  # fmt: skip
-def test_B10_c_nonsense_is_refused_with_the_options_name_and_the_remedy(name: str, value: Any, remedy: str) -> None:
+def test_nonsense_is_refused_with_the_options_name_and_the_remedy(name: str, value: Any, remedy: str) -> None:
     with pytest.raises(ValueError, match=rf"^{name}={value!r}: .*{remedy}".replace("(", r"\(")):
         rules({name: value})
 

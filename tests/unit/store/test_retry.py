@@ -79,7 +79,7 @@ def test_a_create_that_failed_is_there_once_and_has_succeeded(clock: JumpingCloc
 
 
 @pytest.mark.parametrize("there", [b"onetw", b"onetwo!", b"other!", b""])
-def test_B12_another_writers_object_is_not_taken_for_ours(clock: JumpingClock, there: bytes) -> None:
+def test_another_writers_object_is_not_taken_for_ours(clock: JumpingClock, there: bytes) -> None:
     tier, failing = retrying([Fault("create", "transient", skip=1)], clock)
     failing.create("a", [there])
     with pytest.raises(FileExistsError):
@@ -87,7 +87,7 @@ def test_B12_another_writers_object_is_not_taken_for_ours(clock: JumpingClock, t
     assert tier.read("a") == there
 
 
-def test_B12_an_equal_object_that_was_there_before_is_not_ours(clock: JumpingClock) -> None:
+def test_an_equal_object_that_was_there_before_is_not_ours(clock: JumpingClock) -> None:
     tier, failing = retrying([], clock)
     failing.create("a", [b"equal"])
     with pytest.raises(FileExistsError):

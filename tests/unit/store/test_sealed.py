@@ -42,7 +42,7 @@ def test_I3_every_changed_byte_is_found_and_the_file_named(mask: int) -> None:
             unseal("run", changed, RunFacts, "run.json")
 
 
-def test_B01_b_every_truncation_and_every_addition_is_found() -> None:
+def test_every_truncation_and_every_addition_is_found() -> None:
     for i in range(len(RAW)):
         with pytest.raises(Damaged):
             unseal("run", RAW[:i], RunFacts, "run.json")

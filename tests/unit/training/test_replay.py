@@ -170,7 +170,7 @@ RULE: dict[str, Any] = {"threshold": 100.0, "window": 6, "warmup": 4, "back": 1,
     ],
     ids=["skipped", "gone back", "overflow", "window"],
 )
-def test_B38_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]) -> None:
+def test_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]) -> None:
     case = Case(**{"saves": (10, 14), **fields})
 
     def life() -> None:

@@ -90,9 +90,7 @@ def test_a_unit_that_was_left_out_ends_the_loop_with_its_number(directory: Path)
 
 
 @pytest.mark.parametrize("units_done", [0, 1])
-def test_B27_a_loop_that_was_left_inside_a_step_begins_that_step_again(
-    directory: Path, expected: dict[str, bytes], units_done: int
-) -> None:
+def test_a_loop_that_was_left_inside_a_step_begins_that_step_again(directory: Path, expected: dict[str, bytes], units_done: int) -> None:
     """An interrupt in a notebook: statistics, gradients, data and random numbers are those of the step's beginning."""
     run = open_run(directory, total_steps=STEPS)
     for batch in run:

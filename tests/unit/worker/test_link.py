@@ -85,7 +85,7 @@ def test_messages_may_be_larger_than_a_packet(links, path):
 
 
 @pytest.mark.parametrize("sent", [b"", b'{"type": "Ope', b"\xff\n", b'{"type": "Opened", "directory": 3}\n'])
-def test_B39_a_frozen_or_foreign_sender_holds_up_nobody(links, path, sent):
+def test_a_frozen_or_foreign_sender_holds_up_nobody(links, path, sent):
     with socket.socket(socket.AF_UNIX) as other, short_socket_path(path) as name:
         other.connect(name)
         other.sendall(sent)

@@ -30,7 +30,7 @@ def received() -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("number", stop_signals())
-def test_B34_a_request_is_noted_by_name_and_the_users_handler_is_called_too(received: list[int], number: signal.Signals) -> None:
+def test_a_request_is_noted_by_name_and_the_users_handler_is_called_too(received: list[int], number: signal.Signals) -> None:
     stop = StopRequest(SystemClock())
     signal.raise_signal(number)
     assert (stop.requested, stop.name) == (False, ""), "not before install"
@@ -97,7 +97,7 @@ print("still here")
 
 @pytest.mark.long
 @pytest.mark.parametrize("order", ["01", "10"])
-def test_B34_when_all_runs_have_ended_a_signal_ends_the_process_again(order: str) -> None:
+def test_when_all_runs_have_ended_a_signal_ends_the_process_again(order: str) -> None:
     """Whatever the order in which they ended: a process that no signal ends is killed, and loses what it had not saved."""
     done = subprocess.run([sys.executable, "-c", SWALLOWED, order], env=dict(os.environ), capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (-signal.SIGTERM, ""), done.stderr
@@ -133,7 +133,7 @@ def strike(sig=signal.SIGTERM):
 
 
 @pytest.mark.long
-def test_B34_before_the_first_batch_there_is_nothing_to_finish_so_it_ends_at_once() -> None:
+def test_before_the_first_batch_there_is_nothing_to_finish_so_it_ends_at_once() -> None:
     done = run("stop.install(); strike(); print('still here')")
     assert (done.returncode, done.stdout) == (-signal.SIGTERM, ""), done.stderr
     done = run("stop.install(); stop.underway(); strike(); print(stop.requested)")
@@ -141,7 +141,7 @@ def test_B34_before_the_first_batch_there_is_nothing_to_finish_so_it_ends_at_onc
 
 
 @pytest.mark.long
-def test_B34_a_handler_of_the_scripts_is_called_and_the_request_is_kept() -> None:
+def test_a_handler_of_the_scripts_is_called_and_the_request_is_kept() -> None:
     for when in ("before", "after"):
         script = """
 heard = []
@@ -162,7 +162,7 @@ print(signal.getsignal(signal.SIGTERM) is own)
 
 
 @pytest.mark.long
-def test_B34_handlers_that_call_each_other_are_called_once_each() -> None:
+def test_handlers_that_call_each_other_are_called_once_each() -> None:
     script = """
 heard = []
 signal.signal(signal.SIGTERM, lambda number, frame: heard.append("first"))
@@ -183,7 +183,7 @@ print(heard[2:])
 
 
 @pytest.mark.long
-def test_B34_once_obeyed_a_second_signal_changes_nothing_even_while_the_interpreter_ends() -> None:
+def test_once_obeyed_a_second_signal_changes_nothing_even_while_the_interpreter_ends() -> None:
     script = """
 stop.install(); stop.underway(); strike(); stop.obeyed(); strike(); strike(signal.SIGUSR1); stop.remove(); strike()
 print(signal.getsignal(signal.SIGTERM) == signal.SIG_IGN)  # as it ends the interpreter puts defaults back, but for ignored signals
@@ -193,12 +193,12 @@ print(signal.getsignal(signal.SIGTERM) == signal.SIG_IGN)  # as it ends the inte
 
 
 @pytest.mark.parametrize(("unsaved", "patience_s"), [(0, EVALUATION_S), (1, EVALUATION_S), (2, LONG_EVALUATION_S)])
-def test_B34_an_evaluation_may_go_on_for_longer_where_ending_it_costs_more(unsaved: int, patience_s: float) -> None:
+def test_an_evaluation_may_go_on_for_longer_where_ending_it_costs_more(unsaved: int, patience_s: float) -> None:
     assert evaluation_s(unsaved) == patience_s
 
 
 @pytest.mark.long
-def test_B34_an_evaluation_ends_in_time_whatever_the_main_thread_does() -> None:
+def test_an_evaluation_ends_in_time_whatever_the_main_thread_does() -> None:
     """Nothing of the interpreter's runs any more, and what was printed is not lost."""
     script = """
 import ctypes
@@ -215,7 +215,7 @@ print("not here")
 
 
 @pytest.mark.long
-def test_B34_a_short_evaluation_ends_by_itself_and_later_ones_begin_anew() -> None:
+def test_a_short_evaluation_ends_by_itself_and_later_ones_begin_anew() -> None:
     script = f"""
 stop.install(); stop.underway()
 with stop.evaluating(lambda: 1):
@@ -230,7 +230,7 @@ print("over")
     assert (done.returncode, done.stdout, done.stderr) == (0, "over\n", "")
 
 
-def test_B34_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(links) -> None:
+def test_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(links) -> None:
     early, late = StopRequest(SystemClock()), StopRequest(SystemClock())
     early.install()
     assert not early.requested
@@ -241,7 +241,7 @@ def test_B34_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(links
 
 
 @pytest.mark.long
-def test_B34_signals_that_the_launcher_names_are_heeded_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signals_that_the_launcher_names_are_heeded_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UNBROKEN_STOP_SIGNALS", "SIGUSR2,SIGTERM,NONSENSE")
     assert stop_signals() == (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
     assert run("stop.install(); stop.underway(); strike(signal.SIGUSR2); print(stop.name)").stdout == "SIGUSR2\n"

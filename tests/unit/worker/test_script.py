@@ -165,7 +165,7 @@ def test_an_error_that_cannot_be_written_down_hides_nothing(tmp_path: Path) -> N
     assert "could not write" in done.stderr
 
 
-def test_B36_a_worker_whose_launcher_is_gone_does_not_start(tmp_path: Path) -> None:
+def test_a_worker_whose_launcher_is_gone_does_not_start(tmp_path: Path) -> None:
     (tmp_path / "p.py").write_text("print('ran')\n")
     done = worker(tmp_path, "p.py", UNBROKEN_LAUNCHER_PID="1")
     assert done.returncode == 1

@@ -149,7 +149,7 @@ def test_I9_steps_that_another_agent_only_journalled_again_were_not_lost() -> No
 
 
 @pytest.mark.parametrize("steps", ["2", None, -1, 1 << 62])
-def test_B39_a_continuation_that_says_nonsense_harms_nothing(steps: object) -> None:
+def test_a_continuation_that_says_nonsense_harms_nothing(steps: object) -> None:
     run = uninterrupted(MemoryTier(), 6)
     run.train(2)
     run.journal.sync()
@@ -328,7 +328,7 @@ def test_a_superseded_attempt_with_other_bits_lowers_the_grade() -> None:
     assert_refused(certificate, "superseded attempt")
 
 
-def test_B38_skipped_steps_are_named_and_overflows_counted() -> None:
+def test_skipped_steps_are_named_and_overflows_counted() -> None:
     run = begun()
     run.train(1, not_applied="the loss is nan")
     run.train(1, not_applied="")
@@ -341,7 +341,7 @@ def test_B38_skipped_steps_are_named_and_overflows_counted() -> None:
     assert_refused(certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier), "step 4: skipped in one of both runs")
 
 
-def test_B38_an_attempt_is_compared_up_to_the_step_that_its_replay_skipped() -> None:
+def test_an_attempt_is_compared_up_to_the_step_that_its_replay_skipped() -> None:
     """It resumed from poisoned weights: its losses cannot be those of the replay. Before that step they must be."""
 
     def run(first: str | None) -> SyntheticRun:

@@ -70,7 +70,7 @@ def test_which_tag_is_meant(copied: Path) -> None:
         open_source(copied)
 
 
-def test_B04_lost_and_torn_files_are_named(copied: Path) -> None:
+def test_lost_and_torn_files_are_named(copied: Path) -> None:
     files = sorted((copied / "global_step3").glob("*_optim_states.pt"))
     whole = files[1].read_bytes()
     files[1].write_bytes(whole[: len(whole) // 2])
@@ -102,7 +102,7 @@ class Hostile:
 
 
 @pytest.mark.parametrize("call", [os.mkdir, eval, shutil.rmtree, pickle.loads])
-def test_B39_nothing_in_it_is_executed(tmp_path: Path, call: Any) -> None:
+def test_nothing_in_it_is_executed(tmp_path: Path, call: Any) -> None:
     marker = tmp_path / "marker"
     marker.mkdir() if call is shutil.rmtree else None
     before = marker.exists()
@@ -116,7 +116,7 @@ def test_B39_nothing_in_it_is_executed(tmp_path: Path, call: Any) -> None:
     assert marker.exists() == before
 
 
-def test_B39_values_of_other_kinds_are_errors_of_ours(copied: Path) -> None:
+def test_values_of_other_kinds_are_errors_of_ours(copied: Path) -> None:
     file = next((copied / "global_step3").glob("*rank_0*_optim_states.pt"))
     flat = {"zero_stage": 3, "partition_count": [3], "fp32_flat_groups": 1}
     for broken in ({}, {"zero_stage": 2}, {"zero_stage": "x", "partition_count": 3}, flat):

@@ -217,6 +217,6 @@ def test_the_run_opened_last_is_asked_and_the_agent_of_the_one_before_let_go(
         ({"generation": 2, "rank": "x"}, "", -1),
     ],
 )
-def test_B37_what_the_watchdog_said_of_this_generation_is_known(hang: object, text: str, rank: int) -> None:
+def test_what_the_watchdog_said_of_this_generation_is_known(hang: object, text: str, rank: int) -> None:
     progress = _progress("here@main", {"generation": 2, "hang": hang})
     assert (progress.hang, progress.hanging) == (text, rank)

@@ -27,12 +27,12 @@ def error_file(folder: Path, text: str, written_ns: int) -> str:
     return str(path)
 
 
-def test_B37_a_signal_explains_the_exceptions_of_those_who_lost_their_peer(tmp_path: Path) -> None:
+def test_a_signal_explains_the_exceptions_of_those_who_lost_their_peer(tmp_path: Path) -> None:
     lost = error_file(tmp_path, "RuntimeError: Connection reset by peer", 10)
     assert root_cause({0: (1, lost), 1: (-9, ""), 2: (1, lost)}) == (1, "SIGKILL")
 
 
-def test_B37_the_earliest_exception_is_the_cause(tmp_path: Path) -> None:
+def test_the_earliest_exception_is_the_cause(tmp_path: Path) -> None:
     first, later = error_file(tmp_path, "ValueError: bad shard", 10), error_file(tmp_path, "RuntimeError: Connection reset", 11)
     assert root_cause({0: (1, later), 2: (1, first)}) == (2, "exit code 1: ValueError: bad shard")
 
@@ -59,14 +59,14 @@ def test_a_code_without_a_text() -> None:
         b"{}",
     ],
 )
-def test_B39_a_torn_or_foreign_error_file_is_passed_over(tmp_path: Path, content: bytes) -> None:
+def test_a_torn_or_foreign_error_file_is_passed_over(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "error.json"
     path.write_bytes(content)
     assert read_error_file(str(path)) == ("", 0)
     assert not has_error(str(path))
 
 
-def test_B39_a_huge_error_file_is_not_read(tmp_path: Path) -> None:
+def test_a_huge_error_file_is_not_read(tmp_path: Path) -> None:
     path = tmp_path / "error.json"
     path.write_text('{"message": "' + "x" * MAX_ERROR_FILE_BYTES + '"}')
     assert read_error_file(str(path)) == ("", 0)

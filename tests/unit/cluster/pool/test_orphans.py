@@ -41,7 +41,7 @@ def start(started: list[subprocess.Popen[bytes]], environment: dict[str, str]) -
     return process.pid
 
 
-def test_B36_d_what_this_launch_started_is_killed_and_nothing_else(
+def test_what_this_launch_started_is_killed_and_nothing_else(
     tmp_path: Path, started: list[subprocess.Popen[bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mine, other = f"{MARK}={tmp_path}/a", f"{tmp_path}/ab"

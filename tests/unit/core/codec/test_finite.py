@@ -24,7 +24,7 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
 
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", [name for name in FLOATS if DTYPES[name].itemsize <= 2])
-def test_B38_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtype: str) -> None:
+def test_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtype: str) -> None:
     width = DTYPES[dtype].itemsize
     patterns = np.arange(1 << (8 * width), dtype=f"<u{width}")
     values = torch.frombuffer(bytearray(patterns.tobytes()), dtype=DTYPES[dtype]).float()
@@ -36,7 +36,7 @@ def test_B38_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtyp
 @pytest.mark.parametrize("dtype", ["float32", "float64", "complex64", "complex128"])
 @pytest.mark.parametrize("value", [math.nan, -math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("place", [0, 70_000, -1])
-def test_B38_one_element_among_many_is_found_wherever_it_is(dtype: str, value: float, place: int) -> None:
+def test_one_element_among_many_is_found_wherever_it_is(dtype: str, value: float, place: int) -> None:
     tensor = torch.linspace(-1e30, 1e30, 140_001).to(DTYPES[dtype])
     assert fault(dtype, bytes_of(tensor)) == fault_of(tensor) == ""
     tensor[place] = value
@@ -78,7 +78,7 @@ def test_no_bytes_are_sound() -> None:
         ("parameter", 3e38, False),
     ],
 )
-def test_B38_what_is_poison_depends_on_the_piece(kind: str, value: float, is_poison: bool) -> None:
+def test_what_is_poison_depends_on_the_piece(kind: str, value: float, is_poison: bool) -> None:
     data = np.array([1.0, value], dtype="<f4").tobytes()
     found = poison(Piece(pointer="/there/w", dtype="float32", shape=(2,), kind=kind), data)
     assert found == (f"/there/w holds {'NaN' if math.isnan(value) else 'inf'}" if is_poison else "")

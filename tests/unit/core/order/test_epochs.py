@@ -33,7 +33,7 @@ def test_the_others_keep_order_and_places(num: int, data: st.DataObject, shuffle
         assert one.ids(Span(epoch, first, last)).tolist() == [sample for _, sample in kept[first:last]]
 
 
-def test_B28_epochs_are_shorter_by_what_is_skipped_and_follow_each_other() -> None:
+def test_epochs_are_shorter_by_what_is_skipped_and_follow_each_other() -> None:
     one = walk(10, 0, 3, 9)
     assert one.length == 7
     assert one.spans(range(5, 20)) == [Span(0, 5, 7), Span(1, 0, 7), Span(2, 0, 6)]

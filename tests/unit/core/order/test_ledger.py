@@ -105,7 +105,7 @@ def test_no_facts_whatever_raise_anything_else(value: Any) -> None:
             parse(options)
 
 
-def test_B31_other_data_at_resume_is_named_with_both_values() -> None:
+def test_other_data_at_resume_is_named_with_both_values() -> None:
     check_same(DATA, dict(DATA))
     with pytest.raises(
         LayoutMismatch, match=r"global_batch: the run was created with 8, now it is 16\n  seed: .* 7, now it is 8"
@@ -114,7 +114,7 @@ def test_B31_other_data_at_resume_is_named_with_both_values() -> None:
     assert caught.value.mismatched == ("global_batch", "seed")
 
 
-def test_B31_another_world_size_names_both_and_the_remedy() -> None:
+def test_another_world_size_names_both_and_the_remedy() -> None:
     facts = {"kind": "foreign", "world_size": 4}
     with pytest.raises(LayoutMismatch, match=r"created with 4, now it is 3\n.*start that many ranks.*unbroken\.Batches"):
         check_same(facts, facts | {"world_size": 3})

@@ -43,7 +43,7 @@ def test_the_bound_is_no_looser_than_it_must_be() -> None:
 
 
 @given(shares=shares, seed=st.integers(0, 99), start=starts, num=st.integers(0, 200))
-def test_B32_counts_and_turns_agree_at_any_width(shares: list[int], seed: int, start: int, num: int) -> None:
+def test_counts_and_turns_agree_at_any_width(shares: list[int], seed: int, start: int, num: int) -> None:
     one = Interleaving(shares, seed)
     before, after = one.counts(start), one.counts(start + num)
     turns = one.turns(range(start, start + num)).tolist()
@@ -68,7 +68,7 @@ def mixture(units: int = 4, **options: int) -> SampleOrder:
     return SampleOrder([Part("code", 30, 3), Part("web", 100, 7)], 10, units, **({"seed": 5} | options))
 
 
-def test_B28_each_data_set_is_walked_through_once_per_epoch_of_its_own() -> None:
+def test_each_data_set_is_walked_through_once_per_epoch_of_its_own() -> None:
     ids = mixture().ids(range(1000))
     code, web = ids[ids < 30], ids[ids >= 30] - 30
     assert abs(len(code) - 300) < 1
@@ -80,7 +80,7 @@ def test_B28_each_data_set_is_walked_through_once_per_epoch_of_its_own() -> None
 
 
 @pytest.mark.parametrize("units", [1, 2, 3, 7, 10])
-def test_I7_B31_a_mixture_does_not_depend_on_the_units(units: int) -> None:
+def test_I7_a_mixture_does_not_depend_on_the_units(units: int) -> None:
     order = mixture(units)
     assert [i for step in range(1, 31) for unit in range(units) for i in order.unit_ids(step, unit).tolist()] == mixture().ids(
         range(300)
@@ -129,7 +129,7 @@ print(num, int(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["one", "two"])
-def test_B32_a_trillion_samples_cost_no_memory(kind: str) -> None:
+def test_a_trillion_samples_cost_no_memory(kind: str) -> None:
     done = subprocess.run([sys.executable, "-c", FAR, kind], capture_output=True, text=True, check=True, timeout=60)
     num, peak_mib = map(float, done.stdout.split())
     assert num == 409_600

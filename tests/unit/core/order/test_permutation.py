@@ -35,19 +35,19 @@ def whole(n: int, seed: int = 7, epoch: int = 0) -> list[int]:
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_B28_each_epoch_holds_each_sample_once(n: int) -> None:
+def test_each_epoch_holds_each_sample_once(n: int) -> None:
     assert sorted(whole(n)) == list(range(n))
 
 
 @settings(max_examples=50, deadline=None)
 @given(n=st.integers(1, 3000), seed=st.integers(0, 2**64 - 1), epoch=st.integers(0, 2**40))
-def test_B28_any_size_seed_and_epoch_is_a_bijection(n: int, seed: int, epoch: int) -> None:
+def test_any_size_seed_and_epoch_is_a_bijection(n: int, seed: int, epoch: int) -> None:
     assert sorted(whole(n, seed, epoch)) == list(range(n))
 
 
 @settings(max_examples=100, deadline=None)
 @given(n=st.integers(1, MAX_SAMPLES), data=st.data())
-def test_B32_ids_of_any_size_stay_inside_and_do_not_collide(n: int, data: st.DataObject) -> None:
+def test_ids_of_any_size_stay_inside_and_do_not_collide(n: int, data: st.DataObject) -> None:
     positions = data.draw(st.lists(st.integers(0, n - 1), min_size=1, max_size=20, unique=True))
     ids = Permutation(n, 1, 0)(np.array(positions, dtype=np.int64))
     assert ids.dtype == np.int64
@@ -67,7 +67,7 @@ def test_I7_an_entry_does_not_depend_on_what_it_is_asked_with() -> None:
     assert (permutation(np.arange(1000).reshape(10, 100)) == together.reshape(10, 100)).all()
 
 
-def test_B28_epoch_orders_and_seeds_differ() -> None:
+def test_epoch_orders_and_seeds_differ() -> None:
     orders = [tuple(whole(100, seed, epoch)) for seed in (0, 1, 2**63) for epoch in range(5)]
     assert len(set(orders)) == len(orders)
 

@@ -22,7 +22,7 @@ def test_I7_every_place_has_its_own_seed() -> None:
     assert all(0 <= seed < 2**64 for seed in seeds)
 
 
-def test_B24_new_ranks_get_streams_unlike_any_other() -> None:
+def test_new_ranks_get_streams_unlike_any_other() -> None:
     seeds = {rank_seed(7, generation, rank, name) for generation in range(5) for rank in range(8) for name in ("python", "numpy", "torch")}
     assert len(seeds) == 5 * 8 * 3
     assert not seeds & {stream_seed(7, step, unit, name) for step in range(5) for unit in range(8) for name in ("python", "numpy", "torch")}

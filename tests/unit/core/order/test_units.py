@@ -13,7 +13,7 @@ from unbroken.core.order.units import SampleOrder, blocks, default_units
 
 @pytest.mark.long
 @given(num_units=st.integers(1, 200), world_size=st.integers(1, 200))
-def test_B31_blocks_are_contiguous_and_differ_by_at_most_one(num_units: int, world_size: int) -> None:
+def test_blocks_are_contiguous_and_differ_by_at_most_one(num_units: int, world_size: int) -> None:
     found = blocks(num_units, world_size)
     assert [unit for block in found for unit in block] == list(range(num_units))
     sizes = [len(block) for block in found]
@@ -38,12 +38,12 @@ def stream(order: SampleOrder, steps: range) -> list[int]:
 
 
 @pytest.mark.parametrize("units", [1, 3, 4, 8])
-def test_B31_the_stream_does_not_depend_on_the_units(units: int) -> None:
+def test_the_stream_does_not_depend_on_the_units(units: int) -> None:
     one = SampleOrder(24, 8, 1, seed=7)
     assert stream(SampleOrder(24, 8, units, seed=7), range(1, 20)) == stream(one, range(1, 20))
 
 
-def test_B28_batches_straddle_epochs_and_each_epoch_is_whole() -> None:
+def test_batches_straddle_epochs_and_each_epoch_is_whole() -> None:
     order = SampleOrder(10, 4, 4, seed=1)
     ids = stream(order, range(1, 11))
     epochs = [ids[i : i + 10] for i in range(0, 40, 10)]
@@ -64,7 +64,7 @@ def test_a_batch_larger_than_the_data_set_reads_it_several_times() -> None:
     assert [sorted(ids[i : i + 3]) for i in range(0, 12, 3)] == [[0, 1, 2]] * 4
 
 
-def test_B31_a_short_last_batch_makes_uneven_and_empty_units() -> None:
+def test_a_short_last_batch_makes_uneven_and_empty_units() -> None:
     order = SampleOrder(10, 4, 4, seed=1, epochs=1)
     assert order.num_steps == 3
     assert [len(order.unit_ids(3, unit)) for unit in range(4)] == [1, 1, 0, 0]
@@ -84,7 +84,7 @@ def test_B31_a_short_last_batch_makes_uneven_and_empty_units() -> None:
         (2**80 + 1, 1_000_003, (2**80 + 1) % 1_000_003),
     ],
 )
-def test_B32_counters_are_exact_at_any_width(consumed: int, num_samples: int, position: int) -> None:
+def test_counters_are_exact_at_any_width(consumed: int, num_samples: int, position: int) -> None:
     order = SampleOrder(num_samples, 1, 1, shuffle=False)
     epoch, place = order.walks[0].locate(consumed)
     assert (place, epoch * num_samples + place) == (position, consumed)
@@ -95,7 +95,7 @@ def test_B32_counters_are_exact_at_any_width(consumed: int, num_samples: int, po
     assert shuffled.dtype == np.int64 and 0 <= shuffled[0] < num_samples
 
 
-def test_B32_steps_of_many_samples_are_exact_too() -> None:
+def test_steps_of_many_samples_are_exact_too() -> None:
     order = SampleOrder(1_000_003, 3072, 8, shuffle=False)
     assert order.walks[0].locate(700_000 * 3072) == (2150, 393550)
     assert order.unit_ids(700_001, 0)[0] == 393550

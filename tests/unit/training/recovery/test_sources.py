@@ -86,7 +86,7 @@ def test_replicas_divide_the_checks_of_a_snapshot_and_leave_none_out(layer):
     assert finders == [layer]
 
 
-def test_B38_a_poisoned_slot_that_nobody_has_looked_at_is_no_source(agent: AgentEnd, stack: TrainingState) -> None:
+def test_a_poisoned_slot_that_nobody_has_looked_at_is_no_source(agent: AgentEnd, stack: TrainingState) -> None:
     plan = memory_plan(agent)
     loaded = from_memory(agent.link, plan, 1)
     require_sound(loaded, plan, 1)

@@ -1,4 +1,4 @@
-"""The saving half of a run, against an agent's end that commits, fails, stays silent or dies (I4, I9)."""
+"""The saves of a run, against an agent's end that commits, fails, stays silent or dies (I4, I9)."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def committing(message: Message) -> Iterable[Said]:
         yield StatusReply(phase="idle", facts={})
 
 
-class Half:
-    """A Keeping with everything it needs, and the agent's end."""
+class CheckpointerRig:
+    """A `Checkpointer` on a small model, with a stand-in for the agent."""
 
     def __init__(self, answer: Any = committing, interval: str = "1 steps", source: str = "fresh", step: int = 0) -> None:
         self.agent = AgentEnd(answer)
@@ -89,11 +89,11 @@ class Half:
 
 
 @pytest.fixture
-def half() -> Iterator[Callable[..., Half]]:
-    made: list[Half] = []
+def make_rig() -> Iterator[Callable[..., CheckpointerRig]]:
+    made: list[CheckpointerRig] = []
 
-    def new(*args: Any, **options: Any) -> Half:
-        made.append(Half(*args, **options))
+    def new(*args: Any, **options: Any) -> CheckpointerRig:
+        made.append(CheckpointerRig(*args, **options))
         return made[-1]
 
     yield new
@@ -142,7 +142,7 @@ def test_steps_longer_than_the_interval_are_all_saved() -> None:
     assert taken == list(range(taken[0], 20)) and taken[0] <= 3
 
 
-def test_B34_the_boundary_before_a_long_evaluation_is_kept_once_there_is_a_habit() -> None:
+def test_the_boundary_before_a_long_evaluation_is_kept_once_there_is_a_habit() -> None:
     habit = LongEvaluations()
     for step in (99, 99, 199):
         assert not any(habit.expected_after(boundary) for boundary in range(400))
@@ -154,8 +154,8 @@ def test_B34_the_boundary_before_a_long_evaluation_is_kept_once_there_is_a_habit
     assert habit.expected_after(399), "short ones are never cut"
 
 
-def test_B34_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot(half: Callable[..., Half]) -> None:
-    one = half(interval="1000 steps")
+def test_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(interval="1000 steps")
     asked = []
     for step in range(1, 40):
         asked.append((step + 1, one.checkpointer.flags(False).snapshot_next))  # said with this step, for the boundary after it
@@ -185,17 +185,17 @@ def test_one_long_step_is_remembered_for_a_while_and_then_forgotten() -> None:
 # -- when ----------------------------------------------------------------------------------------------------------------------
 
 
-def test_the_birth_of_a_run_is_saved_and_a_resumed_step_is_not_saved_again(half: Callable[..., Half]) -> None:
-    born = half(interval="100 steps")
+def test_the_initial_state_is_saved_and_a_resumed_step_is_not_saved_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+    born = make_rig(interval="100 steps")
     assert not born.checkpointer.boundary(QUIET, last=False)
     assert born.saved(1) == [(0, False)]
-    resumed = half(interval="100 steps", source="disk", step=7)
+    resumed = make_rig(interval="100 steps", source="disk", step=7)
     resumed.checkpointer.close()
     assert resumed.saved(0) == []
 
 
-def test_rank_0s_word_decides_about_the_boundary_after_next(half: Callable[..., Half]) -> None:
-    one = half(interval="3 steps")
+def test_rank_0s_word_decides_about_the_boundary_after_next(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(interval="3 steps")
     words, taken = [], []
     for step in range(1, 8):
         word = one.checkpointer.flags(False)
@@ -211,25 +211,25 @@ def test_rank_0s_word_decides_about_the_boundary_after_next(half: Callable[..., 
     assert taken == [3, 6]
 
 
-def test_another_rank_than_0_decides_nothing(half: Callable[..., Half]) -> None:
-    one = half()
+def test_another_rank_than_0_decides_nothing(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     one.context.exchange.rank = 1
     other = Checkpointer(one.context, one.generation, one.reattach)
     assert other.flags(True) == Flags(stop=True, snapshot_next=False, memory_deferred=True)
 
 
 @pytest.mark.parametrize(("told", "last", "stops"), [(STOP, False, True), (QUIET, True, False), ([Flags(), Flags(stop=True)], False, True)])
-def test_B34_a_request_to_stop_and_the_last_step_are_saved_whatever_the_interval(
-    half: Callable[..., Half], told: list[Flags], last: bool, stops: bool
+def test_a_request_to_stop_and_the_last_step_are_saved_whatever_the_interval(
+    make_rig: Callable[..., CheckpointerRig], told: list[Flags], last: bool, stops: bool
 ) -> None:
-    one = half(interval="100 steps")
+    one = make_rig(interval="100 steps")
     one.step()
     assert one.checkpointer.boundary(told, last=last) is stops
     assert one.saved(1) == [(1, False)]
 
 
-def test_a_wish_is_granted_at_the_coming_boundary_and_wishes_add_up(half: Callable[..., Half]) -> None:
-    one = half(interval="100 steps")
+def test_requests_to_save_are_merged_and_served_at_the_next_boundary(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(interval="100 steps")
     one.step()
     one.checkpointer.want(True, False)
     one.checkpointer.want(False, True)
@@ -240,8 +240,8 @@ def test_a_wish_is_granted_at_the_coming_boundary_and_wishes_add_up(half: Callab
     assert one.saved(1) == [(1, True)]
 
 
-def test_a_step_is_saved_once_but_a_milestone_of_it_again(half: Callable[..., Half]) -> None:
-    one = half()
+def test_a_step_is_saved_once_but_a_milestone_of_it_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     one.step()
     for milestone in (False, False, True):
         one.checkpointer.save(milestone, True)
@@ -252,12 +252,12 @@ def test_a_step_is_saved_once_but_a_milestone_of_it_again(half: Callable[..., Ha
 # -- what goes wrong -----------------------------------------------------------------------------------------------------------
 
 
-def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(half: Callable[..., Half]) -> None:
+def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(make_rig: Callable[..., CheckpointerRig]) -> None:
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Ready):
             yield Failed(step=message.step, generation=2, text="no space", superseded=message.step == 2)
 
-    one = half(answer)
+    one = make_rig(answer)
     with pytest.warns(SaveWarning) as caught:
         for number in range(1, 4):
             one.step()
@@ -269,23 +269,23 @@ def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(hal
     assert [failed.step for failed in one.agent.link.superseded] == [2]
 
 
-def test_I9_a_save_that_is_waited_for_raises_the_cause(half: Callable[..., Half]) -> None:
+def test_I9_a_save_that_is_waited_for_raises_the_cause(make_rig: Callable[..., CheckpointerRig]) -> None:
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Ready):
             yield Failed(step=message.step, generation=2, text="OSError: no space")
         if isinstance(message, Status):
             yield StatusReply(phase="idle", facts={})
 
-    one = half(answer)
+    one = make_rig(answer)
     one.step()
     with pytest.warns(SaveWarning), pytest.raises(SaveFailed, match="step 1 was not saved: OSError: no space"):
         one.checkpointer.save(False, True)
 
 
 @pytest.mark.filterwarnings("ignore:no agent could be started")
-def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(half: Callable[..., Half]) -> None:
+def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(make_rig: Callable[..., CheckpointerRig]) -> None:
     """An older checkpoint that is durable must not stand in for it."""
-    one = half()
+    one = make_rig()
     one.step()
     one.checkpointer.save(False, True)
     one.agent.hang_up()
@@ -298,8 +298,10 @@ def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(half: 
         one.checkpointer.save(False, False)
 
 
-def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_that_was_asked_for(half: Callable[..., Half]) -> None:
-    one = half()
+def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_that_was_asked_for(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
+    one = make_rig()
     one.step()
     one.extras["note"] = print
     with pytest.warns(SaveWarning, match=r"no snapshot at step 1, training continues: .*held.*note") as caught:
@@ -314,19 +316,19 @@ def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_t
 
 
 @pytest.mark.filterwarnings("ignore:no agent could be started")
-def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(half: Callable[..., Half]) -> None:
-    one = half()
+def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     one.step()
     one.checkpointer.close()
     assert one.saved(1) == [(1, False)]
-    lost = half()
+    lost = make_rig()
     lost.step()
     lost.agent.hang_up()
     with pytest.warns(SaveWarning, match="no snapshot at step 1"):
         lost.checkpointer.close()
 
 
-def test_a_run_resumed_from_memory_is_durable_before_it_closes(half: Callable[..., Half]) -> None:
+def test_a_run_resumed_from_memory_is_durable_before_it_closes(make_rig: Callable[..., CheckpointerRig]) -> None:
     """The step it came from may be in memory only: nobody has seen its commit yet."""
 
     def answer(message: Message) -> Iterable[Said]:
@@ -334,7 +336,7 @@ def test_a_run_resumed_from_memory_is_durable_before_it_closes(half: Callable[..
             yield StatusReply(phase="draining", facts={"last_committed": 3})
             yield Failed(step=4, generation=1, text="no space")
 
-    one = half(answer, source="memory", step=4)
+    one = make_rig(answer, source="memory", step=4)
     with pytest.warns(SaveWarning) as caught:
         one.checkpointer.close(5.0)
     assert str(caught[-1].message) == "the checkpoint of step 4 was not saved: no space; older checkpoints are untouched"
@@ -343,8 +345,8 @@ def test_a_run_resumed_from_memory_is_durable_before_it_closes(half: Callable[..
 # -- another agent ------------------------------------------------------------------------------------------------------------
 
 
-def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_not_covered(half: Callable[..., Half]) -> None:
-    one = half(interval="100 steps")
+def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_not_covered(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(interval="100 steps")
     one.checkpointer.boundary(QUIET, last=False)
     second = AgentEnd(committing)
     joined = []
@@ -383,9 +385,9 @@ def dying(message: Message) -> Iterable[Said]:
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("moment", ["before", "while it is written"])
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_I9_a_save_that_is_waited_for_outlives_the_agent(half: Callable[..., Half], moment: str, is_asked: bool) -> None:
+def test_I9_a_save_that_is_waited_for_outlives_the_agent(make_rig: Callable[..., CheckpointerRig], moment: str, is_asked: bool) -> None:
     """In the loop, where it is asked for and comes at the boundary, and outside."""
-    one = half(committing if moment == "before" else dying)
+    one = make_rig(committing if moment == "before" else dying)
     one.second = AgentEnd(committing)
     one.step()
     threading.Timer(0.2, one.agent.hang_up).start() if moment != "before" else one.agent.hang_up()
@@ -404,8 +406,8 @@ def test_I9_a_save_that_is_waited_for_outlives_the_agent(half: Callable[..., Hal
 
 
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
-def test_I9_B34_a_stop_outlives_an_agent_that_dies_after_the_last_look(half: Callable[..., Half]) -> None:
-    one = half(dying, interval="100 steps")
+def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(dying, interval="100 steps")
     one.second = AgentEnd(committing)
     one.step()
     assert one.checkpointer.boundary(STOP, last=False)
@@ -420,9 +422,9 @@ def test_I9_B34_a_stop_outlives_an_agent_that_dies_after_the_last_look(half: Cal
 
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_I9_closing_alone_outlives_the_agent(half: Callable[..., Half], is_taken: bool) -> None:
+def test_I9_closing_alone_outlives_the_agent(make_rig: Callable[..., CheckpointerRig], is_taken: bool) -> None:
     """After a `break`, or between the last look and closing."""
-    one = half(interval="100 steps")
+    one = make_rig(interval="100 steps")
     one.second = AgentEnd(committing)
     one.step()
     if is_taken:
@@ -433,8 +435,8 @@ def test_I9_closing_alone_outlives_the_agent(half: Callable[..., Half], is_taken
     assert [r.step for r in one.second.wait_for(Ready)] == [1]
 
 
-def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(half: Callable[..., Half]) -> None:
-    one = half()
+def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     one.second = AgentEnd(committing)
     one.step()
     one.checkpointer.save(False, True)
@@ -443,8 +445,8 @@ def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(half: 
     assert one.second.heard == []
 
 
-def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(half: Callable[..., Half]) -> None:
-    one = half()
+def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     tried = []
 
     def reattach() -> Plan:
@@ -467,8 +469,8 @@ def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(half: 
 # -- retry ---------------------------------------------------------------------------------------------------------------------
 
 
-def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(half: Callable[..., Half]) -> None:
-    one = half(lambda m: [Verdict(retry=True, attempt=m.attempt + 1, reason="")] if isinstance(m, Refuse) else [])
+def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig(lambda m: [Verdict(retry=True, attempt=m.attempt + 1, reason="")] if isinstance(m, Refuse) else [])
     attempt = 0
     for expected in range(1, MAX_ATTEMPTS):
         attempt = ask_to_retry(one.context, 2, 5, attempt, RuntimeError("x" * 5000)).attempt
@@ -483,8 +485,8 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(half: Callable[
 # -- the start -----------------------------------------------------------------------------------------------------------------
 
 
-def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(half: Callable[..., Half]) -> None:
-    one = half()
+def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(make_rig: Callable[..., CheckpointerRig]) -> None:
+    one = make_rig()
     slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
     one.checkpointer.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
@@ -495,8 +497,8 @@ def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(half: Ca
     assert one.journalled() == ["start", "stopped"]
 
 
-def test_a_snapshot_stays_due_while_no_slot_is_free(half: Callable[..., Half], monkeypatch: pytest.MonkeyPatch) -> None:
-    one = half(interval="2 steps")
+def test_a_snapshot_stays_due_while_no_slot_is_free(make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch) -> None:
+    one = make_rig(interval="2 steps")
     monkeypatch.setattr(one.checkpointer._snapshots, "has_room", lambda: False)
     assert one.checkpointer.flags(False).snapshot_next
 
@@ -513,8 +515,8 @@ def test_a_missed_snapshot_is_taken_as_soon_as_there_is_room() -> None:
     assert not schedule.is_behind
 
 
-def test_auto_lengthens_the_interval_and_journals_why(half: Callable[..., Half], monkeypatch: pytest.MonkeyPatch) -> None:
-    one = half(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
+def test_auto_lengthens_the_interval_and_journals_why(make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch) -> None:
+    one = make_rig(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
     pieces = one.checkpointer._pieces
     monkeypatch.setattr(one.checkpointer, "_pieces", lambda **_: one.clock.sleep(0.01) or pieces())
     taken = []

@@ -195,7 +195,7 @@ def test_I3_a_checkpoint_is_loaded_proved_and_opened(stored: tuple[Path, list[Co
     assert agent.wait_for(Opened) == [Opened(generation=1, step=4, loaded_root=root, differences=("threads: 1 -> 2",))]
 
 
-def test_a_fresh_start_touches_nothing_and_asks_for_the_birth_facts(agents: Callable[..., AgentEnd]) -> None:
+def test_a_fresh_start_touches_nothing_and_asks_for_the_creation_options(agents: Callable[..., AgentEnd]) -> None:
     model, adopted = Job(), list[Plan]()
     start = starting(Exchange(CPU), stack_of(model))
     assert start.load(agents().link, FRESH, adopted.append) == FRESH
@@ -204,7 +204,7 @@ def test_a_fresh_start_touches_nothing_and_asks_for_the_birth_facts(agents: Call
     assert start.counters.step == 0
 
 
-def test_birth_facts_that_contradict_are_refused_before_anything_is_loaded(
+def test_creation_options_that_contradict_are_refused_before_anything_is_loaded(
     stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
 ) -> None:
     directory, commits = stored
@@ -406,9 +406,7 @@ def test_I10_when_nothing_is_left_the_refusal_is_raised(stored: tuple[Path, list
         starting(Exchange(CPU), stack_of(Job()), directory).load(agent.link, plan_for(commits[2]), accept)
 
 
-def test_B18_a_model_that_does_not_fit_is_refused_on_all_ranks(
-    stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
-) -> None:
+def test_a_model_that_does_not_fit_is_refused_on_all_ranks(stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]) -> None:
     directory, commits = stored
     agent = agents()
 
@@ -493,7 +491,7 @@ def test_I3_a_root_other_than_the_stored_one_ends_the_start(
         start.verify(plan, items_of(stack, 2))
 
 
-def test_I5_ranks_that_are_born_different_are_refused_by_the_piece() -> None:
+def test_I5_ranks_that_start_different_are_refused_by_the_piece() -> None:
     def rank(exchange: Exchange) -> None:
         stack = stack_of(Job(0.5 + (exchange.rank == 2)))
         start = starting(exchange, stack)

@@ -64,7 +64,7 @@ def born(**changed: Any) -> Plan:
 # -- birth facts ---------------------------------------------------------------------------------------------------------------
 
 
-def test_birth_facts_are_the_arguments_or_good_defaults() -> None:
+def test_creation_options_are_the_arguments_or_good_defaults() -> None:
     facts = new_run_options(startup())
     assert (facts["units"], facts["seed"], facts["threads"], facts["reduce"], facts["grade"]) == (1, 9, 1, "ordered", "exact")
     assert facts["data"]["global_batch"] == 8
@@ -75,7 +75,7 @@ def test_birth_facts_are_the_arguments_or_good_defaults() -> None:
     assert three == [4] * 3
 
 
-def test_a_resumed_run_keeps_what_it_was_born_with() -> None:
+def test_a_resumed_run_keeps_what_it_was_created_with() -> None:
     made = startup()
     adopt_options(made, born(units=8, seed=77, threads=2))
     assert (made.num_units, made.stack.streams.seed, torch.get_num_threads()) == (8, 77, 2)
@@ -90,7 +90,7 @@ def test_a_resumed_run_keeps_what_it_was_born_with() -> None:
         ({"reduce": "ring"}, "reduce: created with 'ordered', now 'ring'"),
     ],
 )
-def test_an_argument_that_contradicts_the_birth_is_refused_by_name(given: dict[str, Any], words: str) -> None:
+def test_an_argument_that_contradicts_the_creation_options_is_refused_by_name(given: dict[str, Any], words: str) -> None:
     made = startup(**given)
     seed = made.stack.streams.seed
     with pytest.raises(LayoutMismatch, match=words) as caught:
@@ -106,7 +106,7 @@ def test_all_contradictions_are_listed_at_once() -> None:
     adopt_options(startup(units=8, seed=77, threads=2), born(units=8, seed=77, threads=2))
 
 
-def test_other_data_than_at_birth_are_refused() -> None:
+def test_other_data_than_at_creation_are_refused() -> None:
     with pytest.raises(LayoutMismatch, match="seed"):
         adopt_options(startup(data_seed=4), born())
 

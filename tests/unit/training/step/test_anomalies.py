@@ -28,7 +28,7 @@ SPIKE = Spike(action="warn", threshold=10.0, window=8, warmup=8, back=3, ahead=2
         (NAN, "ignore", "apply"),
     ],
 )
-def test_B38_what_becomes_of_a_loss(loss: float | None, nan: Any, action: str) -> None:
+def test_what_becomes_of_a_loss(loss: float | None, nan: Any, action: str) -> None:
     assert judge(loss, [], Anomalies(nan=nan))[0] == action
 
 

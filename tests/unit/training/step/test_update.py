@@ -438,7 +438,7 @@ class Times(torch.autograd.Function):
         (math.nan, 1.0, {}, ""),
     ],
 )
-def test_B38_a_step_that_is_skipped_changes_nothing(factor: float, clip: float | None, how: dict[str, Any], reason: str) -> None:
+def test_a_step_that_is_skipped_changes_nothing(factor: float, clip: float | None, how: dict[str, Any], reason: str) -> None:
     model = Normed()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
@@ -453,7 +453,7 @@ def test_B38_a_step_that_is_skipped_changes_nothing(factor: float, clip: float |
     assert math.isfinite(applied.loss)
 
 
-def test_B38_where_reading_waits_the_norm_is_told_with_the_next_step() -> None:
+def test_where_reading_waits_the_norm_is_told_with_the_next_step() -> None:
     model, exchange = Normed(), Exchange(CPU)
     update = Update(stack_of(model), 2, exchange)
     update.optimizers.reads_norm = False  # as on an accelerator
@@ -468,7 +468,7 @@ def test_B38_where_reading_waits_the_norm_is_told_with_the_next_step() -> None:
     update.close()
 
 
-def test_B38_a_careful_step_waits_for_its_norm() -> None:
+def test_a_careful_step_waits_for_its_norm() -> None:
     """Here the squares of finite gradients overflow."""
     model, exchange = Normed(), Exchange(CPU)
     update = Update(stack_of(model), 2, exchange)

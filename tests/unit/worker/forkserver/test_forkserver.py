@@ -158,7 +158,7 @@ def test_a_server_that_is_gone_is_said(serve: Callable[..., ForkServer], tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("sig", GROUP_SIGNALS)
-def test_B34_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
+def test_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
     serve: Callable[..., ForkServer], tmp_path: Path, sig: signal.Signals
 ) -> None:
     server = serve()
@@ -170,7 +170,7 @@ def test_B34_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
 
 
 @pytest.mark.long
-def test_B34_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     server = serve()
     (tmp_path / "sleep.py").write_text("import time; time.sleep(600)")
     env = {"PATH": os.environ["PATH"], "UNBROKEN_LAUNCHER_PID": str(os.getpid())}
