@@ -220,7 +220,7 @@ bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a fo
 	mv bench/results/many_runs.json.new bench/results/many_runs.json
 
 bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
-	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.recovery > bench/results/recovery.json.new
+	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.restart_time > bench/results/recovery.json.new
 	mv bench/results/recovery.json.new bench/results/recovery.json
 
 bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
@@ -228,22 +228,22 @@ bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow
 	mv bench/results/lost_time.json.new bench/results/lost_time.json
 
 bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and torch's own checkpoints; leave the machine alone meanwhile.
-	$(BIN)/python -W ignore -m bench.overhead --others > bench/results/overhead.json.new
+	$(BIN)/python -W ignore -m bench.run_throughput --others > bench/results/overhead.json.new
 	mv bench/results/overhead.json.new bench/results/overhead.json
 
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
-	$(BIN)/python -W ignore -m bench.snapshots stall > bench/results/snapshot_stall.json.new
-	$(BIN)/python -W ignore -m bench.snapshots throughput > bench/results/throughput.json.new
+	$(BIN)/python -W ignore -m bench.snapshot_cost stall > bench/results/snapshot_stall.json.new
+	$(BIN)/python -W ignore -m bench.snapshot_cost throughput > bench/results/throughput.json.new
 	for name in snapshot_stall throughput; do mv bench/results/$$name.json.new bench/results/$$name.json; done
 
 bench-store: $(STAMP) ## Saving and loading 706 and 831 MB against the raw disk and others; then what histories of checkpoints take.
-	$(BIN)/python -W ignore -m bench.store > bench/results/store.json.new
+	$(BIN)/python -W ignore -m bench.checkpoint_libraries > bench/results/store.json.new
 	mv bench/results/store.json.new bench/results/store.json
-	$(BIN)/python -W ignore -m bench.history > bench/results/history.json.new
+	$(BIN)/python -W ignore -m bench.history_size > bench/results/history.json.new
 	mv bench/results/history.json.new bench/results/history.json
 
 bench-scale: $(STAMP) servers ## 4,096 stand-in ranks on 512 nodes against an S3 server, and a folder of 10,000 checkpoints.
-	$(BIN)/python -W ignore -m bench.scale > bench/results/scale.json.new
+	$(BIN)/python -W ignore -m bench.storage_scale > bench/results/scale.json.new
 	mv bench/results/scale.json.new bench/results/scale.json
 
 bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.

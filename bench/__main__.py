@@ -6,17 +6,17 @@ import subprocess
 import sys
 from pathlib import Path
 
-BENCHES = ("reduce", "step_path", "ordered")
+BENCHES = {"reproducible_sums": "reduce.json", "run_step_cost": "step_path.json", "reduction_vs_ddp": "ordered.json"}
 
 
 def main() -> None:
     """Run them in sequence, so that they do not compete for cores."""
     results = Path(__file__).parent / "results"
     results.mkdir(exist_ok=True)
-    for name in BENCHES:
+    for name, result in BENCHES.items():
         print(f"bench/{name}.py ...", flush=True)
         done = subprocess.run([sys.executable, "-W", "ignore", "-m", f"bench.{name}"], stdout=subprocess.PIPE, text=True, check=True)
-        (results / f"{name}.json").write_text(done.stdout[done.stdout.index("{") :])
+        (results / result).write_text(done.stdout[done.stdout.index("{") :])
         print(done.stdout)
 
 

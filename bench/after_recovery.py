@@ -2,7 +2,7 @@
 
     python -m bench.after_recovery [--layers 56] [--steps 100] [--trials 5] > bench/results/after_recovery.json
 
-Each trial is the two-rank job of `bench.recovery` with a snapshot every 10 steps. The job's first 10 steps are excluded as
+Each trial is the two-rank job of `bench.restart_time` with a snapshot every 10 steps. The job's first 10 steps are excluded as
 warm-up, but no step after the recovery is. Both windows start with no save in progress, and contain the same number of snapshots.
 """
 
@@ -17,7 +17,7 @@ import sys
 
 import torch
 
-from bench.recovery import Job, run_job
+from bench.restart_time import Job, run_job
 
 EVERY = 10
 

@@ -240,12 +240,14 @@ def _outcome(case: ElementTree.Element) -> str:
 
 
 def reduction(device: torch.device, share: float) -> dict[str, Any]:
-    """Run bench.ordered on all devices."""
+    """Run bench.reduction_vs_ddp on all devices."""
     ranks = 2 if device.type == "cpu" else torch.accelerator.device_count()
     if ranks < 2:
         return {"skipped": "needs two devices"}
     flags = ["--device", device.type, "--ranks", str(ranks), "--rounds", "5", "--state-mb", str(max(70, min(3000, int(share / 1e6))))]
-    done = subprocess.run([sys.executable, "-m", "bench.ordered", *flags], capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "bench.reduction_vs_ddp", *flags], capture_output=True, text=True, timeout=LIMIT_S, check=False
+    )
     return {"failed": done.stderr[-2000:]} if done.returncode else json.loads(done.stdout)["results"][0]
 
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import torch
 
 from bench.lost_time_job import SAVED_STEP, WIDTH
-from bench.recovery import Launchers
+from bench.restart_time import Launchers
 
 
 class Case(NamedTuple):

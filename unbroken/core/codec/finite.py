@@ -1,7 +1,7 @@
 """Detect NaN and infinity from bit patterns.
 
 Ignoring the sign, a float's pattern grows with its value, followed by infinity and then NaN. The signed and unsigned integer maxima of a
-block therefore decide exactly, without warnings or temporaries. Costs 0.03 to 0.05 s per GB, a third of hashing (`bench/finite.py`).
+block therefore decide exactly, without warnings or temporaries. Costs 0.03 to 0.05 s per GB, a third of hashing (`bench/nan_scan.py`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compare the step time and gradient memory of ordered reduction and DDP on a communication-bound model.
 
-    python -m bench.ordered [--state-mb 70 706 3000] [--ranks 2] [--rounds 9] > bench/results/ordered.json
+    python -m bench.reduction_vs_ddp [--state-mb 70 706 3000] [--ranks 2] [--rounds 9] > bench/results/ordered.json
 
 Single-threaded ranks use Gloo over loopback, or one accelerator each with `--device cuda`.
 The model is an MLP whose state would have the given size under Adam, so its gradients are a third of that.
@@ -140,13 +140,17 @@ def main() -> None:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             env = os.environ | {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
             env |= {"OMP_NUM_THREADS": "1", "BENCH_FOLDER": folder}
-            command = [sys.executable, "-W", "ignore", "-m", "bench.ordered", *sys.argv[1:], "--state-mb", str(state_mb)]
+            command = [sys.executable, "-W", "ignore", "-m", "bench.reduction_vs_ddp", *sys.argv[1:], "--state-mb", str(state_mb)]
             ranks = [subprocess.Popen(command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True) for r in range(world_size)]
             results.append(json.loads(ranks[0].communicate()[0].splitlines()[-1]))
             for process in ranks[1:]:
                 process.communicate()
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
-    print(json.dumps({"command": " ".join(["python -m bench.ordered", *sys.argv[1:]]), "machine": machine, "results": results}, indent=1))
+    print(
+        json.dumps(
+            {"command": " ".join(["python -m bench.reduction_vs_ddp", *sys.argv[1:]]), "machine": machine, "results": results}, indent=1
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compare training throughput under a Run with plain training and with torch's checkpoint methods.
 
-    python -m bench.overhead [--rounds 15] [--depth 12] [--others] > bench/results/overhead.json
+    python -m bench.run_throughput [--rounds 15] [--depth 12] [--others] > bench/results/overhead.json
 
 One process trains a 58.9M-parameter GPT in fp32 with AdamW (706 MB of state). The arms alternate every 10 steps and save after the third,
 so background work falls into the arm's own turn. Work left at the end of a turn is reported separately. Ratios compare adjacent turns,
@@ -226,7 +226,7 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
         "daemon_cpu_s_per_snapshot": cpu_s / rounds,
     }
     return {
-        "command": " ".join(["python -m bench.overhead", *sys.argv[1:]]),
+        "command": " ".join(["python -m bench.run_throughput", *sys.argv[1:]]),
         "machine": {
             "cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__,
             "load_before": os.getloadavg()[0], "commit": _commit(),

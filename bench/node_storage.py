@@ -1,8 +1,8 @@
 """Measure what storage costs a node of a large job.
 
-    python -m bench.storage save [--mb 1000] [--rounds 5]            CPU time and rate of a durable save of shards, without the disk
-    python -m bench.storage deletion [--packs 3000] [--rounds 5]     checkpoints on a real S3 server behind 20 ms of delay
-    python -m bench.storage requeue [--width 2048]                   bytes that 4 replicas read when they resume
+    python -m bench.node_storage save [--mb 1000] [--rounds 5]            CPU time and rate of a durable save of shards, without the disk
+    python -m bench.node_storage deletion [--packs 3000] [--rounds 5]     checkpoints on a real S3 server behind 20 ms of delay
+    python -m bench.node_storage requeue [--width 2048]                   bytes that 4 replicas read when they resume
 
 `save` runs the writer of the middle one of three nodes with 8 ranks each, including the slots' checksums and the NaN scan. Packs go
 through the real block writer to /dev/null. "Aligned" shards begin at leaves of their tensor, as they do with power-of-two meshes.
@@ -166,7 +166,7 @@ def main() -> None:
     }
     machine = {"cpus": os.cpu_count(), "load_before": os.getloadavg()[0]}
     results = {part: measures[part]() for part in options.parts}
-    print(json.dumps({"command": " ".join(["python -m bench.storage", *sys.argv[1:]]), "machine": machine, **results}, indent=1))
+    print(json.dumps({"command": " ".join(["python -m bench.node_storage", *sys.argv[1:]]), "machine": machine, **results}, indent=1))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compare two reproducible reductions, the ordered tree and fixed point, with a plain all-reduce.
 
-    python bench/reduce.py [--numel 8000000] [--rounds 11] > bench/results/reduce.json
+    python bench/reproducible_sums.py [--numel 8000000] [--rounds 11] > bench/results/reduce.json
 
 Single-threaded ranks use Gloo over loopback, in interleaved rounds. Fixed point agrees on the largest exponent in an extra all-reduce,
 scales and rounds to int64, sums, and scales back.
@@ -100,7 +100,11 @@ def main() -> None:
         for process in ranks[1:]:
             process.wait()
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
-    print(json.dumps({"command": "python -m bench.reduce", "numel": options.numel, "machine": machine, "results": results}, indent=1))
+    print(
+        json.dumps(
+            {"command": "python -m bench.reproducible_sums", "numel": options.numel, "machine": machine, "results": results}, indent=1
+        )
+    )
 
 
 if __name__ == "__main__":

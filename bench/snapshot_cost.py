@@ -1,7 +1,7 @@
 """Measure what memory snapshots cost a script that uses `follow`: their stall, and the throughput with all defaults.
 
-    python -m bench.snapshots stall [--scale 1] [--rounds 12]
-    python -m bench.snapshots throughput [--scale 1] [--steps 130] [--trials 3]
+    python -m bench.snapshot_cost stall [--scale 1] [--rounds 12]
+    python -m bench.snapshot_cost throughput [--scale 1] [--steps 130] [--trials 3]
 
 Two ranks train with AdamW on CPUs. At scale 1, the state is 706 MB in 112 parameters, or 16 MB in 1,000 small ones.
 
@@ -123,7 +123,7 @@ def launch(**job: Any) -> dict[str, float]:
     flags = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
     env = os.environ | {"OMP_NUM_THREADS": "1"} | (TUNED if job.get("compute") == "tuned" else {})
     with tempfile.TemporaryDirectory(prefix="snapshots-") as folder:
-        command = [sys.executable, "-m", *launcher, *flags, "-m", "bench.snapshots", "work", json.dumps(job), folder]
+        command = [sys.executable, "-m", *launcher, *flags, "-m", "bench.snapshot_cost", "work", json.dumps(job), folder]
         subprocess.run(command, env=env, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)
         found: dict[str, float] = json.loads(Path(folder, "result.json").read_text())
         for journal in Path(folder).glob("run/runs/main/journal/*.jsonl"):
@@ -157,7 +157,7 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=3)
     options = parser.parse_args()
 
-    found: dict[str, Any] = {"command": " ".join(["python -m bench.snapshots", *sys.argv[1:]]), "cpus": os.cpu_count()}
+    found: dict[str, Any] = {"command": " ".join(["python -m bench.snapshot_cost", *sys.argv[1:]]), "cpus": os.cpu_count()}
     for parallel in options.parallel:
         if options.what == "stall":
             for tensors in options.tensors:

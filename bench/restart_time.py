@@ -1,6 +1,6 @@
 """Measure the time lost to a dead worker, a dead node and a silent node: `unbroken run` beside torchrun and NVIDIA's ft_launcher.
 
-    python -m bench.recovery [--layers 56] [--trials 3] [--failures worker node silent] [--arms ...] [--add-to FILE]
+    python -m bench.restart_time [--layers 56] [--trials 3] [--failures worker node silent] [--arms ...] [--add-to FILE]
 
 Each layer adds 12.6 MB of state. Rank 1 of 2 fails once a save has finished, so no step is recomputed. For "worker", both ranks are on one
 node. Otherwise each has its own node, a third node waits as a spare, and all processes of rank 1's node get SIGKILL or SIGSTOP. Nodes are
@@ -31,7 +31,7 @@ from typing import Any
 import psutil
 import torch
 
-from bench.recovery_job import WIDTH
+from bench.restart_time_job import WIDTH
 from unbroken.cli.demo.story import read_accounts
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -67,7 +67,7 @@ class Job:
         """Return the workers' command line."""
         loop = "run" if arm.startswith("unbroken") else "dcp"
         steps = self.steps + 100  # the job's end must not disturb its last timed step
-        return [Path(__file__).with_name("recovery_job.py"), loop, folder, self.layers, steps, self.save_every, self.kill_after]
+        return [Path(__file__).with_name("restart_time_job.py"), loop, folder, self.layers, steps, self.save_every, self.kill_after]
 
 
 class Launchers(contextlib.ExitStack):

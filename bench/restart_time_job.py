@@ -1,6 +1,6 @@
-"""The training script of `bench.recovery`: two ranks under `Run`, or under DDP with DCP.
+"""The training script of `bench.restart_time`: two ranks under `Run`, or under DDP with DCP.
 
-    recovery_job.py run|dcp FOLDER LAYERS STEPS SAVE_EVERY KILL_AFTER
+    restart_time_job.py run|dcp FOLDER LAYERS STEPS SAVE_EVERY KILL_AFTER
 
 The ranks stop at gates until the benchmark opens them, so that no timed step competes with a save or with the start of a process.
 """

@@ -1,6 +1,6 @@
 """Compare the size, CPU cost and accuracy of the ways to store a checkpoint history.
 
-    python -W ignore -m bench.history [--width 256 --depth 4] [--warm 300] > bench/results/history.json
+    python -W ignore -m bench.history_size [--width 256 --depth 4] [--warm 300] > bench/results/history.json
 
 A byte-level GPT trains in fp32 with AdamW and saves 20 checkpoints, 10 steps apart. The rows are exact deltas; a wider model that trains
 only the norms and biases of its last block; replay from the first checkpoint; and `unbroken quantise`, with the newest checkpoint exact.
@@ -364,7 +364,7 @@ def main() -> None:
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
-    facts = {"command": f"python -m bench.history {' '.join(sys.argv[1:])}".strip(), "options": vars(options), "machine": machine}
+    facts = {"command": f"python -m bench.history_size {' '.join(sys.argv[1:])}".strip(), "options": vars(options), "machine": machine}
     facts |= {"num": NUM, "every": EVERY, "load": os.getloadavg()[2], "wall_s": round(time.monotonic() - began_s)}
     print(table(found), file=sys.stderr)
     json.dump(facts | found, sys.stdout, indent=1)

@@ -1,6 +1,6 @@
 """Measure the CPU time per GB of the agent's NaN scan, and of hashing for comparison.
 
-python bench/finite.py [--json FILE]
+python bench/nan_scan.py [--json FILE]
 """
 
 from __future__ import annotations

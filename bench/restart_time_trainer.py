@@ -1,6 +1,6 @@
 """Measure the time from a killed worker to the next step under the Hugging Face Trainer: `unbroken run` against torchrun.
 
-    python -m bench.recovery_hf [--model distilbert/distilgpt2] [--rounds 3]
+    python -m bench.restart_time_trainer [--model distilbert/distilgpt2] [--rounds 3]
 
 Both launchers run with their defaults. Under torchrun the Trainer saves its own checkpoints and uses `resume_from_checkpoint`. Rank 1 of 2
 is killed once a save has finished, so no step is recomputed. The model is downloaded beforehand, and the tokens are synthetic.

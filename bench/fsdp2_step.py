@@ -1,6 +1,6 @@
 """Compare a sharded `Run` with a plain FSDP2 loop, alternating in the same processes. Both accumulate gradients and clip them.
 
-    python -m bench.sharded --mb 70 706 3000 --rounds 3        one JSON line per size
+    python -m bench.fsdp2_step --mb 70 706 3000 --rounds 3        one JSON line per size
 
 CPU time is reported beside wall time because it depends little on other load.
 """
@@ -92,7 +92,7 @@ def main() -> None:
     if options.folder is None:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={options.ranks}"]
-            command = [*launcher, "-m", "bench.sharded", *sys.argv[1:], "--folder", folder]
+            command = [*launcher, "-m", "bench.fsdp2_step", *sys.argv[1:], "--folder", folder]
             subprocess.run(command, timeout=1800, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
         return
     for megabytes in options.mb:

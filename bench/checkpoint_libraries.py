@@ -1,6 +1,6 @@
 """Compare durable saves and loads of `Store` with the raw disk and with other checkpoint libraries.
 
-    python -m bench.store [--rounds 5] [--states fp32,mixed] [--steps 20] > bench/results/store.json
+    python -m bench.checkpoint_libraries [--rounds 5] [--states fp32,mixed] [--steps 20] > bench/results/store.json
 
 The state is a 58.9M-parameter GPT with AdamW, in fp32 (706 MB) or in bf16 with fp32 masters (831 MB). It trains for `--steps`, and one
 more step per round. In each round, every method saves to a new file with fsync, then loads with a cold and a warm page cache. Only
@@ -313,7 +313,7 @@ def summed(base: Path, told: Columns, kind: str) -> dict[str, Any]:
 
 def peak(name: str, kind: str) -> int:
     """Measure the peak extra memory of one save, in a separate process."""
-    command = [sys.executable, "-W", "ignore", "-m", "bench.store", "--peak", name, "--states", kind]
+    command = [sys.executable, "-W", "ignore", "-m", "bench.checkpoint_libraries", "--peak", name, "--states", kind]
     paths = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *sys.path[-1:]])  # torchsnapshot's folder
     done = subprocess.run(command, capture_output=True, text=True, check=True, env={**os.environ, "PYTHONPATH": paths})
     return int(done.stdout.split()[-1])

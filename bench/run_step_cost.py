@@ -1,6 +1,6 @@
 """Measure the overhead of a Run per step and per snapshot on a toy model.
 
-    python -m bench.step_path > bench/results/step_path.json
+    python -m bench.run_step_cost > bench/results/step_path.json
 
 One single-threaded process alternates between a Run and a plain loop that accumulates the same micro-batches. The Run takes and persists
 a snapshot every 10 steps.
@@ -76,7 +76,7 @@ def main() -> None:
     captured = [e["facts"] for e in events if e.get("name") == "captured"]
     ratios = sorted(x / y for x, y in pairs)
     document = {
-        "command": "python -m bench.step_path",
+        "command": "python -m bench.run_step_cost",
         "machine": {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__},
         "parameters": size,
         "steps_per_round": STEPS,

@@ -1,6 +1,6 @@
 """Compare verified loads and delta checkpoints with their peers, at several sizes.
 
-    python -m bench.load [--sizes 70,706,3000] [--rounds 5] > bench/results/load.json
+    python -m bench.verified_loads [--sizes 70,706,3000] [--rounds 5] > bench/results/load.json
 
 The state is a GPT with AdamW, trained on real text for one more step in each round. All methods run in every round, in alternating order,
 and each ratio is the median of the rounds' ratios. "Cold" means that the files are not in the page cache, and "warm" that they are.
@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 import unbroken
-from bench.store import RAW, drop_from_cache, load_ours, load_safetensors, save_safetensors, tensors_of, timed
+from bench.checkpoint_libraries import RAW, drop_from_cache, load_ours, load_safetensors, save_safetensors, tensors_of, timed
 from unbroken.cli.demo.model import ByteGPT
 from unbroken.cli.demo.text import ByteWindows, library_text
 from unbroken.core.codec.digest import digest
@@ -131,7 +131,9 @@ def main() -> None:
     torch.set_num_threads(2)
     machine = {"cpus": os.cpu_count(), "torch": torch.__version__, "load_before": os.getloadavg()[0]}
     sizes = {size: measure(int(size), options.rounds) for size in options.sizes.split(",")}
-    print(json.dumps({"command": " ".join(["python -m bench.load", *sys.argv[1:]]), "machine": machine, "sizes": sizes}, indent=1))
+    print(
+        json.dumps({"command": " ".join(["python -m bench.verified_loads", *sys.argv[1:]]), "machine": machine, "sizes": sizes}, indent=1)
+    )
 
 
 if __name__ == "__main__":
