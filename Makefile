@@ -35,6 +35,14 @@ ifdef COVERAGE
 REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > build/coverage/$@.txt && tail -n 1 build/coverage/$@.txt
 endif
 
+BENCH := $(BIN)/python -W ignore -m bench
+# $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json. The module defaults to NAME.
+# A benchmark that fails prints its output and leaves the published file alone.
+define record
+$3 $(BENCH).$(or $2,$1) > bench/results/$1.json.new || { cat bench/results/$1.json.new; exit 1; }
+mv bench/results/$1.json.new bench/results/$1.json
+endef
+
 .DEFAULT_GOAL := help
 .PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-integrations bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
@@ -113,8 +121,7 @@ test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swi
 	$(BIN)/python -m pytest tests/stacks/kills.py $(STACKS_ARGS)
 
 bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
-	$(BIN)/python -W ignore -m bench.stacks > bench/results/stacks.json.new
-	mv bench/results/stacks.json.new bench/results/stacks.json
+	$(call record,stacks)
 
 test-versions: $(BASE) ## Run a smoke suite on conda's Python, the lowest declared versions and the newest ones. Needs micromamba and 15 GB.
 	$(INSTALL) -c constraints.txt uv
@@ -140,56 +147,47 @@ campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 de
 	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
-	$(BIN)/python -W ignore -m bench.corruption > bench/results/corruption.json.new || (cat bench/results/corruption.json.new; exit 1)
-	mv bench/results/corruption.json.new bench/results/corruption.json
+	$(call record,corruption)
 
 campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the plain script; about 20 minutes.
-	$(BIN)/python -W ignore -m bench.rescue_campaign > bench/results/rescue_campaign.json.new || (cat bench/results/rescue_campaign.json.new; exit 1)
-	mv bench/results/rescue_campaign.json.new bench/results/rescue_campaign.json
+	$(call record,rescue_campaign)
 
 campaign-integrations: STACKS = torchtitan
 campaign-integrations: stacks ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks. Needs an idle machine.
-	$(BIN)/python -W ignore -m bench.integration_kills > bench/results/integration_kills.json.new || (cat bench/results/integration_kills.json.new; exit 1)
-	mv bench/results/integration_kills.json.new bench/results/integration_kills.json
+	$(call record,integration_kills)
 
 campaign-fleet: $(STAMP) $(ENGINES) ## 100 lasting faults in a ZeRO 3 job, 20 jobs with a bug, and a pretrained model through a broken node and an outage. An hour.
-	for part in faults bugs model; do \
-		$(BIN)/python -W ignore -m bench.fleet $$part > bench/results/fleet_$$part.json.new || { cat bench/results/fleet_$$part.json.new; exit 1; }; \
-		mv bench/results/fleet_$$part.json.new bench/results/fleet_$$part.json; \
-	done
+	$(call record,fleet_faults,fleet faults)
+	$(call record,fleet_bugs,fleet bugs)
+	$(call record,fleet_model,fleet model)
 
 campaign-diagnosis: $(STAMP) ## 132 hangs, mismatches and errors, the hangs again on a simulated device, and 20 healthy jobs.
-	$(BIN)/python -W ignore -m bench.diagnosis faults
-	$(BIN)/python -W ignore -m bench.diagnosis faults --device standin --jobs 4 --per-job 5
-	$(BIN)/python -W ignore -m bench.diagnosis healthy
+	$(BENCH).diagnosis faults
+	$(BENCH).diagnosis faults --device standin --jobs 4 --per-job 5
+	$(BENCH).diagnosis healthy
 
 bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
-	$(BIN)/python -W ignore -m bench.steering > bench/results/steering.json.new
-	mv bench/results/steering.json.new bench/results/steering.json
+	$(call record,steering)
 
 soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 6 minutes.
-	$(BIN)/python -W ignore -m bench.soak > bench/results/soak.json.new || (cat bench/results/soak.json.new; exit 1)
-	mv bench/results/soak.json.new bench/results/soak.json
+	$(call record,soak)
 
 bench-nodes: $(STAMP) ## The cost of a transfer between nodes, and of leading and coordinating up to 12,500 simulated nodes. 3 minutes.
-	$(BIN)/python -m bench.transfer > bench/results/transfer.json
-	TORCH_CPP_LOG_LEVEL=ERROR $(BIN)/python -m bench.nodes > bench/results/coordinator.json.new
-	mv bench/results/coordinator.json.new bench/results/coordinator.json
+	$(call record,transfer)
+	$(call record,coordinator,nodes,TORCH_CPP_LOG_LEVEL=ERROR)
 
 campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.
-	$(BIN)/python -W ignore -m bench.crash > bench/results/crash.json.new || (cat bench/results/crash.json.new; exit 1)
-	mv bench/results/crash.json.new bench/results/crash.json
-	$(BIN)/python -W ignore -m bench.crash --kinds nodes --points 10000 > bench/results/crash_nodes.json
+	$(call record,crash)
+	$(call record,crash_nodes,crash --kinds nodes --points 10000)
 
 fuzz: $(STAMP) ## The long form of the parsers' fuzz tests, about 20 minutes.
 	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 tests/fuzz
 
 bench-bounds: $(STAMP) ## Check speed bounds: import, restart, stop, growth with size. Needs an idle machine.
-	$(BIN)/python -W ignore -m bench.bounds
+	$(BENCH).bounds
 
 bench-ettr: $(STAMP) ## 50 live faults beside torchrun with DCP, and the prediction of the simulator. Up to 12 minutes on an idle machine.
-	$(BIN)/python -W ignore -m bench.ettr > bench/results/ettr.json.new
-	mv bench/results/ettr.json.new bench/results/ettr.json
+	$(call record,ettr)
 
 $(VENV)/torchft: $(STAMP)
 	rm -rf $@
@@ -198,53 +196,42 @@ $(VENV)/torchft: $(STAMP)
 	touch $@
 
 bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 16 minutes.
-	PYTHONPATH=$(abspath $<) $(BIN)/python -W ignore -m bench.policies pauses > bench/results/policies.json.new
-	$(BIN)/python -W ignore -m bench.policies ettr > bench/results/policies_ettr.json.new
-	$(BIN)/python -W ignore -m bench.compensation > bench/results/compensation.json.new
-	for name in policies policies_ettr compensation; do mv bench/results/$$name.json.new bench/results/$$name.json; done
+	$(call record,policies,policies pauses,PYTHONPATH=$(abspath $<))
+	$(call record,policies_ettr,policies ettr)
+	$(call record,compensation)
 
 bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of status and report at a million steps.
-	$(BIN)/python -W ignore -m bench.planner > bench/results/planner.json.new
-	mv bench/results/planner.json.new bench/results/planner.json
+	$(call record,planner)
 
 $(NVRX): $(STAMP)
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ nvidia-resiliency-ext==0.4.1 defusedxml packaging nvidia-ml-py
 
 bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,024 nodes, in Chromium.
-	$(BIN)/python -W ignore -m bench.dashboard > bench/results/dashboard.json.new
-	mv bench/results/dashboard.json.new bench/results/dashboard.json
+	$(call record,dashboard)
 
 bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a folder of 200 runs, in Chromium.
-	$(BIN)/python -W ignore -m bench.many_runs > bench/results/many_runs.json.new
-	mv bench/results/many_runs.json.new bench/results/many_runs.json
+	$(call record,many_runs)
 
 bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
-	PYTHONPATH=$(abspath $(NVRX)) $(BIN)/python -W ignore -m bench.restart_time > bench/results/recovery.json.new
-	mv bench/results/recovery.json.new bench/results/recovery.json
+	$(call record,recovery,restart_time,PYTHONPATH=$(abspath $(NVRX)))
 
 bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
-	$(BIN)/python -W ignore -m bench.lost_time > bench/results/lost_time.json.new
-	mv bench/results/lost_time.json.new bench/results/lost_time.json
+	$(call record,lost_time)
 
 bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and torch's own checkpoints; leave the machine alone meanwhile.
-	$(BIN)/python -W ignore -m bench.run_throughput --others > bench/results/overhead.json.new
-	mv bench/results/overhead.json.new bench/results/overhead.json
+	$(call record,overhead,run_throughput --others)
 
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
-	$(BIN)/python -W ignore -m bench.snapshot_cost stall > bench/results/snapshot_stall.json.new
-	$(BIN)/python -W ignore -m bench.snapshot_cost throughput > bench/results/throughput.json.new
-	for name in snapshot_stall throughput; do mv bench/results/$$name.json.new bench/results/$$name.json; done
+	$(call record,snapshot_stall,snapshot_cost stall)
+	$(call record,throughput,snapshot_cost throughput)
 
 bench-store: $(STAMP) ## Saving and loading 706 and 831 MB against the raw disk and others; then what histories of checkpoints take.
-	$(BIN)/python -W ignore -m bench.checkpoint_libraries > bench/results/store.json.new
-	mv bench/results/store.json.new bench/results/store.json
-	$(BIN)/python -W ignore -m bench.history_size > bench/results/history.json.new
-	mv bench/results/history.json.new bench/results/history.json
+	$(call record,store,checkpoint_libraries)
+	$(call record,history,history_size)
 
 bench-scale: $(STAMP) servers ## 4,096 stand-in ranks on 512 nodes against an S3 server, and a folder of 10,000 checkpoints.
-	$(BIN)/python -W ignore -m bench.storage_scale > bench/results/scale.json.new
-	mv bench/results/scale.json.new bench/results/scale.json
+	$(call record,scale,storage_scale)
 
 bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.
 	$(BIN)/python -m bench.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"
