@@ -188,9 +188,9 @@ def test_without_put_if_absent_a_later_writer_still_fences_an_earlier_one_and_th
 ) -> None:
     monkeypatch.setattr("unbroken.checkpoint.store.tier_at", lambda url: Stripped(tier_at(url)))
     first, second = unbroken.Store(url), unbroken.Store(url)
-    with pytest.warns(CheckpointWarning, match="see to it that only one writes"):
+    with pytest.warns(CheckpointWarning, match="make sure that only one job writes"):
         first.save(1, state(1.0), wait=True)
-    with pytest.warns(CheckpointWarning, match="see to it that only one writes"):
+    with pytest.warns(CheckpointWarning, match="make sure that only one job writes"):
         second.save(2, state(2.0), wait=True)
     journal = paths.journal("main", 0)  # the first writer's own, which it may go on with
     before = {path: tier_at(url).read(path) for path in tier_at(url).list("") if path != journal}
@@ -217,7 +217,7 @@ def test_a_store_that_ignores_the_condition_gets_the_lower_level_and_a_broken_on
         def list(self, prefix: str) -> list[str]:
             return []
 
-    with pytest.raises(Permanent, match=r"no run may be kept there: .*listed"):
+    with pytest.raises(Permanent, match=r"this store is unsafe for checkpoints: .*listed"):
         settled(Forgetful())
 
 

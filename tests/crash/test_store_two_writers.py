@@ -76,7 +76,7 @@ def test_the_second_job_is_refused_and_told_who_holds_the_run(tmp_path: Path) ->
     said, seen = two_jobs(tmp_path / "run", use_lease=True)
     assert sorted(line.split()[0] for line in said) in (["Fenced", "done"], ["done", "done"])
     for line in said:
-        assert line == "done" or f"on {hostname()} (since now)" in line or "just taking" in line
+        assert line == "done" or f"on {hostname()} (since now)" in line or "is opening this run" in line
     assert seen <= {1, 2}
     assert seen
     assert Repository.open(DiskTier(str(tmp_path / "run"))).verify().ok

@@ -38,7 +38,7 @@ def main(folder: str, seed: int, steps: int) -> list[int]:
         except KeyboardInterrupt as error:
             sys.last_value = error  # as an interactive session keeps it
         except RuntimeError as error:
-            if "make a new Run" not in str(error):
+            if "create a new Run" not in str(error):
                 raise
             run = None
         quiet(busy)

@@ -243,7 +243,7 @@ def _dial(path: str) -> Channel | None:
         connection.connect(path)
         _, uid = channel.peer()
         if uid != os.geteuid():
-            raise Refused(f"{path} is served by user {uid}, not by us")
+            raise Refused(f"{path} is served by another user ({uid})")
         channel.receive(CONNECT_TIMEOUT_S)
     except (FileNotFoundError, ConnectionError):
         channel.close()

@@ -318,7 +318,7 @@ class AgentClient:
         if self.superseded and aloud:
             logger.warning(
                 f"{len(self.superseded)} of the snapshots were never on disk, because a newer one came before they were written: "
-                "a larger lose_at_most makes fewer"
+                "raise lose_at_most to take fewer"
             )
         if self.failures and aloud:
             failed = list(dict.fromkeys(failure.step for failure in self.failures))  # one may have been tried more than once

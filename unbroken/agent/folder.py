@@ -108,7 +108,7 @@ class RunFolder:
         """Return True, and forget the run, if it was removed, replaced or reverted to an earlier copy since it was opened."""
         if self._repository is None or (self._read_facts() == self._facts_raw and self._repository.is_there() and not self.is_taken_over):
             return False
-        self._news.append("the folder was removed, replaced or put back to an earlier copy: what memory held of it is forgotten")
+        self._news.append("the folder was removed, replaced or reverted to an earlier copy, so its memory snapshots are discarded")
         self._forget()
         return True
 

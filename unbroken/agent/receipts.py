@@ -82,7 +82,7 @@ def fingerprints_of(source: MemorySource, shards: ShardMap) -> dict[str, str]:
 def require_intact(source: MemorySource) -> None:
     """Raise SaveFailed if the slots were reused."""
     if not source.is_intact():
-        raise SaveFailed("the snapshot was given up while it was being written, because the job resumed from another step")
+        raise SaveFailed("the snapshot was discarded while it was being written, because the job resumed from another step")
 
 
 class ReceiptBox:

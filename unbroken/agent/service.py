@@ -146,9 +146,9 @@ class NodeAgent(ABC):
                 return
             if self._place.take(path, self._clock):
                 self._server.listen_at(path)
-                say("the socket was gone: listens again")
+                say("the socket was deleted: listening on a new one")
             else:
-                say("the socket was gone, and another agent has taken its place: ends when everything is durable")
+                say("the socket was deleted, and another agent has taken over: exiting once everything is durable")
                 self._end()
             self._is_lost = False
         except (OSError, Refused) as error:
@@ -224,7 +224,7 @@ class NodeAgent(ABC):
 
     def _hello(self, client: Client, message: m.Hello) -> None:
         if self._ending_since is not None:
-            raise Refused(f"the agent of {self._directory} (process {os.getpid()}) is ending: try again in a moment")
+            raise Refused(f"the agent of {self._directory} (process {os.getpid()}) is exiting: try again in a moment")
         if client.hello is not None:
             raise UnbrokenError("Hello was said already")
         if message.role == "worker":

@@ -31,7 +31,7 @@ class StartHandler:
     def begin(self, client: Client, message: Begin) -> None:
         """Send the restore plan, first downloading a newer checkpoint if only `copy_to` has it."""
         if self._folder.changed():
-            self._say("the run folder was removed or replaced: what memory holds of it is forgotten")
+            self._say("the run folder was removed or replaced, so its memory snapshots are discarded")
             self._registry.forget()
         self._tried.clear()
         self._request = message

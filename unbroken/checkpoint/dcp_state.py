@@ -85,7 +85,7 @@ class DcpState:
     def value(self, name: str) -> dict[str, tuple[Piece, Buffer]]:
         """Return the pieces of a value by pointer. They stay cached."""
         if not isinstance(self.entries[name], ValueEntry):
-            raise Damaged(self._where, f"{name!r} is a tensor where a value is wanted")
+            raise Damaged(self._where, f"{name!r} is a tensor, but a plain value is expected")
         if name not in self._values:
             self._values[name] = {at: (self._state.pieces[at].piece, self._state.get(at)) for at in self.pointers_of(name)}
         return self._values[name]
@@ -103,7 +103,7 @@ class DcpState:
 
     def _tensor(self, name: str) -> str:
         if not isinstance(self.entries[name], TensorEntry):
-            raise Damaged(self._where, f"{name!r} is a value where a tensor is wanted")
+            raise Damaged(self._where, f"{name!r} is a plain value, but a tensor is expected")
         return state_pointer(name)
 
     def _checked(self, entry: Entry) -> Entry:

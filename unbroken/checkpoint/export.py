@@ -77,7 +77,7 @@ def _checked_target(target: str, root: str) -> str:
     if os.path.lexists(target):
         raise Refused(f"{target}: already exists: choose a new name")
     if not os.path.isdir(folder):
-        raise ValueError(f"{target}: its folder {folder} does not exist: make it first")
+        raise ValueError(f"{target}: its folder {folder} does not exist: create it first")
     inside = os.path.realpath(folder) + os.sep
     if inside.startswith(os.path.realpath(root).rstrip(os.sep) + os.sep):
         raise Refused(f"{target}: is inside the run's folder: choose a path outside it")

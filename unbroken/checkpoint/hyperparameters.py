@@ -111,7 +111,7 @@ class _Settings:
             num = msgspec.json.decode(bytes(data), type=int)
             values = _items(value)
             if len(values) != num:
-                raise ValueError(f"{name}={value}: {num} values are wanted, such as {name}={self._spelled(pointer, num)}")
+                raise ValueError(f"{name}={value}: expected {num} values, such as {name}={self._spelled(pointer, num)}")
             out: dict[str, Any] = {}
             for i, one in enumerate(values):
                 out |= self.fitted(f"{pointer}/{i}", one, name)
@@ -202,7 +202,7 @@ def _option(before: Any, value: Any, name: str) -> Any:
         before = float(before)
     after = _cast(before, value, name)
     if isinstance(before, int | float | np.floating) and after < 0 <= before:
-        raise ValueError(f"{name}={value}: a number of at least 0 is wanted, as {_shown(before)} is now")
+        raise ValueError(f"{name}={value}: expected a number of at least 0, like the current value {_shown(before)}")
     return after
 
 
@@ -223,7 +223,7 @@ def _cast(before: Any, value: Any, name: str) -> Any:
             return value
     except (ValueError, TypeError, OverflowError):
         pass
-    raise ValueError(f"{name}={value}: {_WANTED.get(kind, 'a finite number')} is wanted, as {_shown(before)} is now")
+    raise ValueError(f"{name}={value}: expected {_WANTED.get(kind, 'a finite number')}, like the current value {_shown(before)}")
 
 
 def _bool(value: Any) -> bool:

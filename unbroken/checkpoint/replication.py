@@ -153,7 +153,7 @@ class Copies:
                 self._is_given_up = True
                 return SaveFailed(
                     f"step {step} is durable in {self.directory}, but its copy to {self.url} was not done after {COPY_WAIT_S:.0f} s and "
-                    "has been given up: the next save of a Store with this copy_to copies what is newest then"
+                    "has been given up: the next save of a Store with this copy_to copies the newest checkpoint"
                 )
         return self.take_failure()
 

@@ -179,7 +179,7 @@ def _nothing_usable(resume: Resume, state: LogState | None, passed: Mapping[Key,
     promised = state is not None and bool(state.commits or state.condemned or state.pruned)
     if promised:
         tried = "\n".join(f"  {text}" for text in _listing(passed)) or "  (none is left in the log)"
-        remedy = "A fresh start needs another folder; a branch can be removed (unbroken branch --remove) and made again."
+        remedy = "A fresh start needs another folder; a branch can be removed (unbroken branch --remove) and created again."
         raise NoCheckpoint(f"this run has made checkpoints, but none is usable:\n{tried}\n{remedy}")
     if resume == "must":
         raise NoCheckpoint('resume="must", but no checkpoint was ever made here: is this the right folder, and is it mounted?')

@@ -194,7 +194,7 @@ class Store:
         if type(step) is not int or not 0 <= step <= _MAX_STEP:
             raise ValueError(f"step={step!r}: give a whole number from 0 to {_MAX_STEP}")
         if self._is_closed:
-            raise ValueError("save() on a closed Store: make a new one")
+            raise ValueError("save() on a closed Store: create a new one")
         pytrees = self._pytrees_for(state)
         is_idle = environment("RANK", "0") not in ("", "0") if pytrees is None else pytrees.is_idle
         if is_idle:
@@ -393,7 +393,7 @@ class Store:
     def _buffer(self) -> Staging:
         if (staging := self._buffers.take()) is None:
             step = self._in_flight[0].step
-            raise SaveFailed(f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s: this save was not begun")
+            raise SaveFailed(f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s, so this save was not started")
         return staging
 
     def _write(self, save: _Save, pytrees: Pytrees | None) -> None:

@@ -115,7 +115,7 @@ def exit_code(history: Sequence[Failure], end_signal: int | None, options: Optio
 
 def _final_reason(last: Failure, options: Options) -> str:
     if last.asked_to_end:
-        return f"asked to end, and {last.what}"
+        return f"asked to stop, and {last.what}"
     if any(code in FINAL_EXIT_CODES for _, code in last.codes):
         return f"{last.what}; a restart cannot fix that"
     if not _is_hopeless(last, options):

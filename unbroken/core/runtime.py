@@ -23,9 +23,9 @@ def runtime_directory() -> str:
         os.mkdir(path, 0o700)
     found = os.lstat(path)
     if not stat.S_ISDIR(found.st_mode):
-        raise Refused(f"{path} is not a directory (a link is not followed): remove it, or set XDG_RUNTIME_DIR to a directory of yours")
+        raise Refused(f"{path} is not a directory (a link is not followed): remove it, or set XDG_RUNTIME_DIR to a directory you own")
     if found.st_uid != os.geteuid():
-        raise Refused(f"{path} belongs to user {found.st_uid}, not to us: remove it, or set XDG_RUNTIME_DIR to a directory of yours")
+        raise Refused(f"{path} belongs to another user ({found.st_uid}): remove it, or set XDG_RUNTIME_DIR to a directory you own")
     if found.st_mode & 0o077:
         os.chmod(path, 0o700)
     return path

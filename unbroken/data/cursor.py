@@ -44,7 +44,9 @@ class Cursor:
     def take(self, step: int, number: int) -> Unit:
         """Return unit `number` of `step`. Raises RuntimeError if the data ends within a step."""
         if not self.has_step():
-            raise RuntimeError(f"the data ended inside step {step}, before unit {number}: give whole steps, or use unbroken.Batches")
+            raise RuntimeError(
+                f"the data ended inside step {step}, before unit {number}: make its length a whole number of steps, or use unbroken.Batches"
+            )
         unit, self._ahead = self._ahead, None
         assert unit is not None
         assert (unit.step, unit.unit) == (step, number), f"loader gave {unit.step, unit.unit}, due was {step, number}"

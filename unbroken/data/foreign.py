@@ -34,7 +34,7 @@ from unbroken.data.source import (
 )
 
 FIX = (
-    "give the order to unbroken, e.g.\n"
+    "let unbroken choose the order, for example\n"
     "    DataLoader(dataset, batch_size=8, sampler=unbroken.Sampler(dataset, global_batch=64, seed=7))\n"
     "or\n"
     "    unbroken.Batches(dataset, global_batch=64, seed=7)"
@@ -79,7 +79,7 @@ class _Share:
         """Return the user's `units`, which is the only definition of a step for a foreign loader."""
         if self.units_given is None:
             raise ValueError(
-                f"this loader needs units=: each of its batches is one unit, so say how many make a step over all ranks, "
+                f"this loader needs units=: each of its batches is one unit, so give the number of batches per step on all ranks, "
                 f"a multiple of the world size (units={world_size} is one batch per rank and step)"
             )
         return self.units_given
@@ -88,7 +88,7 @@ class _Share:
         """Assign this rank's units. Raises ValueError unless all ranks take the same number of batches per step."""
         if units % world_size:
             raise ValueError(
-                f"units={units} is not a multiple of world_size={world_size}: each rank's loader gives equally many batches per step, "
+                f"units={units} is not a multiple of world_size={world_size}: all ranks must load the same number of batches, "
                 f"so use units={-(-units // world_size) * world_size}, another number of ranks, or unbroken.Batches"
             )
         if (rank, world_size) != (self.rank, self.world_size):

@@ -345,7 +345,7 @@ def as_source(data: Any, *, units: int | None = None, rank: int | None = None, w
     if isinstance(data, DataLoader):
         if isinstance(data.dataset, IterableDataset):
             raise TypeError(
-                f"{type(data.dataset).__name__} is an IterableDataset, which cannot be asked for its position: "
+                f"{type(data.dataset).__name__} is an IterableDataset, which does not report its position: "
                 f"give a loader with state_dict and load_state_dict (torchdata's StatefulDataLoader), or make it map-style and {FIX}"
             )
         return IndexedLoader(data, units=units, rank=rank, world_size=world_size)
@@ -359,7 +359,7 @@ def _with_sampler(loader: DataLoader[Any], sampler: Sampler) -> OrderedSource:
     order = sampler._order(1)
     num_samples = check_dataset(loader.dataset)
     if num_samples != order.num_samples:
-        raise ValueError(f"the Sampler is for {order.num_samples} samples, the data set has {num_samples}: make it from this data set")
+        raise ValueError(f"the Sampler is for {order.num_samples} samples, the data set has {num_samples}: create it from this data set")
     if order.global_batch % batches.batch_size:
         raise ValueError(
             f"global_batch={order.global_batch} is not a multiple of batch_size={batches.batch_size}: "

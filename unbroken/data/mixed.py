@@ -138,7 +138,7 @@ def whole_shares(weights: Mapping[str, Any]) -> dict[str, int]:
 
 def _fraction(name: str, weight: Any) -> Fraction:
     if isinstance(weight, bool) or not isinstance(weight, int | float | Fraction) or not math.isfinite(weight) or weight <= 0:
-        raise ValueError(f"weights[{name!r}]={weight!r:.100}: give a number above 0; leave a data set out that is not to be used")
+        raise ValueError(f"weights[{name!r}]={weight!r:.100}: give a number above 0, or remove that data set")
     return Fraction(repr(weight)) if isinstance(weight, float) else Fraction(weight)
 
 

@@ -52,7 +52,7 @@ def _copy(data: Buffer, box: Box, entry: TensorEntry, item: ReadItem, target: to
 def _require_fit(source: DcpSource, item: ReadItem, target: torch.Tensor, cast: bool) -> TensorEntry:
     name, entry = item.dest_index.fqn, source.entries[item.storage_index.fqn]
     if not isinstance(entry, TensorEntry):
-        raise Damaged(state_pointer(entry.name), "is a value where a tensor is wanted")
+        raise Damaged(state_pointer(entry.name), "is a plain value, but a tensor is expected")
     if tuple(target.shape) != tuple(item.lengths):
         raise ValueError(f"{name}: the planner gives a tensor of {list(target.shape)} for {list(item.lengths)} elements")
     if target.dtype is not tensors.DTYPES[entry.dtype] and not cast:

@@ -67,7 +67,7 @@ class Chooser:
         for commit in self._repository.visible(lossy=self._lossy):
             if _key(commit) == key:
                 return self._open(commit)
-        raise NoCheckpoint(f"no checkpoint of step {key[0]} of generation {key[1]} is there any more")
+        raise NoCheckpoint(f"the checkpoint of step {key[0]} of generation {key[1]} no longer exists")
 
     def _open(self, commit: CommitEntry) -> DcpState:
         if commit not in self._opened:

@@ -118,7 +118,7 @@ def load_checkpoint(
         CheckpointException: See `unbroken.integrations.dcp.StorageReader`.
     """
     if (tag := options.pop("tag", None)) is not None:
-        raise Refused(f"tag={tag!r}: checkpoints are found by their step here: give step=... in its place")
+        raise Refused(f"tag={tag!r}: checkpoints are selected by their step: pass step=... instead")
     if memory:
         loaded = dcp_memory.load_with(partial(_read, engine), load_dir, step)
     else:
@@ -218,7 +218,7 @@ class _Share:
             holding = [self._rank]
         if self._num_before not in (0, self._num_ranks):
             if engine.has_moe_layers:
-                raise Refused(f"experts saved on {self._num_before} ranks can only be loaded on as many, not on {self._num_ranks}")
+                raise Refused(f"experts saved on {self._num_before} ranks need the same number of ranks to load, not {self._num_ranks}")
             self._recut = Recut(engine.optimizer, engine.module, self._rank, self._num_before, self._num_ranks)
             holding = self._recut.holders
         self._holders = {holder: (_of(holder, self._model), _of(holder, self._optimizer)) for holder in holding}

@@ -202,7 +202,7 @@ def _number(value: Any) -> Any:
     """One of NumPy or torch for JSON. TypeError for what a load could not give back."""
     if getattr(value, "ndim", None) == 0:
         return value.item()
-    raise TypeError(f"the state() of a callback holds a {type(value).__qualname__}, which JSON does not: give it as a list, text or number")
+    raise TypeError(f"the state() of a callback holds a {type(value).__qualname__}, which is not JSON: use a list, a string or a number")
 
 
 def _text(value: Any) -> str:

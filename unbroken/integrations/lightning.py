@@ -528,8 +528,8 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
     launched = environment("WORLD_SIZE") or str(trainer.world_size)
     if str(trainer.world_size) != launched:
         raise Refused(
-            f"{launched} processes were launched, and the Trainer counts {trainer.world_size}, so that each would train on the same data: "
-            'give the Trainer strategy="ddp" and as many devices= as there are processes'
+            f"{launched} processes were launched, but the Trainer expects {trainer.world_size}, so each would train on the same data: "
+            'pass strategy="ddp" to the Trainer, and set devices= to the number of processes'
         )
     for callback in trainer.callbacks:
         if found := _classes(callback) & _TRIES:

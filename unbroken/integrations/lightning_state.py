@@ -289,7 +289,7 @@ class OwnModels:
         if self._is_training and (late := found.keys() - self._models - self._told):
             self._told |= late
             text = f"created after training began, so they are not restored after a restart: {', '.join(sorted(late))}"
-            warnings.warn(f"models of callbacks were {text}. Make them in setup() or on_train_start()", SaveWarning, stacklevel=2)
+            warnings.warn(f"models of callbacks were {text}. Create them in setup() or on_train_start()", SaveWarning, stacklevel=2)
         self._models |= {name: one for name, one in found.items() if name in self._models}  # one may be replaced in mid-run
         return {name: one.state_dict() for name, one in self._models.items()}
 

@@ -48,7 +48,7 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
         rows = Rows(tier_at(directory), lineage)
     alive = holder(directory, lineage) if target.kind not in (JSON_LINES, "tensorboard") else None
     if alive is not None:
-        raise Refused(f"{directory}: process {alive.pid} keeps this run alive, which feeds its sinks itself: wait until it has ended")
+        raise Refused(f"{directory}: process {alive.pid} is still training this run, and writes to its sinks: wait until it has ended")
     sink = make(target)
     try:
         held = sink.open(RunInfo(rows.run_id, absolute(directory), rows.committed(), lineage))

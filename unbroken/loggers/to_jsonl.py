@@ -67,7 +67,7 @@ class JsonLines:
         if is_ours:
             return
         if os.fstat(self._fd).st_size:
-            raise Refused(f"{path}: holds lines that are not of this run or branch: log to another file, or move it away")
+            raise Refused(f"{path}: holds lines from another run or branch: log to another file, or move it away")
         with open(mark, "w", encoding="utf-8") as file:
             file.write(owner)
             file.flush()
@@ -119,7 +119,7 @@ def _opened(path: str, *, follow: bool) -> int:
 
 
 def _not_a_file(path: str) -> Refused:
-    return Refused(f"{path}: not a regular file but a link, folder or device, which metrics are never written to: move it away")
+    return Refused(f"{path}: not a regular file. Metrics are never written to a link, folder or device: move it away")
 
 
 def _step_of(line: bytes, path: str) -> int:

@@ -77,7 +77,7 @@ class OptimizerState:
         for i, group in enumerate(self._optimizer.param_groups):
             if any(id(p) not in self._names or self._names[id(p)] in self._private for p in group["params"]):
                 label = f"optimizer {self._key!r}" if self._key else "the optimizer"
-                raise ValueError(f"{label}, group {i}, holds a parameter of no model given to Run: pass that model too, as model={{...}}")
+                raise ValueError(f"{label}, group {i}, holds a parameter that is not in model=: pass its module too, as model={{...}}")
         return [[self._names[id(p)] for p in group["params"]] for group in self._members[path].param_groups]
 
     def groups(self, path: str = "") -> list[dict[str, Any]]:

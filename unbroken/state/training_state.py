@@ -441,7 +441,7 @@ class TrainingState:
             owner = getattr(scheduler, "optimizer", None)
             if isinstance(owner, torch.optim.Optimizer) and id(owner) not in known and not self.parts.engines:
                 raise ValueError(
-                    f"scheduler {type(scheduler).__name__} belongs to an optimizer that Run was not given: make it from that one"
+                    f"scheduler {type(scheduler).__name__} belongs to an optimizer that is not in optimizer=: pass that optimizer too"
                 )
 
     def _check_optimizers(self) -> None:

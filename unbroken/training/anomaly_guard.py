@@ -164,7 +164,9 @@ class AnomalyGuard:
         if self._context.stack.parts.scaler is not None and not math.isfinite(applied.loss):
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
-        self._say(f"step {step} is not applied: {applied.reason}. Weights stay, its data count as used ({most})", "skipped")
+        self._say(
+            f"step {step} is not applied: {applied.reason}. The weights are unchanged, and its data counts as used ({most})", "skipped"
+        )
 
     def passed_over(self) -> None:
         """Record a step that was committed without being computed."""
@@ -225,7 +227,7 @@ class AnomalyGuard:
         except ExchangeFailed as error:
             raise StepLost(f"the run could not go back from step {back.seen}: {error}") from error
         except NoCheckpoint as error:
-            self._give_up(f"step {back.seen}: {back.reason}; {error}. A larger keep= or a shorter lose_at_most= leaves older ones")
+            self._give_up(f"step {back.seen}: {back.reason}; {error}. Raise keep= to retain older checkpoints")
         failpoint("rollback.opened")
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned

@@ -60,7 +60,7 @@ class ManualStepper(Stepper):
     def _open(self) -> None:
         self._streams.leave()
         if not self.is_inside or self._outcome is not None or self.is_own:
-            raise RuntimeError("run.update() belongs into the loop over the run, once per batch, in place of run.step()")
+            raise RuntimeError("call run.update() inside the loop over the run, once per batch, in place of run.step()")
         self.is_own = True
         self._update.own("with a closure")
 
@@ -68,7 +68,7 @@ class ManualStepper(Stepper):
         """Reduce one pass over the batch into `.grad`. Returns the mean loss, or NaN if there is none."""
         self._streams.leave()
         if not self.is_own:
-            raise RuntimeError("update.reduce() belongs into its block: with run.update() as update")
+            raise RuntimeError("call update.reduce() inside the block of `with run.update() as update`")
         self._require_all_units("update.reduce()")
         failpoint("step.reduce")
         try:
@@ -76,9 +76,7 @@ class ManualStepper(Stepper):
         except ExchangeFailed as error:
             self._exchange.abandon()
             step = self._counters.step + 1
-            raise StepLost(
-                f"step {step}: a collective failed inside run.update(), which cannot be begun again in place: {error}"
-            ) from error
+            raise StepLost(f"step {step}: a collective failed inside run.update(), which cannot be retried in place: {error}") from error
         self._guard.reduced(reduced)
         self._heartbeat.mark(Phase.UPDATE)
         self.is_whole = False

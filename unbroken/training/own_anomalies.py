@@ -170,7 +170,7 @@ class OwnAnomalies:
                     return step
                 at_most = step - 1
         except NoCheckpoint as error:
-            raise GaveUp(f"step {seen}: {reason}; {error}. A larger keep= or a shorter lose_at_most= leaves older ones") from error
+            raise GaveUp(f"step {seen}: {reason}; {error}. Raise keep= to retain older checkpoints") from error
 
     def _poison(self) -> str:
         context = self._context

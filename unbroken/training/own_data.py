@@ -189,7 +189,7 @@ def config_of(lose_at_most: str | None, resume: str | None, options: Options, *,
     """Return the options of an external loop. Raises TypeError for those that need `Run`."""
     for name in _NOT_OURS:
         if name in options:
-            raise TypeError(f"{name}= belongs to unbroken.Run: here the loop and its reduction are the library's own; leave it out")
+            raise TypeError(f"{name}= belongs to unbroken.Run. It has no effect on a loop that reduces its own gradients: remove it")
     config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
     if config.replay is not None:
         raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop")

@@ -607,7 +607,7 @@ class OwnLoop:
         self._session.heartbeat.mark(Phase.OUTSIDE)
         if self._is_inside and not self._gave_up:
             step = self.completed + (not self._boundary_open)
-            warnings.warn(f"step {step} was left half-way: what it did is not saved", SaveWarning, stacklevel=4)
+            warnings.warn(f"step {step} was interrupted, so its changes are not saved", SaveWarning, stacklevel=4)
         return not self._is_inside
 
     def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:

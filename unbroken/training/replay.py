@@ -67,4 +67,4 @@ class ReplayChecker:
         if self._context.exchange.rank == 0:
             with open(self._replay.report, "wb") as file:
                 file.write(msgspec.json.encode(found))
-        raise Refused(f"{found}: this is not the run that was recorded, and nothing of it is kept")
+        raise Refused(f"{found}: this is not the run that was recorded, so the result is discarded")

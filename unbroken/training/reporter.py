@@ -49,7 +49,7 @@ class Reporter:
         for feed in self._feeds:
             if feed.failure and feed.name not in self._told:
                 self._told.add(feed.name)
-                text = f"metrics do not reach {feed.name}, training continues, it is tried again after each commit: {feed.failure}"
+                text = f"metrics do not reach {feed.name}; training continues, and each commit tries again: {feed.failure}"
                 warnings.warn(text, SaveWarning, stacklevel=5)
 
     def end(self, *, complete: bool = True) -> None:

@@ -291,10 +291,10 @@ class Run:
         if self._session.is_superseded:
             raise RuntimeError(f"another Run in this process has opened {self._directory} since, which closed this one: use the new Run")
         if self._session.is_closed:  # also true after the loop has ended by itself
-            raise RuntimeError("this run is closed; make a new Run to continue")
+            raise RuntimeError("this run is closed; create a new Run to continue")
         if not (self._stepper.is_whole or self._stepper.is_own):
             raise RuntimeError(
-                "a step was left half-way by an error, so the state is inconsistent; make a new Run, which restores a snapshot"
+                "a step was interrupted by an error, so the state is inconsistent; create a new Run, which restores a snapshot"
             )
 
     def _require_unchanged(self) -> None:
@@ -305,7 +305,7 @@ class Run:
             if changed:
                 raise RuntimeError(
                     f"{len(changed)} parameters changed between Run(...) and the loop, first {changed[0]!r}: load or draw weights "
-                    "before Run(...), else a resumed run would lose what it has learned"
+                    "before Run(...). Otherwise a resume would overwrite the trained weights"
                 )
 
     def _at_end(self, steps_ahead: int = 0) -> bool:
@@ -393,7 +393,7 @@ class Run:
         if self._stepper.was_refused:
             return
         if self._stepper.is_inside or not self._boundary_open or not self.completed:
-            raise RuntimeError("run.log() belongs after run.step(), before the next batch: metrics are those of the step just completed")
+            raise RuntimeError("call run.log() after run.step() and before the next batch: it logs the step that has just completed")
         self._session.checkpointer.log({**(metrics or {}), **more})
 
     def once(self, key: str) -> bool:
@@ -433,7 +433,7 @@ class Run:
         self._require_open()
         milestone = milestone and self._config.replay is None  # a replay keeps only its last step
         if self._stepper.is_inside:
-            raise RuntimeError("run.save() belongs after run.step() or outside the loop: inside a step there is no whole state to save")
+            raise RuntimeError("call run.save() after run.step() or outside the loop: inside a step, the state is incomplete")
         if self._looping or self._epoch is not None:
             self._session.checkpointer.want(milestone, wait)
         else:
@@ -519,7 +519,7 @@ class Run:
             return False
         if not self._stepper.is_whole:
             step = self.completed + (not self._boundary_open)
-            warnings.warn(f"step {step} was left half-way by an error: what it did is not saved", SaveWarning, stacklevel=4)
+            warnings.warn(f"step {step} was interrupted by an error, so its changes are not saved", SaveWarning, stacklevel=4)
         return self._stepper.is_whole
 
     def _hand_over(self) -> None:

@@ -131,7 +131,7 @@ class Stepper:
     def end(self) -> None:
         """Raise RuntimeError if the loop asks for the next batch without having called run.step()."""
         if self.is_inside and self._outcome is None:
-            raise RuntimeError("the loop asked for the next batch without run.step() or run.update(); one of them belongs to each batch")
+            raise RuntimeError("the loop asked for the next batch without run.step() or run.update(); call one of them for each batch")
 
     def give_up(self) -> None:
         """Roll buffers, gradients, extras, RNG state and the data position back to the last boundary."""
@@ -442,7 +442,9 @@ class Stepper:
         with self._heartbeat.within(Phase.VERDICT):
             self._exchange.abandon()
             if changed := self._undo.changed():
-                raise StepLost(f"step {step} was refused ({error}) and extras {changed} have changed within it: only a snapshot has them")
+                raise StepLost(
+                    f"step {step} was refused ({error}) and extras {changed} have changed in it, so it cannot be retried in place"
+                )
             attempt, self._finished = self._policy.step_failed(step, self._attempt, error), self._update.finished
             self._put_back()
             self.must_regroup, self._scheduler_steps = attempt is None, self._read_schedulers()

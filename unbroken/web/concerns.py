@@ -112,7 +112,7 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
     if status.gave_up is not None:
         yield Concern("dead", status.gave_up.text, status.gave_up.remedy)
     elif status.waiting is not None:
-        yield Concern("outage", f"The job is {status.waiting}.", "It continues by itself once that is there.")
+        yield Concern("outage", f"The job is {status.waiting}.", "It continues by itself once that is available.")
     elif status.state == "dead":
         since = "" if idle_s is None else f" Its last step was {duration(idle_s)} ago."
         yield Concern("dead", f"The run is down: {status.detail}.{since}", restart)
@@ -121,7 +121,7 @@ def _about_state(view: View, status: Status) -> Iterator[Concern]:
         who = f" {status.late.text}" if status.late else ""
         yield Concern("stalled", f"The run has not finished a step for {duration(idle_s)}.{who}", remedy)
     elif status.late is not None and status.late.kind != "working":
-        yield Concern("late", status.late.text, f"Training has stood still for {duration(status.late.seconds)}.")
+        yield Concern("late", status.late.text, f"Training has made no progress for {duration(status.late.seconds)}.")
     elif status.state == "recovering":
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
     elif status.state == "stopped" and not status.finished and status.step < (status.total_steps or 0):

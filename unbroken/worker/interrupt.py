@@ -15,7 +15,7 @@ import threading
 from collections.abc import Iterator
 from types import CodeType, FrameType
 
-TOLD = "unbroken: interrupt: the step and what follows it are finished first; interrupt again to stop at once\n"
+TOLD = "unbroken: interrupted: finishing this iteration of the loop first. Interrupt again to stop at once\n"
 
 REDELIVERY_S = 0.05
 """The delay before redelivering an interrupt that arrived where it cannot be raised, as in a generator that is closing."""

@@ -163,7 +163,7 @@ class StopRequest:
         """Exit without saving, because the state is not at a step boundary. The agent keeps the previous snapshot."""
         waited_s = self._clock.monotonic() - self._at_s
         came = f"{self.name} came {waited_s:.1f} s ago and the evaluation is not over"
-        text = f"unbroken: {came}: ends inside it, steps to be done again: {num_unsaved}\n"
+        text = f"unbroken: {came}: exiting during the evaluation. Steps to be repeated: {num_unsaved}\n"
         flush = threading.Thread(target=_flush, daemon=True)
         flush.start()
         flush.join(FLUSH_S)

@@ -150,7 +150,7 @@ def test_ddp_whose_buckets_move_is_refused_with_the_line_to_write(ring_folder: P
     refusals = json.loads((ring_folder / f"refusals{rank}.json").read_text())
     assert "DDP rebuilds its buckets; wrap it as DDP(model, find_unused_parameters=True)" in refusals["loose"]
     assert "not wrapped in DistributedDataParallel" in refusals["plain"]
-    assert "units=4 cannot be shared out equally to 3 ranks" in refusals["uneven"] and "use units=6" in refusals["uneven"]
+    assert "units=4 cannot be divided equally among 3 ranks" in refusals["uneven"] and "use units=6" in refusals["uneven"]
 
 
 @pytest.mark.long

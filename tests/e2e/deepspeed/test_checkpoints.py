@@ -53,7 +53,7 @@ def test_I3_damage_means_the_checkpoint_before_also_of_another_number_of_ranks(j
     folder = tmp_path / "checkpoints"
     end = jobs.run(folder, 2, stage=2)
     told = json.loads(jobs.run(folder, 4, stage=2, then="save more") or "{}")
-    assert "client_state of rank" in told.pop("pickled") and "give step=... in its place" in told.pop("by_tag")
+    assert "client_state of rank" in told.pop("pickled") and "pass step=... instead" in told.pop("by_tag")
     assert told == {"tag": "5", "ranks": [0, 1, 2, 3], "made": False}
     assert [commit.step for commit in commits(folder)] == [10, 12, 13], "the first of 2 ranks, the others of 4"
     for commit in commits(folder)[1:]:

@@ -122,7 +122,7 @@ def test_what_was_left_half_way_is_not_saved(tmp_path: Path) -> None:
     run.step()
     run.boundary()
     run.begin()
-    with pytest.warns(unbroken.SaveWarning, match="step 2 was left half-way"):
+    with pytest.warns(unbroken.SaveWarning, match="step 2 was interrupted"):
         run.close()
     assert newest(tmp_path / "run") == 0, "step 1 was not due, and step 2 is not whole"
 

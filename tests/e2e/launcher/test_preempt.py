@@ -82,7 +82,7 @@ def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) ->
     assert not struck.survivors
     wait_for_no_agent(struck.run)
     assert (struck.applied, struck.committed) == (AT, AT - 1)
-    assert "ends inside it, steps to be done again: 1" in struck.job.stderr
+    assert "exiting during the evaluation. Steps to be repeated: 1" in struck.job.stderr
     check_resume(struck, strike)
 
 

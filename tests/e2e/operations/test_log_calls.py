@@ -73,10 +73,10 @@ def test_a_step_has_its_metrics_when_it_is_committed_and_not_before(directory: P
 
 def test_metrics_belong_after_the_step_and_are_checked_at_the_call(directory: Path) -> None:
     run = open_run(directory, total_steps=3, lose_at_most="100 steps")
-    with pytest.raises(RuntimeError, match=r"run\.log\(\) belongs after run\.step\(\)"):
+    with pytest.raises(RuntimeError, match=r"call run\.log\(\) after run\.step\(\)"):
         run.log(a=1)
     for batch in run:
-        with pytest.raises(RuntimeError, match=r"run\.log\(\) belongs after run\.step\(\)"):
+        with pytest.raises(RuntimeError, match=r"call run\.log\(\) after run\.step\(\)"):
             run.log(a=1)
         for micro in batch:
             micro.backward(loss_of(run.model, micro))
@@ -195,7 +195,7 @@ def test_I9_a_sink_that_fails_is_one_warning_and_a_line_at_the_end(directory: Pa
         warnings.simplefilter("always")
         train(directory, STEPS, lambda run: run.save(wait=True), log_to=[sink, "jsonl"])
     words = [str(one.message) for one in told if "metrics" in str(one.message)]
-    assert words == ["metrics do not reach Broken, training continues, it is tried again after each commit: RuntimeError: no server here"]
+    assert words == ["metrics do not reach Broken; training continues, and each commit tries again: RuntimeError: no server here"]
     assert "unbroken: metrics: Broken holds steps up to 0: RuntimeError: no server here; the next start" in capsys.readouterr().err
     assert sink.num_opened > 2
     assert [row["step"] for row in rows_of(directory)] == list(range(1, STEPS + 1))

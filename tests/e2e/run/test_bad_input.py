@@ -347,7 +347,7 @@ def test_synchronised_batch_norm_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_parameter_of_no_model_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter of no model given to Run: pass that model too"):
+    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter that is not in model=: pass its module too"):
         open_run(tmp_path / "run", model=(model := Tiny()), optimizer=torch.optim.SGD(groups(model), lr=0.1))
     assert not (tmp_path / "run").exists()
 
@@ -372,7 +372,7 @@ def test_ranks_that_start_from_different_seeds_are_told_what_differs(tmp_path: P
     said = [process.communicate(timeout=120)[1] for process in ranks]
     for rank in range(2):
         assert ranks[rank].returncode == 1
-        assert "ValueError: the ranks do not start from one state; 5 pieces differ" in said[rank], said[rank]
+        assert "ValueError: the ranks do not start from the same state; 5 pieces differ" in said[rank], said[rank]
         assert "/model/parameters/body.0.weight" in said[rank] and "torch.manual_seed" in said[rank]
     assert not (tmp_path / "run" / "run.json").exists()
 
@@ -455,10 +455,10 @@ def iterates_twice(run: unbroken.Run, batch: Any) -> None:
     [
         (forgets_the_step, r"asked for the next batch without run\.step\(\)"),
         (steps_twice, r"run\.step\(\) was called twice for one batch"),
-        (goes_backward_twice, "unit 0 of step 3 has had its backward; add several losses up"),
+        (goes_backward_twice, "unit 0 of step 3 has already run backward: sum the losses"),
         (forgets_backward, r"unit 0 of step 3 ended without micro\.backward\(loss\)"),
         (leaves_units_out, r"run\.step\(\) after 1 of 2 units: iterate over the whole batch"),
-        (saves_inside, r"run\.save\(\) belongs after run\.step\(\) or outside the loop"),
+        (saves_inside, r"call run\.save\(\) after run\.step\(\) or outside the loop"),
         (iterates_twice, "the batch of step 3 was iterated before"),
     ],
 )

@@ -155,7 +155,7 @@ def test_I8_cells_run_again_after_interrupts_and_errors_end_in_the_same_bits(not
     assert "at 8" in opened
     assert f"done {STEPS}" in notebook.cell(loop())
     assert "closed" in notebook.cell("run")
-    with pytest.raises(CellExecutionError, match="this run is closed; make a new Run to continue"):
+    with pytest.raises(CellExecutionError, match="this run is closed; create a new Run to continue"):
         notebook.cell(loop())
     assert f"at {STEPS}" in notebook.cell(OPEN), "a finished job, run again, has nothing to do"
     assert "nothing to do" in notebook.cell(loop())

@@ -210,7 +210,7 @@ def test_a_scheduler_that_was_stepped_in_a_block_that_failed_does_not_hide_the_e
                 scheduler.step()
                 if batch.step == 2:
                     raise ZeroDivisionError
-    with pytest.warns(unbroken.SaveWarning, match="step 2 was left half-way"):
+    with pytest.warns(unbroken.SaveWarning, match="step 2 was interrupted"):
         run.close()
 
 
@@ -226,9 +226,9 @@ def test_an_error_after_a_reduction_is_a_step_left_half_way(tmp_path: Path) -> N
             with run.update():
                 next(iter(run._stack.parts.optimizers.values())).step()
                 raise ZeroDivisionError
-    with pytest.raises(RuntimeError, match="left half-way"):
+    with pytest.raises(RuntimeError, match="was interrupted"):
         run.save()
-    with pytest.warns(unbroken.SaveWarning, match="step 3 was left half-way"):
+    with pytest.warns(unbroken.SaveWarning, match="step 3 was interrupted"):
         run.close()
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 2
     own_loop(tmp_path / "run", 4, inside=True)
@@ -263,8 +263,8 @@ def test_an_error_before_any_reduction_leaves_the_last_boundary_whole(tmp_path: 
         ("with run.update() as u: work(); work()", "iterated before"),
         ("work(); run.step(); run.update().__enter__()", "in place of run.step"),
         ("with run.update() as u: work(); u.reduce(); run.step()", "step.. inside run.update"),
-        ("with run.update() as u: work(); u.reduce(); run.update().__enter__()", "left half-way|once per batch"),
-        ("with run.update() as u: work(); u.reduce()\nu.reduce()", "belongs into its block"),
+        ("with run.update() as u: work(); u.reduce(); run.update().__enter__()", "was interrupted|once per batch"),
+        ("with run.update() as u: work(); u.reduce()\nu.reduce()", "inside the block"),
         ("next(iter(batch)).backward(torch.ones((), requires_grad=True)); run.update().__enter__()", "1 of 2 units"),
     ],
 )  # fmt: skip
@@ -289,7 +289,7 @@ def test_wrong_uses_say_what_to_do(tmp_path: Path, body: str, words: str) -> Non
 
 def test_update_outside_the_loop_is_refused(tmp_path: Path) -> None:
     run = open_run(tmp_path / "run", total_steps=1)
-    with pytest.raises(RuntimeError, match="into the loop"), run.update():
+    with pytest.raises(RuntimeError, match="inside the loop"), run.update():
         pass
     run.close()
 

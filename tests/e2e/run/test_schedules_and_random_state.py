@@ -157,7 +157,7 @@ def test_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -> No
         for micro in batch:
             factor = float("inf") if run.completed == 1 else 1.0
             loss = model.w * (micro.x.sum() + 1.0) * factor
-            with pytest.raises(RuntimeError, match=r"leave scaler\.scale out"):
+            with pytest.raises(RuntimeError, match=r"remove scaler\.scale"):
                 micro.backward(scaler.scale(loss))
             micro.backward(loss)
         assert run.step()

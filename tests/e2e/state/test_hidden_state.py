@@ -303,7 +303,7 @@ def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed
         raise ExchangeFailed("a peer has hung up")
 
     monkeypatch.setattr(Exchange, "gather_rows", fail)
-    with pytest.raises(unbroken.StepLost, match=r"extras \['ema'\] have changed within it"):
+    with pytest.raises(unbroken.StepLost, match=r"extras \['ema'\] have changed in it"):
         life(tmp_path / "run", STEPS, lambda: {"model": Tiny(), "extras": {"ema": nn.Linear(2, 2)}}, before=average)
 
 
@@ -372,17 +372,17 @@ def test_a_half_applied_step_is_not_saved(tmp_path: Path, how: str) -> None:
             try:
                 loop()
             finally:
-                with pytest.warns(unbroken.SaveWarning, match="step 3 was left half-way"):
+                with pytest.warns(unbroken.SaveWarning, match="step 3 was interrupted"):
                     run.close()
         else:
             loop()
     if how == "caught, then trained on":
-        with pytest.raises(RuntimeError, match="a step was left half-way by an error"):
+        with pytest.raises(RuntimeError, match="a step was interrupted by an error"):
             loop()
-        with pytest.raises(RuntimeError, match="a step was left half-way by an error"):
+        with pytest.raises(RuntimeError, match="a step was interrupted by an error"):
             run.save()
     if how != "close in finally":
-        with pytest.warns(unbroken.SaveWarning, match="step 3 was left half-way"):
+        with pytest.warns(unbroken.SaveWarning, match="step 3 was interrupted"):
             run.close()
     assert [info.step for info in unbroken.open(tmp_path / "run").steps()] == [0]
 
@@ -395,7 +395,7 @@ def test_a_boundary_that_an_error_did_not_let_come_is_not_saved(tmp_path: Path) 
             try:
                 raise ZeroDivisionError
             finally:
-                with pytest.warns(unbroken.SaveWarning, match="step 2 was left half-way"):
+                with pytest.warns(unbroken.SaveWarning, match="step 2 was interrupted"):
                     run.close()
 
     with pytest.raises(ZeroDivisionError):

@@ -154,7 +154,7 @@ def test_ranks_whose_sources_differ_are_refused_by_the_name_of_the_piece(directo
     for rank in (0, 1):
         state["model"]["body.3.bias"] = torch.full((2,), float(rank))
         torch.save(state, source.parent / f"rank{rank}.pt")
-    with pytest.raises(AssertionError, match=r"the ranks do not start from one state(.|\n)*body\.3\.bias"):
+    with pytest.raises(AssertionError, match=r"the ranks do not start from the same state(.|\n)*body\.3\.bias"):
         run_ranks(["-m", "tests.scripts.start_ranks", str(directory), str(source.parent / "rankRANK.pt")], 2, {"PYTHONPATH": str(ROOT)})
 
 

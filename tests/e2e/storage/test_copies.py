@@ -271,7 +271,7 @@ def test_doctor_says_which_level_a_bucket_gives(s3: S3Server, url: str, monkeypa
     code, report = command("doctor", url)
     assert code == 1
     assert report["findings"][-1]["seen"].startswith("unfit: ")
-    assert "may not do this" in json.dumps(report)
+    assert "lack a permission" in json.dumps(report)
 
 
 def test_I10_a_branch_comes_back_from_a_place_of_its_own_and_so_does_what_it_stands_on(

@@ -83,7 +83,7 @@ def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monke
 
 @pytest.mark.long
 @pytest.mark.defaults
-@pytest.mark.filterwarnings("ignore:step . was left half-way")
+@pytest.mark.filterwarnings("ignore:step . was interrupted")
 def test_an_error_of_the_loader_is_rescued_before_the_scripts_handler_runs(tmp_path, monkeypatch):
     def one_pass(seen):
         accelerator, model, own = Accelerator(cpu=True), torch.nn.Linear(4, 1), {"sum": 0}

@@ -118,7 +118,7 @@ def test_a_run_adopts_a_trainers_checkpoint_in_mid_run_and_ends_as_that_trainer_
         train(tmp_path / "run", Breaks(step + 2), keep=keep, collate=stacked)
     told = capfd.readouterr().err
     assert f"Starting from the Trainer's step {step}" in told
-    assert "its data begin at the beginning" not in told
+    assert "starts its data from the beginning" not in told
     for part in ("weights (", "optimizer state (", "scheduler", "random state"):
         assert part in told, "what was taken is told"
     adopted = train(tmp_path / "run", keep=keep, collate=stacked)

@@ -380,5 +380,5 @@ def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(monkeyp
     """Each of them would train on all data, to the same bits, and look right."""
     monkeypatch.setenv("WORLD_SIZE", "2")
     trainer = SimpleNamespace(strategy=type("SingleDeviceStrategy", (), {"launcher": None})(), world_size=1)
-    with pytest.raises(unbroken.Refused, match="2 processes were launched, and the Trainer counts 1"):
+    with pytest.raises(unbroken.Refused, match="2 processes were launched, but the Trainer expects 1"):
         lightning._refuse(trainer, [])

@@ -163,7 +163,7 @@ def test_a_runtime_directory_that_is_a_link_is_refused(runtime: Path, tmp_path: 
 def test_a_runtime_directory_of_somebody_else_is_refused(runtime: Path) -> None:
     runtime.mkdir()
     os.chown(runtime, 12345, 12345)
-    with pytest.raises(Refused, match="belongs to user 12345"):
+    with pytest.raises(Refused, match=r"belongs to another user \(12345"):
         address("run")
 
 

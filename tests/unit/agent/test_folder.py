@@ -85,7 +85,7 @@ def test_a_folder_put_back_to_an_earlier_copy_is_forgotten_and_that_is_said(fold
     assert folder.changed()
     plan = folder.begin(Begin(world_size=1, resume="auto", options={}), [], witnessed=True, last_applied=None)
     assert plan.generation == 1, "generation 1 is not in the folder any more"
-    assert any("put back to an earlier copy" in note for note in plan.notes)
+    assert any("reverted to an earlier copy" in note for note in plan.notes)
     folder.opened(Opened(generation=1, step=0, loaded_root=""))
     assert folder.repository.verify().ok
     assert not folder.changed()

@@ -100,7 +100,7 @@ def test_who_asks_for_it_gets_poisoned_checkpoints(folder: RunFolder) -> None:
 def test_I4_a_slot_overwritten_during_the_drain_voids_it(folder: RunFolder) -> None:
     job = job_of(folder, open_run(folder), 0, {"/w": b"1"}, {"/w": b"1"})
     arm("drain.written", job.slots[1].free)
-    with pytest.raises(SaveFailed, match="given up"):
+    with pytest.raises(SaveFailed, match="discarded while"):
         save(job, folder)
     assert steps(folder) == []
 

@@ -109,7 +109,7 @@ def test_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Callable
         wait_until(lambda: not copier.is_wanted, "settled")
         events += copier.take_events()
     assert [event.name for event in events] == ["copy_lower_level", "copied", "copied"]
-    assert "see to it that only one writes" in events[0].facts["reason"]
+    assert "make sure that only one job writes" in events[0].facts["reason"]
 
 
 def test_what_nobody_wants_copied_is_not_copied(make: Callable[[Tier], tuple[Trainer, Copier]], folder: RunFolder) -> None:

@@ -89,7 +89,7 @@ def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_end
         with listen(path):
             job.snapshot()
             os.kill(pid, signal.SIGCONT)
-            wait_until(lambda: "has taken its place" in capfd.readouterr().out, "the agent notices the other one")
+            wait_until(lambda: "has taken over" in capfd.readouterr().out, "the agent notices the other one")
             gate.release()
             job.committed()
             wait_for_exit(pid)

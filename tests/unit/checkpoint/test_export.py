@@ -316,7 +316,7 @@ def test_the_runs_own_folder_is_no_target(store: Path, tmp_path: Path) -> None:
     for target in (store / "out", store / "packs/out", tmp_path / "link/out"):
         with pytest.raises(Refused, match="inside the run's folder"):
             unbroken.open(store).export(target)
-    with pytest.raises(ValueError, match="does not exist: make it first"):
+    with pytest.raises(ValueError, match="does not exist: create it first"):
         unbroken.open(store).export(tmp_path / "a/b")
     with pytest.raises(ValueError, match="give 'safetensors' or 'torch'"):
         unbroken.open(store).export(tmp_path / "out", format="pickle")

@@ -280,7 +280,7 @@ def test_of_two_ranks_that_come_at_the_same_moment_one_waits_for_the_other(
         ({"copy_every": "10m"}, "copy_every without copy_to"),
         ({"copy_to": "{url}", "copy_every": "often"}, "copy_every='often'"),
         ({"copy_to": "{url}", "copy_keep": 0}, "copy_keep=0"),
-        ({"copy_to": "file://{folder}"}, "are not two places"),
+        ({"copy_to": "file://{folder}"}, "overlap"),
     ],
 )
 def test_wrong_options_are_refused_by_name(folder: Path, url: str, options: dict[str, Any], words: str) -> None:

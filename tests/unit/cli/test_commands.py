@@ -179,7 +179,7 @@ def test_logs_refuses_what_it_cannot_do(run: Path) -> None:
     lease = WriterLease.acquire(str(run), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
     try:
         refused = json_of("logs", run, "--to", "wandb:project", code=4)["error"]["text"]
-        assert f"process {os.getpid()} keeps this run alive, which feeds its sinks itself" in refused
+        assert f"process {os.getpid()} is still training this run" in refused
         assert json_of("logs", run)["holds"] == 12, "a file has a lock of its own"
     finally:
         lease.release()

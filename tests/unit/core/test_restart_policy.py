@@ -130,7 +130,7 @@ def test_a_mistake_of_all_ranks_before_any_step_stops_at_once_with_its_code(run:
 
 def test_after_a_stop_request_nothing_is_started_again() -> None:
     asked = Failure(at_s=0.0, codes=((1, -15),), rank=1, error="SIGTERM", asked_to_end=True)
-    assert decide(0.0, [asked], Options()) == Verdict("stop", "asked to end, and rank 1 ended with SIGTERM")
+    assert decide(0.0, [asked], Options()) == Verdict("stop", "asked to stop, and rank 1 ended with SIGTERM")
     assert exit_code([asked], 15) == 143
 
 

@@ -131,7 +131,7 @@ def test_weights_that_no_small_numbers_give_are_the_nearest(weights: dict[str, f
         (lambda: Batches([1], weights={"a": 1}, global_batch=1), TypeError, "as a dict"),
         (lambda: Batches({"a": [1]}, weights={"b": 1}, global_batch=1), ValueError, "one share for each of"),
         (lambda: Batches({"a": [1]}, weights=[1], global_batch=1), ValueError, "one share for each of"),  # type: ignore[arg-type]
-        (lambda: two(weights={"web": 0, "code": 1}), ValueError, r"weights\['web'\]=0.*leave a data set out"),
+        (lambda: two(weights={"web": 0, "code": 1}), ValueError, r"weights\['web'\]=0.*remove that data set"),
         (lambda: two(weights={"web": float("nan"), "code": 1}), ValueError, "nan"),
         (lambda: two(weights={"web": True, "code": 1}), ValueError, "True"),
         (lambda: two(skip=[3]), ValueError, "dict of lists by name"),

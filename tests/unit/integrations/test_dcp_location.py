@@ -46,7 +46,7 @@ def test_what_is_meant(url: str | None, checkpoint_id: str | None, step: int | N
         ("a/b", "a/b/best", 3, "one folder holds all steps"),
         (None, "s3://bucket/step-1", None, "name bucket and prefix: s3://bucket/run"),
         ("s3://bucket/a", "s3://bucket/b/step-1", None, "means the folder 's3://bucket/b', but 's3://bucket/a' was given"),
-        ("s3://key:secret@bucket/run", None, 1, "give credentials by the environment"),
+        ("s3://key:secret@bucket/run", None, 1, "set credentials in the environment"),
         ("https://bucket/run", None, 1, "s3://, gs:// or az://"),
         (None, "", None, "name is empty"),
     ],

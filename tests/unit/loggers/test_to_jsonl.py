@@ -124,7 +124,7 @@ def test_in_the_run_folder_nothing_but_a_regular_file_is_written(folder: Path, t
     path.rename(other)
     before = other.read_bytes()
     path.symlink_to(other)
-    with pytest.raises(Refused, match="not a regular file but a link"):
+    with pytest.raises(Refused, match="not a regular file"):
         held(folder, 0)
     assert other.read_bytes() == before
     path.unlink()
@@ -145,11 +145,11 @@ def test_I9_a_file_that_holds_rows_of_another_run_or_branch_or_of_nobody_known_i
     sink.close()
     before = path.read_bytes()
     for stranger in (RunInfo("b", "/b", 0), RunInfo("b", "/b", 9), RunInfo("a", "/a", 2, "hot")):
-        with pytest.raises(Refused, match=r"shared\.jsonl: holds lines that are not of this run or branch: log to another file"):
+        with pytest.raises(Refused, match=r"shared\.jsonl: holds lines from another run or branch: log to another file"):
             sink.open(stranger)
         sink.close()
     (tmp_path / "shared.jsonl.run").unlink()
-    with pytest.raises(Refused, match="holds lines that are not of this run"):
+    with pytest.raises(Refused, match="holds lines from another run"):
         sink.open(RunInfo("a", "/a", 0))
     sink.close()
     assert path.read_bytes() == before

@@ -422,7 +422,7 @@ def test_the_structure_knows_options_that_are_no_state() -> None:
 def test_an_optimizer_of_a_model_that_was_not_given_is_refused() -> None:
     model, stranger = nn.Linear(1, 1), nn.Linear(1, 1)
     groups: Any = [{"params": model.parameters()}, {"params": stranger.parameters()}]
-    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter of no model.*model=\{\.\.\.\}"):
+    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter that is not in model=.*model=\{\.\.\.\}"):
         stack_of(model, torch.optim.SGD(groups, lr=0.1))
     with pytest.raises(ValueError, match=r"optimizer 'b', group 0"):
         stack_of(model, {"a": torch.optim.SGD(model.parameters()), "b": torch.optim.SGD(stranger.parameters())})

@@ -80,5 +80,5 @@ def test_each_run_has_a_local_folder_even_without_a_cache(tmp_path, monkeypatch)
 
 def test_a_copy_inside_the_run_is_refused():
     require_apart("s3://b/run-copy", "s3://b/run")
-    with pytest.raises(ValueError, match="not two places"):
+    with pytest.raises(ValueError, match="overlap"):
         require_apart("s3://b/run/copy", "s3://b/run")

@@ -351,7 +351,7 @@ def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(s3: S3Server, 
     assert tier.read("there") == b"x"
     found = refusals(tier)
     assert [type(error) for error in found] == [Permanent] * 4
-    assert all("the credentials may not do this: allow" in str(error) for error in found)
+    assert all("the credentials lack a permission: allow" in str(error) for error in found)
 
 
 @pytest.mark.long
@@ -433,7 +433,7 @@ def test_no_context_of_an_error_holds_what_the_client_said(monkeypatch: pytest.M
 @pytest.mark.long
 def test_a_bucket_that_is_not_there_is_said_so(s3: S3Server, url: str) -> None:
     tier = ObjectTier("s3://no-such-bucket-here/run", endpoint=s3.endpoint)
-    with pytest.raises(Permanent, match="the bucket does not exist: make it"):
+    with pytest.raises(Permanent, match="the bucket does not exist: create it"):
         tier.list("runs")
 
 

@@ -59,7 +59,7 @@ class Again:
         """One life of a script that is another; what it parted by."""
         self._patch.setenv(REPLAY, msgspec.json.encode(self._told).decode())
         try:
-            with pytest.raises(Refused, match="this is not the run that was recorded, and nothing of it is kept"):
+            with pytest.raises(Refused, match="this is not the run that was recorded, so the result is discarded"):
                 life()
         finally:
             self._patch.delenv(REPLAY)
@@ -207,7 +207,7 @@ def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(directory: Pa
 def test_I10_a_run_in_another_folder_is_not_trained(directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
-    with pytest.raises(Refused, match=r"again, but opens a Run in .*other, which it would train on"):
+    with pytest.raises(Refused, match=r"but the script opens a Run in .*other"):
         again.run(lambda: train(tmp_path / "other", 3))
     assert not (tmp_path / "other").exists()
     monkeypatch.setenv(REPLAY, "hello")

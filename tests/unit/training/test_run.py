@@ -45,12 +45,12 @@ def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Pat
         with pytest.raises(RuntimeError, match="after 0 of 2 units: iterate over the whole batch"):
             run.step()
         for number, micro in enumerate(batch):
-            with pytest.raises(RuntimeError, match=r"run\.save\(\) belongs after run\.step\(\)"):
+            with pytest.raises(RuntimeError, match=r"call run\.save\(\) after run\.step\(\)"):
                 run.save()
             with pytest.raises(TypeError, match="one element, the mean"):
                 micro.backward(torch.ones(3))
             micro.backward(loss_of(run.model, micro))
-            with pytest.raises(RuntimeError, match="has had its backward"):
+            with pytest.raises(RuntimeError, match="has already run backward"):
                 micro.backward(torch.ones((), requires_grad=True))
             if number == 0:
                 with pytest.raises(RuntimeError, match="after 1 of 2 units"):
@@ -64,7 +64,7 @@ def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Pat
     assert bits_of(run.model) == expected
     assert run.completed == STEPS
     for act in (run.step, run.save, lambda: list(run), lambda: run.save(wait=True)):
-        with pytest.raises(RuntimeError, match="this run is closed; make a new Run"):
+        with pytest.raises(RuntimeError, match="this run is closed; create a new Run"):
             act()
     run.close()
     assert [commit.step for commit in commits(directory)][-1] == STEPS
@@ -72,7 +72,7 @@ def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Pat
 
 def test_a_step_that_was_left_out_ends_the_loop_with_the_remedy(directory: Path) -> None:
     run = open_run(directory, total_steps=STEPS)
-    with pytest.raises(RuntimeError, match=r"without run\.step\(\) or run\.update\(\); one of them"):
+    with pytest.raises(RuntimeError, match=r"without run\.step\(\) or run\.update\(\); call one of them"):
         for batch in run:
             for micro in batch:
                 micro.backward(loss_of(run.model, micro))
@@ -137,7 +137,7 @@ WRONG: list[tuple[Callable[[], dict[str, Any]], type[Exception], str]] = [
     (lambda: {"scaler": 3}, TypeError, "pass a torch.amp.GradScaler"),
     (lambda: {"scheduler": "cosine"}, TypeError, "scheduler= got 'cosine'"),
     (lambda: {"scheduler": torch.optim.lr_scheduler.StepLR}, TypeError, "made from the optimizer"),
-    (lambda: {"scheduler": torch.optim.lr_scheduler.StepLR(sgd(Tiny()), 1)}, ValueError, "an optimizer that Run was not given"),
+    (lambda: {"scheduler": torch.optim.lr_scheduler.StepLR(sgd(Tiny()), 1)}, ValueError, "an optimizer that is not in optimizer="),
     (lambda: {"extras": [1, 2]}, TypeError, "extras= got a list"),
     (lambda: {"data": samples()}, TypeError, r"not a loader"),
     (lambda: {"data": DataLoader(samples(), shuffle=True), "units": 1}, ValueError, "cannot be restored exactly"),
@@ -145,7 +145,7 @@ WRONG: list[tuple[Callable[[], dict[str, Any]], type[Exception], str]] = [
     (lambda: {"model": nn.ReLU(), "optimizer": sgd(Tiny())}, ValueError, "no parameters"),
     (lambda: {"model": print, "optimizer": sgd(Tiny())}, TypeError, r"torch\.nn\.Module"),
     (lambda: {"model": {"a.b": Tiny()}, "optimizer": sgd(Tiny())}, ValueError, "key 'a.b'"),
-    (lambda: {"optimizer": sgd(Tiny())}, ValueError, "a parameter of no model"),
+    (lambda: {"optimizer": sgd(Tiny())}, ValueError, "a parameter that is not in model="),
     (lambda: {"model": (m := nn.Sequential(nn.SyncBatchNorm(2))), "optimizer": sgd(m)}, Refused, "SyncBatchNorm"),
     (
         lambda: {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(sgd(Tiny()))},

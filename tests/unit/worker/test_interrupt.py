@@ -29,7 +29,7 @@ def test_held_it_waits_for_the_release(capfd: pytest.CaptureFixture[str]) -> Non
     interrupt.hold()
     interrupt.hold()
     press()
-    assert "interrupt again to stop at once" in capfd.readouterr().err
+    assert "Interrupt again to stop at once" in capfd.readouterr().err
     with pytest.raises(KeyboardInterrupt):
         interrupt.release()
     interrupt.release()

@@ -211,7 +211,7 @@ print("not here")
 """
     done = run(script)
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "evaluating")
-    assert "the evaluation is not over: ends inside it, steps to be done again: 1" in done.stderr
+    assert "the evaluation is not over: exiting during the evaluation. Steps to be repeated: 1" in done.stderr
 
 
 @pytest.mark.long

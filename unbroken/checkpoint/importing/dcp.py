@@ -95,7 +95,7 @@ class _Reader:
     def _fields(self, value: Any, name: str) -> dict[str, Any]:
         """The fields of a record of DCP."""
         if not isinstance(value, Made) or value.name.rpartition(".")[2] != name:
-            raise self._damaged(f"no {name} where one must be")
+            raise self._damaged(f"a required {name} is missing")
         pairs = value.state.pairs if isinstance(value.state, Table) else []
         return {key: one for key, one in pairs if isinstance(key, str)}
 
@@ -188,7 +188,7 @@ class _Reader:
             file.seek(place.offset)
             data = file.read(place.length)
         if len(data) != place.length:
-            raise Damaged(place.path, f"is cut short: {place.offset + place.length} bytes must be there")
+            raise Damaged(place.path, f"is cut short: expected {place.offset + place.length} bytes")
         return read_torch_bytes(data, f"{place.path} (at byte {place.offset})")
 
     def _put(self, out: dict[Any, Any], name: str, path: Any, value: Any) -> None:

@@ -92,7 +92,7 @@ def _files(folder: str) -> tuple[list[str], list[str]]:
             )
         ranks = sorted((int(match[1] or 0), match[0]) for match in matches)
         if [rank for rank, _ in ranks] != list(range(len(ranks))):
-            raise Damaged(folder, f"of {len(ranks)} files of ranks the numbers are {[rank for rank, _ in ranks][:20]}: one is missing")
+            raise Damaged(folder, f"has files for the ranks {[rank for rank, _ in ranks][:20]}, so at least one is missing")
         found.append([member(folder, name, named_by=folder) for _, name in ranks])
     return found[0], found[1]
 
@@ -145,7 +145,7 @@ def _joined(models: list[str], told: dict[str, Any], files: list[str], notes: li
     model |= {name: model[other] for name, other in told["shared_params"].items() if other in model}
     model = {name: _as_float32(value) if value.is_floating_point() else value for name, value in model.items()}
     if not saved:
-        notes.append("its optimizer state is of a form that is not known, and is left out")
+        notes.append("its optimizer state has an unknown format, and is left out")
         return model, None
     return model, _optimizer(groups, saved, [base["state"] for base in bases])
 
@@ -172,7 +172,7 @@ def _partition(file: str) -> dict[str, Any]:
     state = read_torch_file(file, pass_over=True)
     inner = state.get("optimizer_state_dict") if isinstance(state, dict) else None
     if not isinstance(inner, dict) or "zero_stage" not in inner:
-        raise Refused(f"{file}: holds no ZeRO partition of a kind that is known; save_16bit_model() writes weights that can be imported")
+        raise Refused(f"{file}: holds no ZeRO partition in a known format; save_16bit_model() writes weights that can be imported")
     return inner
 
 

@@ -66,7 +66,7 @@ def new_folder(directory: str) -> str:
     if os.path.lexists(directory) and not (os.path.isdir(directory) and not os.path.islink(directory) and not os.listdir(directory)):
         raise Refused(f"{directory}: already exists, and nothing is overwritten: choose a new folder")
     if not os.path.isdir(os.path.dirname(directory)):
-        raise ValueError(f"{directory}: its folder {os.path.dirname(directory)} does not exist: make it first")
+        raise ValueError(f"{directory}: its folder {os.path.dirname(directory)} does not exist: create it first")
     return directory
 
 

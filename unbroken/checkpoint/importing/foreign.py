@@ -84,7 +84,7 @@ def _from_file(path: str) -> Foreign:
     if safetensors_files.is_safetensors(path):
         return Foreign(path=path, format="safetensors", state={"model": safetensors_files.read_safetensors(path)})
     if not is_torch_file(path):
-        raise Refused(f"{path}: is of no known format; there are: {ACCEPTED}")
+        raise Refused(f"{path}: has no known format. The supported sources are {ACCEPTED}")
     state = read_torch_file(path)
     is_lightning = isinstance(state, dict) and "pytorch-lightning_version" in state and "state_dict" in state
     return Foreign(path=path, format="lightning" if is_lightning else "torch", state=state, step=step_of(state))
@@ -111,7 +111,7 @@ def _from_folder(folder: str, lazy: bool) -> Foreign:
         raise Damaged(folder, f"holds files of torch.distributed.checkpoint, but no {METADATA}: that save was never finished")
     weights = safetensors_files.weights_of(folder)
     if weights is None:
-        raise Refused(f"{folder}: is of no known format; there are: {ACCEPTED}")
+        raise Refused(f"{folder}: has no known format. The supported sources are {ACCEPTED}")
     return Foreign(path=folder, format="safetensors", state={"model": weights})
 
 
@@ -125,7 +125,7 @@ def _trainer_checkpoint(folder: str, step: int | None) -> str:
     name = found[max(found) if step is None else step]
     place = member(folder, name, named_by=folder)
     if not _is_known(place):
-        raise Refused(f"{place}: is of no known format, or was never finished; there are: {ACCEPTED}")
+        raise Refused(f"{place}: has no known format, or was never finished. The supported sources are {ACCEPTED}")
     return place
 
 

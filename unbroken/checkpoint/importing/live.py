@@ -153,7 +153,7 @@ def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
     if parts.progress and not spec.goes_on:
         told = ", ".join(f"{name} {value}" for name, value in parts.progress.items())
         plan.report["notes"].append(
-            f"the source stood at {told}; this run counts its own steps from 0, and its data begin at the beginning"
+            f"the source was saved at {told}; this run counts its own steps from 0, and starts its data from the beginning"
         )
     report = StartReport(source=spec.source, format=foreign.format, step=foreign.step, root=foreign.root, lost=foreign.lost)
     return replace(report, **plan.report)
@@ -163,7 +163,7 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
     if "model" not in spec.take:
         return
     if not parts.model:
-        plan.wrong.append("model: the source holds no weights that are known as such (a dict of names and tensors)")
+        plan.wrong.append("model: the source holds no recognizable weights (a dict of names and tensors)")
         return
     live = Live.of(stack, parts.model.keys())
     engines = stack.parts.engines.values()
@@ -252,7 +252,7 @@ def _schedulers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan
         gone, new = sorted(set(saved) - set(now) - _LOOSE), sorted(set(now) - set(saved) - _LOOSE)
         kinds = [name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])]
         if gone or new or kinds:
-            why = [f"has {gone}, which the live one has not"] * bool(gone) + [f"lacks {new}"] * bool(new)
+            why = [f"has {gone}, which the live one lacks"] * bool(gone) + [f"lacks {new}"] * bool(new)
             why += [f"has values of another kind for {kinds}"] * bool(kinds)
             plan.wrong.append(f"{label}: another class or version: the source {'; '.join(why)}")
             continue

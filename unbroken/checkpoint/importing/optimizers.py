@@ -158,7 +158,7 @@ def _options(
         elif key not in live:
             wrong.append(f"group {number} has an option {str(key)[:60]!r}, which the live optimizer does not know: another class?")
         elif not _alike(live[key], value):
-            wrong.append(f"group {number}: {key} is {str(value)[:60]!r} in the source, {live[key]!r} live: not of one kind")
+            wrong.append(f"group {number}: {key} is {str(value)[:60]!r} in the source, {live[key]!r} live: the types differ")
         else:
             if repr(live[key]) != repr(value):
                 notes.append(f"optimizer, group {number}: {key}={live[key]!r} in the script is not used, the source has {value!r}")

@@ -154,7 +154,7 @@ class _Machine:
             case "BINPERSID":
                 stack.append(Elsewhere(self._pop()))
             case _:
-                raise self._damaged(f"holds the opcode {name}, which data do not need")
+                raise self._damaged(f"holds the opcode {name}, which plain data does not need")
 
     def _damaged(self, reason: str) -> Damaged:
         return Damaged(self._path, f"is not a valid pickle: {reason}")
@@ -270,4 +270,4 @@ def _require_small(value: Any, path: str) -> None:
         return total
 
     if count(value, 0) > MAX_VALUES:
-        raise Damaged(path, f"describes more than {MAX_VALUES} values, far more than its bytes can mean")
+        raise Damaged(path, f"describes more than {MAX_VALUES} values, which is implausible for its size")

@@ -73,7 +73,7 @@ def weights_of(folder: str) -> dict[str, torch.Tensor] | None:
         return read_safetensors(member(folder, SINGLE, named_by=folder))
     names = sorted(name for name in os.listdir(folder) if name.endswith(".safetensors"))
     if len(names) > 1:
-        raise Refused(f"{folder}: holds {len(names)} safetensors files and no {INDEX}: name the one that is meant")
+        raise Refused(f"{folder}: holds {len(names)} safetensors files and no {INDEX}: give the path of one file")
     return read_safetensors(member(folder, names[0], named_by=folder)) if names else None
 
 

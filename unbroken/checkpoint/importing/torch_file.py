@@ -109,7 +109,7 @@ def _members(file: BinaryIO, size: int, path: str) -> tuple[dict[str, range], by
             _check_zip(infos, size, path)
             root = next((name.removesuffix("data.pkl") for name in archive.namelist() if re.fullmatch(r"[^/]+/data\.pkl", name)), None)
             if root is None:
-                raise Refused(f"{path}: is a zip file, but none that torch.save has written (it holds no data.pkl)")
+                raise Refused(f"{path}: is a zip file, but was not written by torch.save (it holds no data.pkl)")
             if f"{root}constants.pkl" in archive.namelist():
                 raise Refused(f"{path}: is a TorchScript program, which is code: save its state_dict() with torch.save instead")
             raw = b""

@@ -42,7 +42,7 @@ class AttachedTasks:
 
     def are_one_job(self, say: Callable[[str], None]) -> bool:
         """Wait for the other tasks, and return the decision. Tasks that cannot reach each other are separate jobs."""
-        result, problem = _LATE, f"not all came within {self._patience_s:g} s"
+        result, problem = _LATE, f"not all tasks answered within {self._patience_s:g} s"
         try:
             result = self._host() if self._step.is_first else self._join()
         except ERRORS as error:

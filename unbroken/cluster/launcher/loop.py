@@ -245,7 +245,7 @@ class Launcher:
         if node.is_leaving and (is_late or not is_needed):
             return _ended(128 + node.signal, f"{signal.Signals(node.signal).name}: {node} has left the job, which is not finished")
         if is_late:
-            return _ended(0 if node.status == "finished" else 128 + node.signal, "asked to end, and other nodes have not ended")
+            return _ended(0 if node.status == "finished" else 128 + node.signal, "asked to stop, but other nodes have not stopped")
         return None
 
     def _give_up_on_leader(self) -> JobState | None:

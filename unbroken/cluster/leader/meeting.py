@@ -136,7 +136,7 @@ class ElasticRendezvous(JobOfOne):
             try:
                 self._met = self._meet(job)
             except RendezvousGracefulExitError:
-                return JobState(phase="ended", reason="another node closed the meeting")
+                return JobState(phase="ended", reason="another node closed the rendezvous")
         elif self.node.status == "running" and not self.node.signal and self._handler.num_nodes_waiting() > 0:
             self._say("nodes joined or left")
             return replace(self._met, phase="stopping")

@@ -223,7 +223,7 @@ class WorkerPool:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the next workers."""
         spared = [pid for owner in (self.setup.server, self.setup.hot_standbys) if owner is not None for pid in owner.pids]
         for pid in end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock):
-            self._say(f"process {pid} of the attempt that failed cannot be killed: it sits in the kernel")
+            self._say(f"process {pid} of the failed attempt cannot be killed: it is blocked in the kernel")
 
     def use(self, devices: Devices) -> None:
         """Give all later workers these devices, in this order."""

@@ -172,7 +172,7 @@ def host_name(name: str, addresses: Sequence[str], seconds: float) -> Finding:
 
 def runtime_folder(path: str, error: str) -> Finding:
     """Where sockets and logs of agents lie."""
-    return judged("runtime folder", error or path, problem="set XDG_RUNTIME_DIR to a writable folder of yours" if error else "")
+    return judged("runtime folder", error or path, problem="set XDG_RUNTIME_DIR to a writable folder that you own" if error else "")
 
 
 def file_system(kind: str) -> Finding:

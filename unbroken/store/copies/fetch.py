@@ -133,7 +133,7 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
         raise Refused(f"{folder.directory} holds remains of another run than the one in {url}: choose an empty folder")
     carrier = Carrier(source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True)
     newest = local.newest.step if local.newest is not None else -1
-    found = Found(lacking=f"nor is there a usable one in its copy in {url}")
+    found = Found(lacking=f"its copy in {url} has no usable checkpoint either")
     for commit in [commit for commit in candidates(local.log.state, copy.state) if commit.step > newest]:
         folder.take_lease()
         say(f"restoring a checkpoint from the copy: step {commit.step} of {url}")

@@ -339,7 +339,7 @@ def _opened(path: str) -> int:
 
 
 def _not_a_file(path: str) -> Refused:
-    return Refused(f"{path}: not a regular file but a link, folder or device, which we never write to: remove it and start again")
+    return Refused(f"{path}: not a regular file. A link, folder or device is never written to: remove it and start again")
 
 
 def _is_same_file(path: str, fd: int) -> bool:
@@ -387,7 +387,7 @@ def _taken_over(path: str, now: Writer | None) -> Fenced:
 
 def _refusal(path: str, holder: Writer | None, writer: Writer) -> str:
     if holder is None:
-        return f"{path}: another process is just taking this run: stop it, or choose another folder"
+        return f"{path}: another process is opening this run: stop it, or choose another folder"
     if _is_same_machine(holder, writer) and not is_alive(holder.pid):
-        return f"{path}: {_who(holder)} is not alive here, but it or a process that it started still holds the run: end that one first"
+        return f"{path}: {_who(holder)} is not running here, but it or one of its child processes still holds the run: stop it first"
     return f"{path}: {_who(holder)} is writing this run: stop it, or choose another folder"

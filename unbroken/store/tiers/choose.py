@@ -56,14 +56,12 @@ def check_place(value: object) -> str:
     if scheme in OBJECT_SCHEMES:
         parts = urllib.parse.urlsplit(url)
         if "@" in parts.netloc or parts.query or parts.fragment or "?" in url or "#" in url:
-            raise ValueError("it holds a key, a token or a query, which would be seen in logs: give credentials by the environment")
+            raise ValueError("it holds a key, a token or a query, which would appear in logs: set credentials in the environment")
         if not parts.netloc or not parts.path.strip("/"):
             raise ValueError(f"name bucket and prefix: {scheme}://bucket/run")
         return url.rstrip("/")
     if scheme not in ("", "file"):
-        raise ValueError(
-            'only s3://, gs://, az:// and file:///folder exist: give one such as "s3://bucket/run" or "file:///other/disk/run"'
-        )
+        raise ValueError('only s3://, gs://, az:// and file:///folder are supported, as in "s3://bucket/run" or "file:///other/disk/run"')
     path = _folder(url)
     if not os.path.isabs(path):
         raise ValueError("a relative path means another folder in each working directory: give file:///folder")
@@ -80,7 +78,7 @@ def require_apart(copy_to: str | None, directory: str) -> None:
     if copy_to:
         place, own = identity_of(named(copy_to)), identity_of(directory)
         if place == own or place.startswith(own + os.sep) or own.startswith(place + os.sep):
-            raise ValueError(f"copy_to={copy_to!r} and the folder {directory} are not two places: give another folder or disk")
+            raise ValueError(f"copy_to={copy_to!r} and the folder {directory} overlap: choose another folder or disk")
 
 
 def named(url: str | os.PathLike[str]) -> str:

@@ -109,7 +109,7 @@ def place_of(url: str, endpoint: str | None = None, credentials: Credentials | N
 def _without_secrets(url: str, what: str) -> urllib.parse.SplitResult:
     parts = urllib.parse.urlsplit(url)
     if parts.username or parts.password or parts.query or parts.fragment:
-        raise ValueError(f"{what} holds a key, a token or a query, which would be seen in logs: give credentials by the environment")
+        raise ValueError(f"{what} holds a key, a token or a query, which would appear in logs: set credentials in the environment")
     return parts
 
 
@@ -118,7 +118,7 @@ def _endpoint(endpoint: str, scheme: str) -> str:
     if scheme not in ("s3", "az"):
         raise ValueError("only s3:// and az:// URLs accept an endpoint. Remove it")
     if parts.scheme not in ("http", "https") or not parts.netloc:
-        raise ValueError(f"{endpoint!r}: an endpoint is https://host, or http://host for one that has no encryption")
+        raise ValueError(f"{endpoint!r}: an endpoint is https://host, or http://host without encryption")
     return endpoint.rstrip("/")
 
 

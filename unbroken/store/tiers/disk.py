@@ -44,7 +44,7 @@ def local_path(url: str | os.PathLike[str]) -> str:
         return _checked(os.path.expanduser(text))
     parts = urllib.parse.urlsplit(text)
     if scheme != "file" or parts.netloc not in ("", "localhost") or not parts.path:
-        raise ValueError(f"{text!r}: only a folder's path and file:///path exist yet")
+        raise ValueError(f"{text!r}: only a folder's path and file:///path are supported here")
     return _checked(urllib.parse.unquote(parts.path, errors="surrogateescape"))
 
 

@@ -249,9 +249,7 @@ class ObjectTier:
         if not is_inside(path) or _is_part(path):
             raise Permanent(f"{path[:200]!r}: not a path inside the store")
         if len(f"{self._bucket.place.prefix}/{path}/{_PARTS}".encode()) + _PART_DIGITS > _MAX_KEY_BYTES:
-            raise Permanent(
-                f"{path[:200]!r}: longer than the names in an object store can be ({_MAX_KEY_BYTES} bytes): choose a shorter place"
-            )
+            raise Permanent(f"{path[:200]!r}: longer than an object store allows ({_MAX_KEY_BYTES} bytes): choose a shorter prefix")
 
 
 def _part(path: str, n: int) -> str:

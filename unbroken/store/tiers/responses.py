@@ -41,16 +41,16 @@ _SIGNED = re.compile(r"(?i)((?:signature|sig|x-amz-security-token|x-amz-credenti
 _TAGGED = re.compile(r"(?s)<(AWSAccessKeyId|StringToSign\w*|SignatureProvided|CanonicalRequest\w*)>.*?(</\1>|$)")
 
 _REMEDIES: tuple[tuple[frozenset[str], str], ...] = (
-    (frozenset({"404", "NoSuchBucket"}), "the bucket does not exist: make it, or correct the URL"),
+    (frozenset({"404", "NoSuchBucket"}), "the bucket does not exist: create it, or correct the URL"),
     (
         frozenset({"401", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}),
         "the credentials are not valid there: check the keys or the role, the endpoint and the clock of this host",
     ),
     (
         frozenset({"403", "AccessDenied"}),
-        "the credentials may not do this: allow reading, writing, listing and deleting of objects in this bucket",
+        "the credentials lack a permission: allow reading, writing, listing and deleting of objects in this bucket",
     ),
-    (frozenset({"400", "405", "501"}), "the server does not take this request: check endpoint and region, or use another server"),
+    (frozenset({"400", "405", "501"}), "the server rejects this request: check the endpoint and region, or use another server"),
 )
 
 
@@ -114,9 +114,9 @@ def _remedy(error: BaseException, codes: set[str], raw: str, scheme: str) -> str
         if codes & known and not codes & _PASSING:
             return remedy
     if isinstance(error, PermissionDeniedError):
-        return "the credentials may not do this: allow reading, writing, listing and deleting of objects in this bucket"
+        return "the credentials lack a permission: allow reading, writing, listing and deleting of objects in this bucket"
     if isinstance(error, (NotSupportedError, NotImplementedError)):
-        return "this kind of store cannot do that: use another one"
+        return "this kind of store does not support the request: use another one"
     if isinstance(error, (InvalidPathError, UnknownConfigurationKeyError, ValueError)):
         return "not accepted: correct the name or the setting"
     if "builder error" in raw:

@@ -12,7 +12,7 @@ from unbroken.core.ports import Buffer, Nonces, Tier
 from unbroken.store.tiers.probe import probe
 from unbroken.store.tiers.wrapper import WrappedTier
 
-LOWER_LEVEL = "this store does not put if absent, so that two writers at one moment are not kept apart: see to it that only one writes"
+LOWER_LEVEL = "this store has no conditional puts, so it cannot exclude a second writer: make sure that only one job writes"
 
 
 class SingleWriterTier(WrappedTier):
@@ -35,9 +35,9 @@ def settled(tier: Tier, nonces: Nonces | None = None) -> tuple[Tier, str]:
     if not found.faults:
         return tier, ""
     if found.conditional_put:
-        raise Permanent(f"no run may be kept there: {'; '.join(found.faults)}")
+        raise Permanent(f"this store is unsafe for checkpoints: {'; '.join(found.faults)}")
     careful = SingleWriterTier(tier)
     others = [fault for fault in probe(careful, nonces).faults if "put-if-absent" not in fault]
     if others:
-        raise Permanent(f"no run may be kept there: {'; '.join(others)}")
+        raise Permanent(f"this store is unsafe for checkpoints: {'; '.join(others)}")
     return careful, LOWER_LEVEL

@@ -88,7 +88,7 @@ class ShadowCheck:
         reason = f"rank {owner} and its shadow, rank {shadow}, computed different gradients"
         if verdict.kind == "irreproducible":
             self._is_enabled = False
-            self._monitor.irreproducible(step, f"{reason}, and replays disagree too. No device is blamed, and shadows compare no more")
+            self._monitor.irreproducible(step, f"{reason}, and replays disagree too. No device is blamed, and shadows stop comparing")
             return False
         is_persistent = verdict.kind != "transient"
         corruption = Corruption(

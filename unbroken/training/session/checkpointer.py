@@ -299,7 +299,7 @@ class Checkpointer:
             return True
 
         exchange = self._context.exchange
-        with as_step_lost(f"the ranks could not meet after step {self._counters.step}"):
+        with as_step_lost(f"the ranks could not synchronize after step {self._counters.step}"):
             return all(exchange.share(together(exchange, lambda: bool(self._context.saving.call(can_flatten))), bool))
 
     def pass_over(self, told: list[Flags]) -> None:

@@ -36,7 +36,7 @@ def _require_reducible(context: RunContext) -> None:
     if stack.is_staged:
         raise Refused("unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with fully_shard(), or use unbroken.follow")
     if stack.is_sharded and is_ring:
-        raise Refused('reduce="ring" with a sharded model is not supported: leave it out, the default has FSDP2 reduce in a fixed order')
+        raise Refused('reduce="ring" with a sharded model is not supported: remove it. The default reduces shards in a fixed order')
     if stack.is_sharded:
         require_known_sharding(stack)
         roles_of(stack, context.exchange)
@@ -49,7 +49,7 @@ def require_place(context: RunContext) -> None:
     directory, lineage, replay = context.directory, context.config.lineage, context.config.replay
     if replay is not None and os.path.realpath(directory) != os.path.realpath(replay.directory):
         raise Refused(
-            f"this process makes step {replay.step} of {replay.directory} again, but opens a Run in {directory}, which it would train on: "
+            f"this process recomputes step {replay.step} of {replay.directory}, but the script opens a Run in {directory}: "
             "give `unbroken materialize` the script and the arguments of that run"
         )
     step = replay_of(Log.open(tier_at(directory), lineage).state)

@@ -281,7 +281,7 @@ class Restorer:
             return global_root(self.exchange, ((i.piece, i.data, self.hashes[i.piece.pointer].checksum.hex()) for i in items))
         except CheckFailed as error:
             same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.stack.is_staged
-            raise ValueError(f"the ranks do not start from one state; {error}. {_SEED if same_names else _STAGES}") from None
+            raise ValueError(f"the ranks do not start from the same state; {error}. {_SEED if same_names else _STAGES}") from None
 
 
 def _names(items: list[Item]) -> str:

@@ -259,7 +259,7 @@ class Session:
             raise StepLost("no snapshot of the run is left to go back to")
         self.enter()
         if self.exchange.rank == 0:
-            logger.info(f"{self.context.directory}: this process stayed; back to step {plan.step}")
+            logger.info(f"{self.context.directory}: this process keeps running, and rolls back to step {plan.step}")
 
     def regroup(self, cause: Regroup) -> Group:
         """Continue with the newest live state in another process group."""

@@ -103,7 +103,7 @@ class Micro:
             RuntimeError: It was already called for this unit, or `loss` does not require grad.
         """
         if self.done:
-            raise RuntimeError(f"unit {self.unit} of step {self.step} has had its backward; add several losses up before calling it")
+            raise RuntimeError(f"unit {self.unit} of step {self.step} has already run backward: sum the losses, and call it once")
         if loss is not None and (not torch.is_tensor(loss) or loss.numel() != 1):
             raise TypeError("micro.backward(loss): loss must be a tensor with one element, the mean over the unit's samples, or None")
         if loss is not None and self.weight and not loss.requires_grad:

@@ -41,7 +41,7 @@ def require_equal_shares(units: int, world_size: int) -> None:
     """Raise ValueError unless all ranks have the same number of units. Each backward is a DDP collective."""
     if units % world_size:
         raise ValueError(
-            f'reduce="ring": units={units} cannot be shared out equally to {world_size} ranks, so that DDP would wait forever; '
+            f'reduce="ring": units={units} cannot be divided equally among {world_size} ranks, so DDP would wait forever; '
             f"use units={-(-units // world_size) * world_size}, or the default reduce with micro.backward(loss)"
         )
 

@@ -47,10 +47,10 @@ def roles_of(stack: TrainingState, exchange: Exchange) -> Roles:
     for name, parameter in found.items():
         own = _degree(owned[id(parameter)], world_size, name) if id(parameter) in owned else _size(parameter)
         if degree not in (1, own) and own != 1:
-            raise Refused(f"{name}: {own} ranks share one forward of it, {degree} of another parameter: {_REMEDY}")
+            raise Refused(f"{name}: its tensor-parallel degree is {own}, but another parameter's is {degree}: {_REMEDY}")
         degree = max(degree, own)
     if world_size % degree:
-        raise Refused(f"{degree} ranks share one forward of the model, which does not divide the {world_size} ranks: {_REMEDY}")
+        raise Refused(f"the tensor-parallel degree {degree} does not divide the {world_size} ranks: {_REMEDY}")
     made = Roles(rank // degree, world_size // degree, degree, rank % degree == 0)
     for name, parameter in found.items():
         ranks = _ranks(sharded.data_mesh(owned[id(parameter)])) if id(parameter) in owned else _ranks(parameter.device_mesh)  # type: ignore[attr-defined]

@@ -209,7 +209,7 @@ class Update:
         """Start an attempt: copy the buffers, and discard any gradients that the user left."""
         if self._epochs not in (None, self._scheduler_epochs()):
             raise RuntimeError(
-                "a scheduler was stepped by the loop, which run.step() does: leave scheduler.step() out, or pass "
+                "a scheduler was stepped by the loop, but run.step() already does that: remove scheduler.step(), or pass "
                 'scheduler_interval="manual" to Run'
             )
         self.optimizers.permit("no")
@@ -513,7 +513,7 @@ def refuse_scaled(scaler: Any, loss: torch.Tensor) -> None:
         return  # reading a saved tensor of an activation checkpoint would recompute it
     factor = getattr(loss.grad_fn, "_saved_other", None)
     if factor is not None and factor is getattr(scaler, "_scale", None):
-        raise RuntimeError("micro.backward(scaler.scale(loss)): leave scaler.scale out, the scaler= of Run scales the loss by itself")
+        raise RuntimeError("micro.backward(scaler.scale(loss)): remove scaler.scale, because Run scales the loss with its scaler=")
 
 
 def scaled(scaler: Any, loss: torch.Tensor) -> torch.Tensor:

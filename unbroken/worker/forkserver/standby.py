@@ -31,7 +31,7 @@ def hold(say: Callable[[str], None]) -> None:
     try:
         say(f"a standby process holds a context on {_make(torch, device.type)}")
     except Exception as error:  # raised again, once it has been said
-        say(f"a standby process cannot hold a context on a {device.type} device, its worker is forked when it is needed: {error}")
+        say(f"a standby process cannot hold a context on a {device.type} device, so its worker is forked on demand: {error}")
         raise
 
 

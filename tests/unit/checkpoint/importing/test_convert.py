@@ -97,7 +97,7 @@ def test_folders_that_are_taken_or_cannot_be_made(tmp_path: Path) -> None:
     for name in ("full", "a.pt", "link"):
         with pytest.raises(Refused, match="already exists, and nothing is overwritten"):
             unbroken.import_checkpoint(tmp_path / "a.pt", tmp_path / name)
-    with pytest.raises(ValueError, match="does not exist: make it first"):
+    with pytest.raises(ValueError, match="does not exist: create it first"):
         unbroken.import_checkpoint(tmp_path / "a.pt", tmp_path / "no" / "out")
     with pytest.raises(NoCheckpoint):
         unbroken.import_checkpoint(tmp_path / "gone.pt", tmp_path / "out")

@@ -107,7 +107,7 @@ def test_what_is_no_checkpoint_is_refused_with_what_would_be(tmp_path: Path) -> 
     (tmp_path / "empty.pt").touch()
     (tmp_path / "folder").mkdir()
     for name in ("text.pt", "empty.pt", "folder"):
-        with pytest.raises(Refused, match=f"{name}: is of no known format; there are: a file of torch.save"):
+        with pytest.raises(Refused, match=f"{name}: has no known format. The supported sources are a file of torch.save"):
             open_source(tmp_path / name)
     with pytest.raises(NoCheckpoint, match="no such file or folder"):
         open_source(tmp_path / "gone")
@@ -117,7 +117,7 @@ def test_what_is_no_checkpoint_is_refused_with_what_would_be(tmp_path: Path) -> 
     with pytest.raises(Damaged, match=r"no \.metadata: that save was never finished"):
         open_source(tmp_path / "folder")
     (tmp_path / "o" / "checkpoint-5").mkdir(parents=True)
-    with pytest.raises(Refused, match="checkpoint-5: is of no known format, or was never finished"):
+    with pytest.raises(Refused, match="checkpoint-5: has no known format, or was never finished"):
         open_source(tmp_path / "o")
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(Refused, match="not a regular file"):

@@ -225,7 +225,7 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
         (lambda s: s["param_groups"].append({"params": []}), "groups of [4, 0] parameters"),
         (lambda s: s["state"].update({77: {}}), "state for 77, which is not a parameter"),
         (lambda s: s["param_groups"][0].update(momentum=0.9), "an option 'momentum', which the live optimizer does not know"),
-        (lambda s: s["param_groups"][0].update(lr="fast"), "lr is 'fast' in the source, 0.1 live: not of one kind"),
+        (lambda s: s["param_groups"][0].update(lr="fast"), "lr is 'fast' in the source, 0.1 live: the types differ"),
         (lambda s: s["param_groups"][0].update(params=[0, 0, 1, 2]), "parameters without a number or name, or one twice"),
         (lambda s: s["state"].update({0: 5}), "0.weight: its state is not a dict"),
         (lambda s: s.update(state=[]), "its state is not a dict"),

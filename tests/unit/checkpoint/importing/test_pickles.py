@@ -58,7 +58,7 @@ def test_the_hostile_pickles_of_these_tests_do_strike_when_they_are_run(tmp_path
 
 def test_few_bytes_that_unfold_into_very_much_are_refused() -> None:
     assert len(unfolding()) < 600
-    with pytest.raises(Damaged, match="far more than its bytes can mean"):
+    with pytest.raises(Damaged, match="implausible for its size"):
         describe_pickle(unfolding(), "f")
     assert describe_pickle(unfolding(3), "f")
 

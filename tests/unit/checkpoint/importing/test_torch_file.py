@@ -207,7 +207,7 @@ def test_the_hand_made_tensor_is_one(tmp_path: Path) -> None:
         (tensor_pickle(8, (1 << 40,), (0,)), "would become 4398046511104"),
         (tensor_pickle(8, (100,), (1,)), "torch cannot read it"),
         (tensor_pickle(8, (8,), (0,), copies=7), None),
-        (unfolding(), "far more than its bytes"),
+        (unfolding(), "implausible for its size"),
         (b"\x80\x02ctorch\nFloatTensor\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85\x81.", "needs torch.FloatTensor"),
         (b"\x80\x02c__builtin__\nbytearray\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85R.", "calls builtins.bytearray in a way"),
         (b"\x80\x02cnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nJ\x00\x00\x00\x40\x85U\x01b\x87R.", "in a way"),

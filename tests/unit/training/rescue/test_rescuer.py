@@ -16,7 +16,7 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.rescue import recorder
 from unbroken.training.rescue.donor import Donor
 
-pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was left half-way")]
+pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was interrupted")]
 
 WIDTH = 64  # a weight then counts as large
 

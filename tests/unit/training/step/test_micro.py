@@ -43,7 +43,7 @@ def test_backward_is_once_per_unit() -> None:
     made = micro(None, calls)
     made.backward(torch.ones((), requires_grad=True))
     assert made.done
-    with pytest.raises(RuntimeError, match=r"unit 1 of step 3 has had its backward"):
+    with pytest.raises(RuntimeError, match=r"unit 1 of step 3 has already run backward"):
         made.backward(torch.ones((), requires_grad=True))
     assert len(calls) == 1
 

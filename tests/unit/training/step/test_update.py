@@ -510,7 +510,7 @@ def test_a_loss_that_the_loop_has_scaled_already_is_refused() -> None:
         refuse_scaled(scaler, fine)
     twice = scaler.scale(loss)
     refuse_scaled(None, twice)
-    with pytest.raises(RuntimeError, match=r"leave scaler\.scale out"):
+    with pytest.raises(RuntimeError, match=r"remove scaler\.scale"):
         refuse_scaled(scaler, twice)
 
 
