@@ -21,7 +21,7 @@ MONITORING := chromium chromium-driver prometheus
 WORKERS ?= 2
 AREA ?= $(shell $(BIN)/python -m tests.tiers)
 PYTEST_ARGS ?=
-# Long tests often wait for other processes. A file stays on one worker and shares its fixtures.
+# Real and long tests often wait for other processes. A file stays on one worker and shares its fixtures.
 BY_FILE := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 DEMO_DIR ?= demo-run
 DEMO_ARGS ?=
@@ -103,7 +103,7 @@ demo: $(BASE) ## Train a small GPT through seven faults, and certify the result.
 test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. COVERAGE=1 also reports line coverage, in build/coverage.
 	@rm -rf build/coverage
 	$(PYTEST) --tier in-process -n $(WORKERS) --dist worksteal --junit-xml build/tests/in-process.xml
-	$(PYTEST) --tier real --junit-xml build/tests/real.xml
+	$(PYTEST) $(BY_FILE) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
 test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(RAY) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.

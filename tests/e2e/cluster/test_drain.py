@@ -34,7 +34,6 @@ Reviewer(options, placement, run, run, SystemClock()).review(reports)
 """
 
 
-@pytest.mark.real("restart")
 @pytest.mark.parametrize("survivors", ["restart", pytest.param("stay", marks=pytest.mark.slow)])
 def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(tmp_path, directory, survivors):
     def drain(*args):

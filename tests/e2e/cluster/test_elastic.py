@@ -28,7 +28,6 @@ def leased(cluster, tmp_path, count):
     return worker
 
 
-@pytest.mark.real
 def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path, whole):  # noqa: F811
     faults = [fault("stop", 0, 5, 0), fault("stop", 0, 10, 1), fault("stop", 0, 15, 2)]
     with job(tmp_path, *faults, workers=1) as cluster:

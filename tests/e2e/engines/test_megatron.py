@@ -19,7 +19,6 @@ def jobs() -> Iterator[Jobs]:
     found.close()
 
 
-@pytest.mark.real
 def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_degree_loads_them(jobs: Jobs, tmp_path: Path) -> None:
     whole, broken = tmp_path / "whole", tmp_path / "broken"
     end = jobs.run(whole, 3)
