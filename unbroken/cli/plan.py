@@ -93,7 +93,8 @@ def _print_table(plan: Plan) -> None:
             [f"cost {currency}", *(str(Money(one.cost)) for one in strategies)],
         ]
     )
-    console().print("", *(f"{one.name}: {one.description}" for one in strategies), "", sep="\n")
+    legend = [f"{one.name}: {one.description}" for one in strategies]
+    console().print("", "ETTR: the effective training time ratio, productive time divided by wall time", *legend, "", sep="\n")
 
 
 def _print_advice(plan: Plan, scenario: Scenario) -> None:

@@ -112,7 +112,7 @@ def _sweep(
     if as_json:
         print_json({"input": name, "values": [getattr(scenario, name) for scenario in scenarios.values()], "results": results})
     else:
-        console().print("Simulated ETTR")
+        console().print("Simulated effective training time (ETTR)")
         planning.print_rows(sweep_rows(name, list(scenarios), results))
     say(f"wrote {html}")
 
@@ -138,7 +138,7 @@ def _print_trace(trace: TraceSummary) -> None:
 def _print_result(result: Simulation) -> None:
     out, (low, high) = console(), result.ci95
     interval = f" (95% interval {low:.2%} to {high:.2%}, {result.replications} replications)" if result.replications > 1 else ""
-    out.print(styled(f"Simulated ETTR {result.ettr:.2%}", "bold", interval))
+    out.print(styled(f"Simulated effective training time (ETTR) {result.ettr:.2%}", "bold", interval))
     out.print(f"{result.gpus:,} GPUs and {result.spares:,} spare nodes for {duration(result.wall_s)}: {result.failures:,.1f} failures")
     out.print(f"Policy {result.policy}, a snapshot every {duration(result.interval_s)}")
     lost = sorted(result.lost_s.items(), key=lambda item: -item[1])
