@@ -330,11 +330,12 @@ def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(make
 
 def test_a_run_resumed_from_memory_is_durable_before_it_closes(make_rig: Callable[..., CheckpointerRig]) -> None:
     """The step it came from may be in memory only: nobody has seen its commit yet."""
+    news = iter([Failed(step=4, generation=1, text="no space")])  # sent once, as an agent does: a repeat could add a later warning
 
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Status):
             yield StatusReply(phase="draining", facts={"last_committed": 3})
-            yield Failed(step=4, generation=1, text="no space")
+            yield from news
 
     one = make_rig(answer, source="memory", step=4)
     with pytest.warns(SaveWarning) as caught:
