@@ -66,10 +66,11 @@ def _add_scheduler(parts: Parts, engine: Engine, key: str, label: str) -> None:
 
 
 def _holds(outer: Any, attribute: str, wanted: Any) -> bool:
-    return any(layer is wanted for layer in _layers(outer, attribute))
+    return any(layer is wanted for layer in layers_of(outer, attribute))
 
 
-def _layers(outer: Any, attribute: str) -> Iterator[Any]:
+def layers_of(outer: Any, attribute: str) -> Iterator[Any]:
+    """Yield a wrapper, and each object that the one before holds as `attribute`."""
     for _ in range(_MAX_WRAPPERS):
         yield outer
         outer = getattr(outer, attribute, None)

@@ -181,3 +181,20 @@ def test_a_slow_device_is_replaced_without_repeating_a_step(tmp_path):
         assert numbers == list(range(1, len(numbers) + 1))
         cluster.until(lambda: cluster.board.excluded, "the board")
         assert "times as long as its peers" in cluster.board.excluded[0].reason
+
+
+def test_an_attached_job_lists_its_evicted_first_node_and_trains_on_while_that_is_rebooted(tmp_path):
+    with job(tmp_path, 5000, size="2:2", workers=1, devices="0", attach=True) as cluster:
+        cluster.start_all("abc")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(node="a", where="device", how="raise", text=cuda("uncorrectable ECC error encountered"))
+        cluster.until(lambda: [seat.node for seat in cluster.seats] == ["c", "b"], "steps on the spare")
+        workers, step = [seat.pid for seat in cluster.seats], cluster.step
+        cluster.until(lambda: cluster.step >= step + 30, "thirty more steps")
+        assert [move.part.node for move in cluster.board.excluded] == ["a"]
+
+        cluster.nodes.pop("a").kill()  # it has led the job so far
+        cluster.until(lambda: "now leads the job" in cluster.output, "a new leader")
+        step = cluster.step
+        cluster.until(lambda: cluster.step >= step + 30, "steps under the new leader")
+        assert [seat.pid for seat in cluster.seats] == workers

@@ -62,8 +62,8 @@ class Announcer:
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
             self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
         self._launches.post(self._board)
-        # An earlier launch's board is removed only by a launcher that trains, and not by one that merely supervises a command.
-        has_news = self._board != Board() or self._monitor.directory is not None
+        # An empty board removes the stored one. A launcher that supervises another would remove that one's.
+        has_news = self._board != Board() or self._monitor.has_own_run
         if self._bulletin is not None:
             self._bulletin.post(self._board if node.holds_run and has_news else None)
 

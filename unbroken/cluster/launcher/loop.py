@@ -502,6 +502,8 @@ class Launcher:
     def _hear_leader(self) -> JobState | None:
         if (job := self.meeting.job()) is not None:
             self._has_reached, self._reached_s = True, self._now()
+            if job.leader.term and job.leader.id == self.meeting.node.id != self._job.leader.id:
+                self._say_once(f"{self.meeting.node} now leads the job")
         return job
 
     def _failure(self) -> Failure:
@@ -531,8 +533,6 @@ class Launcher:
             self.history = remembered(self.history, job.failure)
             if job.phase != "ended":
                 self._say_once(job.reason)
-        if job.leader.term and job.leader.id == node.id != self._job.leader.id:
-            self._say_once(f"{node} now leads the job")
 
     def _recovered(self, *, has_coordinator: bool) -> None:
         self.announcer.recovered(self._job, self.meeting.node, self._detected_s, is_alone=self._is_alone, has_coordinator=has_coordinator)

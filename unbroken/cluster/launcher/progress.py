@@ -73,6 +73,11 @@ class ProgressMonitor:
         run = self._links.run
         return run[0] if run is not None else None
 
+    @property
+    def has_own_run(self) -> bool:
+        """True once this launcher's own workers have opened a run, and not those of a launcher inside its command."""
+        return bool(self._links.launch.runs)
+
     def look(self) -> None:
         """Connect if the workers have opened a run, and discard pending notifications."""
         self._with_agent(AgentClient.poll)

@@ -223,6 +223,11 @@ class JobState(Struct, frozen=True, kw_only=True):
         """True if the other members have no names."""
         return any(not member.id for member in self.members[:2])
 
+    @property
+    def leader_has_ranks(self) -> bool:
+        """False if the leader is a spare or is left out, so that no worker depends on its node."""
+        return self.index_of(self.leader.id) is not None
+
     def index_of(self, launcher: str) -> int | None:
         """Return a launcher's node index, or None if it has no ranks."""
         return next((index for index, member in enumerate(self.members) if member.id == launcher), None)
@@ -260,7 +265,7 @@ def action_for(node: NodeState, job: JobState | None, started: JobState) -> Acti
     """
     if node.status == "running":
         if job is None:  # the next leader may keep them
-            return "continue" if node.stays else "kill"
+            return "continue" if node.stays or not started.leader_has_ranks else "kill"
         if (job.round, job.store) == (started.round, started.store):
             return _WHILE_RUNNING.get(job.phase, "kill")
         is_next = (job.phase, job.round, job.continues) == ("running", started.round + 1, started.store)

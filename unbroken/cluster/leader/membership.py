@@ -138,7 +138,9 @@ class Membership:
         self._is_planned = previous.phase == "resizing"
         previous = replace(previous, test=None, waiting=None)
         self.job = replace(previous, phase="gathering" if previous.phase == "gathering" else "stopping")
-        if previous.phase in ("running", "replacing") and self._own.state.stays:
+        if previous.phase == "running" and not previous.leader_has_ranks:
+            self.job = previous
+        elif previous.phase in ("running", "replacing") and self._own.state.stays:
             self.job = replace(previous, phase="replacing", lost=previous.lost if previous.phase == "replacing" else ())
 
     def _is_suspect(self, node: _Node) -> bool:

@@ -20,6 +20,7 @@ from unbroken.state import names, sharded, tensors, wrappers
 from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.optimizer_state import members
 from unbroken.state.training_state import Parts
+from unbroken.training.deepspeed_engines import layers_of
 from unbroken.training.held.libraries import is_library_class, library_attributes
 from unbroken.training.held.values import DICTS, MAX_TENSORS, SEQUENCES, NotData, Splitter, TooLong
 
@@ -298,7 +299,7 @@ class _Walker:
 
     def _optimizer(self, optimizer: Optimizer, name: str) -> None:
         layers = list(members(optimizer).values())
-        if any(id(layer) in self._optimizers for layer in layers):
+        if any(id(layer) in self._optimizers for layer in (*layers, *layers_of(optimizer, "optimizer"))):  # DeepSpeed's are no members
             return
         self._optimizers.update(map(id, layers))
         self._other_optimizers[name] = self.found.holders[name] = optimizer
@@ -306,7 +307,7 @@ class _Walker:
         try:
             state = {"state": optimizer.state_dict()["state"], "options": [_options(group) for group in optimizer.param_groups]}
             self.found.slots[name] = Slot(name, None, name, optimizer, splitter.tensors, splitter.split(state))
-        except (NotData, TooLong, RuntimeError):  # it is sharded: watch it, so that it can be named
+        except (NotData, TooLong, RuntimeError, KeyError):  # it is sharded: watch it, so that it can be named
             local = [sharded.local(value) for state in optimizer.state.values() for value in state.values() if torch.is_tensor(value)]
             self.found.slots[name] = Slot("?", None, name, optimizer, list(filter(_is_dense, local)))
 
