@@ -231,7 +231,7 @@ def test_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_through_i
     (tmp_path / "run").mkdir()
     path = tmp_path / "run" / "writer.json"
     make(path)
-    with pytest.raises(Refused, match=rf"{re.escape(str(path))}: not a regular file .* remove it"):
+    with pytest.raises(Refused, match=rf"{re.escape(str(path))}: not a regular file\. .* remove it"):
         WriterLease.acquire(str(tmp_path / "run"), me())
     assert (tmp_path / "precious.txt").read_text() == "my thesis"
     assert not (tmp_path / "nothing.txt").exists()
