@@ -29,7 +29,7 @@ from unbroken.store.tiers.choose import identity_of
 from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import RunConfig
 from unbroken.training.differences.comparison import Differences
-from unbroken.training.own_data import OwnLoopData
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.own_faults import is_own_fault
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.moved_folder import agree_on_folder
@@ -118,7 +118,7 @@ class RunContext:
     @property
     def is_followed(self) -> bool:
         """True if an external loop divides the work and reduces the gradients."""
-        return isinstance(self.source, OwnLoopData)
+        return isinstance(self.source, ExternalSource)
 
     @property
     def run_key(self) -> str:

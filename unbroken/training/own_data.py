@@ -22,6 +22,7 @@ from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.ddp_buckets import BucketOrder, can_replay, unsynced
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.identity.job import JobCheck
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step_report import MAX_GATHERED_RANKS
@@ -46,7 +47,7 @@ class HeldRecord(Protocol):
 
 
 @dataclass
-class OwnLoopData:
+class OwnLoopData(ExternalSource):
     """Describes the data of an external loop.
 
     Attributes:

@@ -15,7 +15,7 @@ from unbroken.core.ports import environment
 from unbroken.core.scheduler_job import job_facts
 from unbroken.planner.tuning import Observed
 from unbroken.training.context import RunContext
-from unbroken.training.own_data import OwnLoopData
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt
 
 MIN_PAUSE_S = 0.05
@@ -32,7 +32,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
-    if isinstance(context.source, OwnLoopData) and context.source.max_steps and not is_imported:
+    if isinstance(context.source, ExternalSource) and context.source.max_steps and not is_imported:
         first = (origin or {}).get("step") or 0
         facts |= {"total_steps": context.source.max_steps - first, "may_end_early": True}
     if next(_starts) == 0 and not hasattr(sys, "ps1"):  # otherwise the process was not started for this run
@@ -43,7 +43,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
 
 def total_steps(context: RunContext) -> int | None:
     """Return the most steps that the run will have, if that is known."""
-    return (context.source.max_steps if isinstance(context.source, OwnLoopData) else None) or _planned_steps(context)
+    return (context.source.max_steps if isinstance(context.source, ExternalSource) else None) or _planned_steps(context)
 
 
 def _planned_steps(context: RunContext) -> int | None:

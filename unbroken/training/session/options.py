@@ -17,7 +17,7 @@ from unbroken.store.tiers.choose import tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig
 from unbroken.training.context import Counters, RunContext
-from unbroken.training.own_data import OwnLoopData
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
 from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
 from unbroken.training.step.roles import roles_of
@@ -64,7 +64,7 @@ def new_run_options(context: RunContext) -> dict[str, Any]:
     """Return the options to store if the run is new. An existing run keeps its stored ones. Call on all ranks."""
     config, source, world_size = context.config, context.source, context.exchange.world_size
     of_loop = {}
-    if isinstance(source, OwnLoopData):
+    if isinstance(source, ExternalSource):
         source.agree_on_length(context.exchange)
         of_loop = source.loop_options(world_size)
     units = config.units or _default_units(context)
@@ -108,7 +108,7 @@ def _step_options(context: RunContext) -> dict[str, int]:
 
 def adopt_options(context: RunContext, plan: Plan) -> None:
     """Adopt the options that the run was created with, and reject arguments that contradict them."""
-    if isinstance(context.source, OwnLoopData):
+    if isinstance(context.source, ExternalSource):
         plan = context.source.accept_split(plan)
     born, config = plan.options, context.config
     if "units" not in born:

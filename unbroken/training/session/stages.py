@@ -25,7 +25,7 @@ from unbroken.state.walks import without_collections
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.context import Counters, RunContext
-from unbroken.training.own_data import OwnLoopData
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt, launchers_notes, must_find, opened_so_far, tell_launcher
 from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.resident import Resident
@@ -166,7 +166,7 @@ class Stages:
             # Settings that an older version did not store are not differences.
             known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
             differences = restorer.compare(restorer.stored, known)
-            if isinstance(source, OwnLoopData):
+            if isinstance(source, ExternalSource):
                 differences += source.compare_job(plan, loader_state, context.exchange)
                 loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)
             if split_change is not None:
@@ -179,7 +179,7 @@ class Stages:
         pieces = together(context.exchange, lambda: [*context.pieces(counters), *context.facts()])
         # Under a policy that continues, a replacement gets another rank's state, so no rank may have state of its own.
         if context.exchange.world_size > 1 and not context.policy.continues:
-            reducers = source.reducers if isinstance(source, OwnLoopData) else None
+            reducers = source.reducers if isinstance(source, ExternalSource) else None
             context.differences.begin(context.exchange, reducers, restorer.distrust)
             context.differences.compare_live(pieces)
         if plan.source == "fresh":

@@ -1,0 +1,42 @@
+"""What a session asks of a loop that belongs to the script or a framework. `own_loops` implements it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from unbroken.core.messages import Plan
+from unbroken.data.split import SplitChange
+from unbroken.training.step.exchange import Exchange
+
+
+class ExternalSource(ABC):
+    """The data source of a loop that reads its own data and reduces its own gradients."""
+
+    reducers: tuple[DistributedDataParallel, ...]
+    """All DDP wrappers of the loop."""
+    max_steps: int | None
+    """The step at which the loop ends at the latest, as it counts them."""
+
+    @abstractmethod
+    def agree_on_length(self, exchange: Exchange) -> None:
+        """Make all ranks describe the data alike. Call on all ranks."""
+
+    @abstractmethod
+    def loop_options(self, world_size: int) -> dict[str, Any]:
+        """Return what a new run stores about the loop."""
+
+    @abstractmethod
+    def accept_split(self, plan: Plan) -> Plan:
+        """Return the plan as if the run had today's batch split and number of processes."""
+
+    @abstractmethod
+    def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
+        """Return how this job differs from the one that created the run. Call on all ranks."""
+
+    @abstractmethod
+    def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
+        """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
