@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from unbroken.data.loader import Sampler as Sampler
     from unbroken.data.loader import keyed as keyed
     from unbroken.data.stripes import Stripes as Stripes
-    from unbroken.training.follow import follow as follow
-    from unbroken.training.run import Run as Run
+    from unbroken.training.own_loops.follow import follow as follow
+    from unbroken.training.run_loop.run import Run as Run
     from unbroken.training.step.anomalies import Anomalies as Anomalies
     from unbroken.training.step.anomalies import Spike as Spike
 
@@ -44,8 +44,8 @@ __version__ = "0.1.0"
 _aliases.install()
 
 _HOME = {
-    "Run": "unbroken.training.run",
-    "follow": "unbroken.training.follow",
+    "Run": "unbroken.training.run_loop.run",
+    "follow": "unbroken.training.own_loops.follow",
     "Batches": "unbroken.data.loader",
     "Sampler": "unbroken.data.loader",
     "keyed": "unbroken.data.loader",

@@ -27,14 +27,36 @@ MOVED = {
     "doctor": "health.doctor",
     "importing": "checkpoint.importing",
     "importing.storing": "checkpoint.importing.convert",
-    "materializing": "training.materialize",
+    "materializing": "training.run_loop.materialize",
     "order": "core.order",
     "proof": "checkpoint.certificate",
-    "session": "training.run",
+    "session": "training.run_loop.run",
     "step": "training.step",
     "trainer": "training",
-    "trainer.updating": "training.manual_update",
+    "trainer.updating": "training.run_loop.manual_update",
+    "training.anomaly_guard": "training.run_loop.anomaly_guard",
+    "training.batch_digest": "training.own_loops.batch_digest",
+    "training.carried": "training.own_loops.carried",
+    "training.controls": "training.own_loops.controls",
+    "training.ddp_buckets": "training.own_loops.ddp_buckets",
+    "training.deepspeed_engines": "training.own_loops.deepspeed_engines",
+    "training.follow": "training.own_loops.follow",
+    "training.held": "training.own_loops.held",
+    "training.identity": "training.own_loops.identity",
+    "training.joins": "training.own_loops.joins",
+    "training.manual_update": "training.run_loop.manual_update",
+    "training.materialize": "training.run_loop.materialize",
+    "training.own_anomalies": "training.own_loops.own_anomalies",
+    "training.own_data": "training.own_loops.own_data",
+    "training.own_faults": "training.internal_faults",
+    "training.own_loop": "training.own_loops.own_loop",
+    "training.policies": "training.run_loop.policies",
     "training.recovery.agent_client": "agent.client",
+    "training.replica_buffers": "training.own_loops.replica_buffers",
+    "training.run": "training.run_loop.run",
+    "training.step_report": "training.own_loops.step_report",
+    "training.stepper": "training.run_loop.stepper",
+    "training.updates": "training.own_loops.updates",
 }
 """Released name to current name, both relative to `unbroken`. The entry of a package also covers its modules."""
 
@@ -44,10 +66,12 @@ def current_name(name: str) -> str | None:
     root, _, path = name.partition(".")
     if root != "unbroken":
         return None
-    if path in MOVED:
-        return f"unbroken.{MOVED[path]}"
-    package, dot, rest = path.partition(".")
-    return f"unbroken.{MOVED[package]}{dot}{rest}" if package in MOVED else None
+    package = path
+    while package and package not in MOVED:  # the longest entry wins
+        package = package.rpartition(".")[0]
+    if not package:
+        return None
+    return f"unbroken.{MOVED[package]}{path.removeprefix(package)}"
 
 
 class AliasImporter:

@@ -7,7 +7,7 @@ import torch
 
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs.ranks import run_ranks
-from unbroken.training.batch_digest import content_digest, digest_later
+from unbroken.training.own_loops.batch_digest import content_digest, digest_later
 
 pytestmark = [pytest.mark.usefixtures("runtime")]
 

@@ -13,9 +13,9 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.records import Piece
 from unbroken.state.flatten import flatten, view
 from unbroken.state.training_state import Parts
-from unbroken.training.held.held_state import HeldState
-from unbroken.training.held.walk import Roots
-from unbroken.training.identity.job import Job, JobCheck
+from unbroken.training.own_loops.held.held_state import HeldState
+from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.identity.job import Job, JobCheck
 
 GOLDEN = Path(__file__).with_name("held.json")
 

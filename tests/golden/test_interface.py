@@ -37,6 +37,11 @@ from unbroken.web.watcher import Options, Watcher
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTED = re.findall(r"^::: (\S+)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
+DOCUMENTED_BEFORE = [
+    "unbroken.training.follow.FollowedRun",
+    "unbroken.training.controls.Controls",
+    "unbroken.training.manual_update.OwnUpdate",
+]
 NEED_ENGINES = ("deepspeed", "megatron", "torchtitan")
 
 
@@ -69,7 +74,7 @@ def signatures(name):
 
 
 def test_signatures(pinned):
-    names = [name for name in DOCUMENTED if not any(f".{engine}" in name for engine in NEED_ENGINES)]
+    names = [name for name in DOCUMENTED + DOCUMENTED_BEFORE if not any(f".{engine}" in name for engine in NEED_ENGINES)]
     pinned.check("signatures", (fact for name in names for fact in signatures(name)))
 
 
@@ -250,7 +255,7 @@ PRINTED_RECORDS = {
     "demo": "unbroken.cli.demo.main.DemoResult",
     "doctor": "unbroken.health.doctor.examine.Report",
     "health evaluate": "unbroken.health.learning.scoring.Score",
-    "materialize": "unbroken.training.materialize.Materialized",
+    "materialize": "unbroken.training.run_loop.materialize.Materialized",
     "preflight": "unbroken.health.job.preflight.Preflight",
 }
 """The commands that need processes or data sets, and the records that they print."""

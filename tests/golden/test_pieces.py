@@ -17,7 +17,7 @@ from tests.e2e.state.test_serialised_state import DelayedScaling
 from tests.rigs.forked_ranks import Jobs, starts
 from tests.rigs.tiny_run import end_agent
 from tests.unit.state.test_wrappers import quantized, transparent
-from unbroken.training.own_loop import content_digest
+from unbroken.training.own_loops.own_loop import content_digest
 
 GOLDEN = Path(__file__).parent / "pieces"
 

@@ -29,8 +29,8 @@ from unbroken.core import ports
 from unbroken.integrations.dcp import latest
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training import own_data
 from unbroken.training.config import configure
+from unbroken.training.own_loops import own_data
 
 ENGINES = Path(sys.prefix) / "engines"
 QUANTISERS = Path(sys.prefix) / "quantisers"

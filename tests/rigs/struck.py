@@ -26,7 +26,7 @@ def with_a_rescue(faults: list[dict[str, Any]], step: int) -> list[dict[str, Any
 
 def launch(ranks: int, faults: list[dict[str, Any]], *script: str, preload: str = "", own_faults: int = 0) -> None:
     """Run it to its end, struck by all of these faults, and by as many as the script gives itself."""
-    flags = ["--preload", f"torch,unbroken.training.run,{preload}"] if preload else []
+    flags = ["--preload", f"torch,unbroken.training.run_loop.run,{preload}"] if preload else []
     out = run_job("--json", *flags, *script, ranks=ranks, faults=faults, env={"HF_HUB_OFFLINE": "1"}).stdout
     outcomes = [line for line in out.splitlines() if line.startswith('{"')]
     assert json.loads(outcomes[-1])["restarts"] == len(faults) + own_faults, f"all of {faults or own_faults} were to strike"

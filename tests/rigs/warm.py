@@ -33,7 +33,7 @@ def search_path() -> str:
 @cache
 def server(paths: str) -> ForkServer:
     """This test process's own, started when it is first needed."""
-    one = ForkServer(("torch", "torch._dynamo", "unbroken.training.run", "unbroken.cluster.launch", "unbroken.cli.app"))
+    one = ForkServer(("torch", "torch._dynamo", "unbroken.training.run_loop.run", "unbroken.cluster.launch", "unbroken.cli.app"))
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = paths
     with contextlib.chdir(CHECKOUT):

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import unbroken
 from tests.rigs.forked_ranks import serve
-from unbroken.training.batch_digest import content_digest
+from unbroken.training.own_loops.batch_digest import content_digest
 
 EPOCHS = 3
 

@@ -21,7 +21,7 @@ import unbroken
 from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import raise_in_step, serve
 from unbroken.snapshot.capture import copying
-from unbroken.training.own_loop import content_digest
+from unbroken.training.own_loops.own_loop import content_digest
 
 adapt_deepspeed()
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # torch emulates it on any CPU
@@ -165,7 +165,7 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, *
 
 
 def serve_loops(**loops):
-    for name in ("unbroken.training.follow", "safetensors.torch"):  # once, not in every rank
+    for name in ("unbroken.training.own_loops.follow", "safetensors.torch"):  # once, not in every rank
         __import__(name)
     gc.freeze()  # DeepSpeed collects garbage, which would copy the whole heap in each forked rank
     serve(lambda folder, **given: job(loops, folder, **given))

@@ -11,7 +11,7 @@ from torch import nn
 
 import unbroken
 from tests.contract.test_device import Waits
-from unbroken.training import own_data
+from unbroken.training.own_loops import own_data
 
 
 def waits_per_step(folder, device, accumulation):

@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 import unbroken
 from tests.rigs.forked_ranks import serve
 from unbroken.state.tree import flatten, view
-from unbroken.training.own_loop import content_digest
+from unbroken.training.own_loops.own_loop import content_digest
 
 WIDTH = 72  # a weight is larger than the pieces that every rank stages
 

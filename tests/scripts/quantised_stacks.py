@@ -17,7 +17,7 @@ from transformers import Trainer, TrainingArguments
 import unbroken
 from tests.rigs.forked_ranks import serve
 from unbroken.integrations.huggingface import UnbrokenCallback
-from unbroken.training.own_loop import content_digest
+from unbroken.training.own_loops.own_loop import content_digest
 
 STEPS, WIDTH = 6, 192
 OPTIMIZERS = {

@@ -28,8 +28,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import unbroken
 from tests.rigs.forked_ranks import raise_in_step, serve
 from unbroken.snapshot.capture import copying
-from unbroken.training import own_data
-from unbroken.training.batch_digest import content_digest
+from unbroken.training.own_loops import own_data
+from unbroken.training.own_loops.batch_digest import content_digest
 
 NUM, EPOCHS, ACCUMULATION = 72, 2, 2
 CPU = torch.device("cpu")

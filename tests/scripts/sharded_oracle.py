@@ -148,7 +148,7 @@ def train(folder: str, case: Case) -> None:
         model.set_requires_gradient_sync(False)  # as a ported accumulation loop would
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, foreach=False)
     options = {"units": case.units, "total_steps": case.steps, "grad_norm": case.grad_norm}
-    with mock.patch("unbroken.training.stepper.ranks_per_host", return_value=case.per_host or 1):
+    with mock.patch("unbroken.training.run_loop.stepper.ranks_per_host", return_value=case.per_host or 1):
         run = unbroken.Run(folder, model=model, optimizer=optimizer, data=make_data(case), **options)
     plain.load_state_dict(weights(model))
     assert run.completed < case.steps

@@ -23,6 +23,10 @@ RELEASED = [
     "unbroken.store.tiers.object:ObjectTier",
     "unbroken.store.tiers.probe:probe",
     "unbroken.trainer.updating:OwnUpdate",
+    "unbroken.trainer.stepper:Stepper",
+    "unbroken.training.follow:FollowedRun",
+    "unbroken.training.policies.base:Policy",
+    "unbroken.training.run:Run",
 ]
 
 

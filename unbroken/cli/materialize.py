@@ -10,7 +10,7 @@ from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console,
 from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
-    from unbroken.training.materialize import Materialized
+    from unbroken.training.run_loop.materialize import Materialized
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)
@@ -37,7 +37,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.training.materialize import materialize
+        from unbroken.training.run_loop.materialize import materialize
 
         directory, lineage = chosen_lineage(directory, lineage)
         made = materialize(directory, step, script or [], say, lineage=lineage, name=name, num_ranks=num_ranks)

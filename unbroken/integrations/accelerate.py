@@ -29,12 +29,12 @@ from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.versions import require
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.batch_digest import PendingDigest, content_digest, digest_later
 from unbroken.training.config import Options
-from unbroken.training.controls import Controls
-from unbroken.training.held.walk import Roots
-from unbroken.training.identity.job import Job
-from unbroken.training.own_loop import OwnLoop, OwnLoopData
+from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest, digest_later
+from unbroken.training.own_loops.controls import Controls
+from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.identity.job import Job
+from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 
 VERSIONS = (1, 10), (2,)

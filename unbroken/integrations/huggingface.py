@@ -35,10 +35,10 @@ from unbroken.integrations.huggingface_state import NEEDED, SAVED_BY_NAME, WRAPP
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.training_state import Parts
-from unbroken.training.batch_digest import content_digest, digest_later
-from unbroken.training.held.walk import Roots, named_by_class
-from unbroken.training.identity.job import Job
-from unbroken.training.own_loop import OwnLoop, OwnLoopData
+from unbroken.training.own_loops.batch_digest import content_digest, digest_later
+from unbroken.training.own_loops.held.walk import Roots, named_by_class
+from unbroken.training.own_loops.identity.job import Job
+from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.safeguard import guarded
 

@@ -17,7 +17,7 @@ from unbroken.core.failures import FINAL_EXIT_CODES
 from unbroken.core.optional_part import OptionalPart, warn_of
 from unbroken.core.trial import trial_in_force
 from unbroken.training.config import Options, configure
-from unbroken.training.own_faults import is_own_fault
+from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.safeguard import STORE_WAIT_S
 from unbroken.worker.attach.trainings import has_run, has_trained
 

@@ -8,10 +8,10 @@ from typing import Any
 from unbroken.integrations.opening import try_to_open
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.batch_digest import digest_later
-from unbroken.training.held.walk import Roots
-from unbroken.training.identity.job import Job
-from unbroken.training.own_loop import OwnLoop, OwnLoopData
+from unbroken.training.own_loops.batch_digest import digest_later
+from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.identity.job import Job
+from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 
 
 class _Step:

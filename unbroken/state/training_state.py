@@ -52,7 +52,7 @@ HELD, RANK_HELD = "/held", "/rank_held"
 
 
 class Held(Protocol):
-    """State that a trainer holds without having registered it. `training.held` implements this."""
+    """State that a trainer holds without having registered it. `training.own_loops.held` implements this."""
 
     optimized: dict[str, torch.Tensor]
 

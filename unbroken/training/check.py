@@ -28,7 +28,7 @@ from unbroken.core.trial import TRIAL, Trial
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.held.trial import first_held_difference
+from unbroken.training.own_loops.held.trial import first_held_difference
 
 MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000

@@ -30,7 +30,7 @@ from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import RunConfig
 from unbroken.training.differences.comparison import Differences
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.own_faults import is_own_fault
+from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.moved_folder import agree_on_folder
 from unbroken.training.recovery.nodes import Nodes

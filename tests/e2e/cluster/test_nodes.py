@@ -170,7 +170,7 @@ def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, wo
 )
 def test_I13_each_integration_resumes_from_memory_on_two_nodes(tmp_path, rig, library):
     with Cluster(tmp_path, ["-m", f"tests.scripts.{rig}", tmp_path], workers=1, faults=[fault("kill", 1, 5, 0)]) as cluster:
-        nodes = [cluster.start(index, "--preload", f"torch,unbroken.training.run,{library}") for index in range(2)]
+        nodes = [cluster.start(index, "--preload", f"torch,unbroken.training.run_loop.run,{library}") for index in range(2)]
         assert [node.wait() for node in nodes] == [0, 0]
     certificate = unbroken.open(tmp_path / "hit").certify(tmp_path / "whole")
     assert (certificate.grade, certificate.world_sizes) == ("exact", [2, 2]), certificate.problems

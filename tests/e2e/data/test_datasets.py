@@ -23,7 +23,7 @@ POINTS = ("step.forward", "step.backward", "step.reduce", "step.applied")
 
 def launch(folder: Path, ranks: int, faults: list[dict[str, Any]]) -> None:
     """The example as it stands, under the launcher; all but the last fault are kills."""
-    flags = ["--json", "--preload", "torch,torch._dynamo,unbroken.training.run,datasets"]
+    flags = ["--json", "--preload", "torch,torch._dynamo,unbroken.training.run_loop.run,datasets"]
     job = run_job(*flags, "-m", "tests.scripts.recorded_rows", SCRIPT, folder, ranks=ranks, faults=faults, env={"HF_HUB_OFFLINE": "1"})
     assert job.outcome["restarts"] == len(faults) - 1
 

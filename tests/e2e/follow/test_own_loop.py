@@ -21,8 +21,8 @@ from unbroken.core.records import StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training import own_data
-from unbroken.training.own_loop import OwnLoopData, content_digest
+from unbroken.training.own_loops import own_data
+from unbroken.training.own_loops.own_loop import OwnLoopData, content_digest
 from unbroken.training.session import session
 
 RANKS = 2

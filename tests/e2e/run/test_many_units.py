@@ -11,7 +11,7 @@ import unbroken
 from tests.rigs.journals import journal
 from tests.rigs.tiny_run import samples, train
 from unbroken.core.order import ledger
-from unbroken.training import stepper
+from unbroken.training.run_loop import stepper
 
 pytestmark = pytest.mark.usefixtures("runtime")
 

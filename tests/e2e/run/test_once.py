@@ -59,7 +59,7 @@ def environment(victim: int, **more: str) -> dict[str, str]:
 
 
 def test_I8_once_is_true_once_per_key_on_rank_0_and_again_only_where_the_commit_did_not_survive(tmp_path: Path) -> None:
-    flags = ("--preload", "torch,torch._dynamo,unbroken.training.run")
+    flags = ("--preload", "torch,torch._dynamo,unbroken.training.run_loop.run")
     # a collective fails on one rank in step 3, and all repeat that step in place
     fault = json.dumps([{"at": "exchange.scatter", "step": 3, "rank": 1, "action": "raise"}])
     roots = set()

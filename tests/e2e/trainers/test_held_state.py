@@ -11,7 +11,7 @@ from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
 from tests.scripts import held_state as scripts
 from unbroken.training.check import check
-from unbroken.training.held.changes import Changes
+from unbroken.training.own_loops.held.changes import Changes
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
 

@@ -14,8 +14,8 @@ from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Refused
 from unbroken.state.deepspeed import parameters, partitions
 from unbroken.state.training_state import Parts
-from unbroken.training.deepspeed_engines import adopt_engines
 from unbroken.training.memory_plan import future_moments
+from unbroken.training.own_loops.deepspeed_engines import adopt_engines
 
 
 class DeepSpeedEngine(nn.Module):

@@ -16,7 +16,7 @@ from unbroken.core.settings import Setting, Table, choice, find_file, gather, nu
 MAX_HOT_STANDBYS = 64
 
 
-PRELOAD = "torch,torch._dynamo,unbroken.training.run"
+PRELOAD = "torch,torch._dynamo,unbroken.training.run_loop.run"
 """A worker's slowest imports, which a restart should not repeat. The first optimizer imports `torch._dynamo`."""
 
 

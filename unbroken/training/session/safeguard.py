@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.optional_part import REPORT, OptionalPart
-from unbroken.training.own_faults import is_own_fault
+from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.worker.restarting import StoreThread
 

@@ -30,7 +30,7 @@ from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
-from unbroken.training.own_faults import is_own_fault
+from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Rescuer

@@ -24,7 +24,7 @@ from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
 from unbroken.training.config import configure
 from unbroken.training.context import Counters, RunContext
-from unbroken.training.policies.barrier import ask_to_retry
+from unbroken.training.run_loop.policies.barrier import ask_to_retry
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule

@@ -32,7 +32,7 @@ from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import configure
 from unbroken.training.context import RunContext, fact_items
-from unbroken.training.own_data import OwnLoopData
+from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start

@@ -30,8 +30,8 @@ from unbroken.training.context import (
     device_of,
 )
 from unbroken.training.memory_plan import RankMemory, plan_memory
-from unbroken.training.own_data import OwnLoopData
-from unbroken.training.run import refuse_sync_batch_norm
+from unbroken.training.own_loops.own_data import OwnLoopData
+from unbroken.training.run_loop.run import refuse_sync_batch_norm
 from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
 from unbroken.training.session.generation import Generation

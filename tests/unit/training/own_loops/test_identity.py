@@ -1,0 +1,118 @@
+"""Which differences in the data and the initial weights show another job."""
+
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.utils.data import Dataset, Subset, TensorDataset
+
+from unbroken.core.ports import SystemClock
+from unbroken.state.flatten import flatten
+from unbroken.training.own_loops.identity import data as rows
+from unbroken.training.own_loops.identity.weights import judge_weights, sketch_weights
+
+
+def tokens(seed=0, num=200):
+    dice = random.Random(seed)
+    return [{"ids": [dice.randrange(50) for _ in range(6)], "label": dice.randrange(2)} for _ in range(num)]
+
+
+def shuffled(data, seed):
+    return random.Random(seed).sample(data, len(data))
+
+
+def floats(seed=0):
+    return torch.randn(200, 5, generator=torch.Generator().manual_seed(seed))
+
+
+class Files(Dataset):
+    def __init__(self, root, seed=0, flipped=None):
+        self.samples = [(f"{root}/{number}.jpg", (number + (number == flipped)) % 3) for number in range(100)]
+        self.order = shuffled(list(range(100)), seed)
+
+    def __getitem__(self, index):
+        raise AssertionError("reading a sample may have side effects")
+
+
+def table(data):
+    import datasets
+
+    return datasets.Dataset.from_list(data)
+
+
+def verdict(before, now):
+    return rows.DataSketcher(now, SystemClock()).judge(rows.DataSketcher(before, SystemClock()).sketch)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        (tokens(), tokens(), "same"),
+        (tokens(), tokens(1), "replaced"),
+        (tokens(), [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())], "edited"),
+        (tokens(), [row | {"label": 1 - row["label"]} for row in tokens()], "replaced"),
+        (tokens(), shuffled(tokens(), 1), "shuffled"),
+        (shuffled(tokens(), 1)[:160], shuffled(tokens(), 2)[:160], "shuffled"),
+        (Subset(tokens(), shuffled(range(200), 1)[:20]), Subset(tokens(), shuffled(range(200), 2)[:20]), "same"),
+        (TensorDataset(floats()), TensorDataset(floats() * (1 + 1e-3)), "same"),
+        (TensorDataset(floats()), TensorDataset(floats(1)), "replaced"),
+        (Files("/scratch/17"), Files("/scratch/18"), "same"),
+        (Files("/data"), Files("/data", seed=1), "shuffled"),
+        (Files("/data"), Files("/data", flipped=7), "edited"),
+        (*(SimpleNamespace(rows=tokens(), seeds=random.Random(seed).sample(range(10**9), 200)) for seed in (1, 2)), "unclear"),
+        (iter(()), None, "same"),
+    ],
+)
+def test_rows_are_compared_where_they_are_stored(before, now, expected):
+    assert verdict(before, now) == expected
+
+
+@pytest.mark.long
+def test_a_table_is_compared_apart_from_its_shuffle(tmp_path):
+    import datasets
+
+    assert verdict(table(tokens()).shuffle(1), table(tokens()).shuffle(2)) == "same"
+    assert verdict(table(tokens()).shuffle(1).flatten_indices(), table(tokens()).shuffle(2).flatten_indices()) == "shuffled"
+    assert verdict(table(tokens()), table(tokens(1))) == "replaced"
+    table(tokens(num=2000)).to_json(tmp_path / "rows.jsonl")
+    source = datasets.Dataset.from_json(str(tmp_path / "rows.jsonl"), cache_dir=str(tmp_path))
+    assert verdict(*(source.shuffle(seed).select(range(50)).flatten_indices() for seed in (1, 2))) == "unclear"
+
+
+def test_data_that_is_too_large_to_read_is_not_blamed_for_another_order(monkeypatch):
+    monkeypatch.setattr(rows, "READING_S", 0.0)
+    assert verdict(tokens(num=600), shuffled(tokens(num=600), 1)) == "unclear"
+    assert verdict(tokens(num=600), [row | {"label": 2} for row in tokens(num=600)]) == "replaced"
+
+
+def drawn(seed, scale=1.0):
+    return scale * torch.randn(6, 40, 40, generator=torch.Generator().manual_seed(seed))
+
+
+def weights_verdict(created, now, trained, *, has_other_source=False):
+    sketches = (sketch_weights(flatten(list(one), "/model", kind="parameter")) for one in (created, now, trained))
+    return judge_weights(*sketches, has_other_source=has_other_source)
+
+
+def test_new_draws_are_never_taken_for_another_model():
+    assert {weights_verdict(drawn(0), drawn(seed), drawn(0) + drawn(1, 0.1)) for seed in range(2, 100)} == {"drawn again"}
+
+
+@pytest.mark.parametrize(
+    ("now", "expected"),
+    [
+        (drawn(0).bfloat16(), "same"),
+        (torch.cat([drawn(0)[:5], drawn(2)[5:]]), "same"),  # a new head
+        (drawn(0) + drawn(1, 0.05), "same"),  # a checkpoint of this run
+        (drawn(0) + drawn(2, 0.05), "other"),  # another fine-tuning of the same model
+        (drawn(2, 5), "other"),
+    ],
+)
+def test_weights_are_compared_with_the_first_start_and_the_training_since(now, expected):
+    assert weights_verdict(drawn(0), now, drawn(0) + drawn(1, 0.1)) == expected
+
+
+def test_unrelated_weights_from_another_place_are_another_model_unless_the_run_has_trained_them():
+    assert weights_verdict(drawn(0), drawn(2), drawn(0) + drawn(1, 0.1), has_other_source=True) == "other"
+    assert weights_verdict(drawn(0), drawn(2), drawn(2) + drawn(1, 0.5), has_other_source=True) == "same"

@@ -1,0 +1,88 @@
+"""The fixed-size step report of a large job, on simulated ranks."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from tests.rigs.thread_exchange import all_ranks
+from unbroken.training.own_loops.step_report import ReportGatherer, StepReport, add_reports
+from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.step.facts import Flags, bits
+
+
+def combined(reports, combine, losses=None):
+    """Return rank 0's total, and the bytes of its collective. Each rank runs until it has sent its row."""
+    sent = []
+
+    def send(row, **_):
+        sent.append(row)
+        raise ExchangeFailed
+
+    def run(rank, gather, add_up):
+        exchange = SimpleNamespace(rank=rank, world_size=len(reports), device="cpu", gather=gather, add_up=add_up, require_connected=bool)
+        return combine(exchange, reports[rank], losses and torch.tensor(losses[rank]))
+
+    for rank in range(len(reports)):
+        with pytest.raises(ExchangeFailed):
+            run(rank, send, send)
+    return run(0, lambda *_, **__: torch.cat(sent), lambda _: sum(sent)), [sent[0].nbytes]
+
+
+def added(reports):
+    return combined(reports, add_reports)
+
+
+def report(rank, loss):
+    flags = Flags(stop=rank == 1, snapshot_next=rank == 0, poisoned=7 * (rank == 700))
+    return StepReport((f"{rank:032x}",), rank, "" if loss is None else bits(loss), rank == 9, flags, rank == 2)
+
+
+@pytest.mark.parametrize("world_size", [2, 1024])
+def test_one_collective_of_constant_size_gives_what_a_gather_gives(world_size):
+    reports = [report(rank, (rank - 600) / 8 if rank else None) for rank in range(world_size)]
+    total, sizes = added(reports)
+    assert total[1:] == combined(reports, ReportGatherer())[0][1:]
+    assert (sizes, len(total.units)) == ([688], 1)
+    assert added(reports[::-1])[0].units != total.units, "the digest covers which rank had which batch"
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [((1e300, 1e-300, -1e300, 0.0), "1e-300"), ((1.7e308, 1.7e308), "inf"), ((1.0, -math.inf), "-inf"), ((math.nan, 1.0), "nan")],
+)
+def test_losses_of_any_size_are_added(losses, expected):
+    assert str(added([report(rank, loss) for rank, loss in enumerate(losses)])[0].loss_sum) == expected
+
+
+@pytest.mark.parametrize("combine", [add_reports, ReportGatherer()])
+def test_losses_that_stay_on_the_device_give_the_same_total(combine):
+    chance = random.Random(0)
+    values = [0.0, 1e-45, -1e-39, 3e38, math.inf, -math.inf, math.nan]
+    values += [chance.uniform(-1, 1) * 2.0**power for power in range(-140, 127, 3)]
+    for value in values:
+        losses = [torch.tensor([value, value / 3]).tolist(), torch.tensor([-value / 7]).tolist()]
+        read = combined([report(rank, sum(own)) for rank, own in enumerate(losses)], combine)[0]
+        unread = combined([report(rank, None) for rank in range(2)], combine, losses)[0]
+        assert str(unread) == str(read), value
+
+
+def test_rows_grow_when_one_rank_has_many_micro_batches():
+    def gather(exchange):
+        gatherer, num = ReportGatherer(), 1 + 100 * (exchange.rank == 1)
+        own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
+        return [(len(total.units), total.loss_sum) for total in (gatherer(exchange, own, torch.ones(num)) for _ in range(2))]
+
+    assert all_ranks(3, gather) == [[(103, 103.0)] * 2] * 3
+
+
+@pytest.mark.parametrize("combine", [add_reports, ReportGatherer()])
+def test_the_garbage_of_an_aborted_collective_is_not_used(combine):
+    def garbage(row, **_):
+        return torch.full_like(row, 0x3C)
+
+    exchange = SimpleNamespace(rank=0, world_size=2, device="cpu", gather=garbage, add_up=garbage, require_connected=bool)
+    with pytest.raises(ExchangeFailed, match="corrupt"):
+        combine(exchange, report(0, 1.0))

@@ -1,0 +1,122 @@
+"""A bug in unbroken turns a part off with one warning, and the job's result stays the same (I21, I23)."""
+
+import pkgutil
+import signal
+
+import pytest
+import torch
+
+import unbroken
+from tests.rigs import threaded_agents
+from unbroken.core.errors import GaveUp, StepLost
+from unbroken.core.ports import SystemClock
+from unbroken.training.session import session
+from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.web.concerns import concerns_of
+from unbroken.web.watcher import Options, Watcher
+
+CAPTURE = "unbroken.training.recovery.snapshots:Snapshots.take"
+HOOK = "unbroken.training.own_loops.own_loop:OwnLoop._record"
+
+UNPROTECTING = [
+    CAPTURE,
+    HOOK,
+    "unbroken.training.own_loops.follow:content_digest",
+    "unbroken.training.recovery.journal_client:JournalClient.step",
+    "unbroken.training.session.session:Session.boundary",
+    "unbroken.agent.heartbeat:Heartbeat.done",
+]
+HARMLESS = ["unbroken.training.reporter:Reporter.committed", "unbroken.agent.watchdog:Watchdog.look"]
+
+
+@pytest.fixture
+def bugs_are_raised():
+    """Overrides the fixture of conftest.py."""
+
+
+@pytest.fixture(autouse=True)
+def no_run_stays_open():
+    yield
+    for one in list(session._open_sessions.values()):
+        one._driver.hand_over()
+
+
+def inject(monkeypatch, target, action):
+    module, _, path = target.partition(":")
+    owner, _, name = path.rpartition(".")
+    monkeypatch.setattr(pkgutil.resolve_name(f"{module}:{owner}"), name, lambda *_, **__: action())
+
+
+def bug():
+    return {}["injected"]
+
+
+def train(folder, at_step_3=lambda: None, **options):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = torch.utils.data.DataLoader(torch.randn(8, 2), batch_size=2, shuffle=True)
+    run = folder and unbroken.follow(folder, model=model, optimizer=optimizer, loader=loader, lose_at_most="2 steps", **options)
+    num_steps = 0
+    for _ in run.epochs(2) if run else range(2):
+        for batch in run.batches() if run else loader:
+            if (num_steps := num_steps + 1) == 3:
+                at_step_3()
+            model(batch).sum().backward()
+            optimizer.step()
+            if run:
+                run.step()
+    return [parameter.tolist() for parameter in model.parameters()]
+
+
+@pytest.mark.parametrize("target", UNPROTECTING + HARMLESS)
+def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(tmp_path, monkeypatch, caplog, target):
+    assert train(tmp_path / "run", lambda: inject(monkeypatch, target, bug)) == train(None)
+    assert caplog.text.count("is turned off after an unexpected error") == 1 and "KeyError: 'injected'" in caplog.text
+    threaded_agents.stop()
+    view = Watcher(str(tmp_path / "run"), Options(), SystemClock()).update()
+    is_shown = any("is turned off" in concern.text for concern in concerns_of(view, view.nodes(), view.read_s))
+    assert is_shown == (target in UNPROTECTING)
+
+
+@pytest.mark.parametrize("target", [CAPTURE, HOOK])
+@pytest.mark.parametrize(
+    "error",
+    [RuntimeError("CUDA error: uncorrectable ECC error encountered"), StepLost("a peer has gone"), ExchangeFailed("connection closed")],
+    ids=["device", "lost step", "lost collective"],
+)
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_errors_of_the_device_and_of_peers_pass_through(tmp_path, monkeypatch, target, error):
+    def fail():
+        raise error
+
+    with pytest.raises(type(error)) as raised:
+        train(tmp_path / "run", lambda: inject(monkeypatch, target, fail))
+    assert raised.value is error
+
+
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_the_error_of_the_scripts_signal_handler_passes_through(tmp_path, monkeypatch):
+    def handler(*_):
+        raise LookupError("the script's own")
+
+    before = signal.signal(signal.SIGVTALRM, handler)
+    try:
+        with pytest.raises(LookupError, match="the script's own"):
+            train(tmp_path / "run", lambda: inject(monkeypatch, HOOK, lambda: signal.raise_signal(signal.SIGVTALRM)))
+    finally:
+        signal.signal(signal.SIGVTALRM, before)
+
+
+@pytest.mark.parametrize("target", [CAPTURE, HOOK])
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_a_run_that_must_stay_protected_stops(tmp_path, monkeypatch, target):
+    with pytest.raises(GaveUp, match="is turned off"):
+        train(tmp_path / "run", lambda: inject(monkeypatch, target, bug), if_unprotected="stop")
+
+
+def test_a_bug_in_a_restore_stops_the_job(tmp_path, monkeypatch):
+    train(tmp_path / "run")
+    inject(monkeypatch, "unbroken.training.session.stages:Stages.load", bug)
+    with pytest.raises(KeyError, match="injected"):
+        train(tmp_path / "run")

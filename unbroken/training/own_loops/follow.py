@@ -1,0 +1,414 @@
+"""`unbroken.follow`: fault tolerance for a plain PyTorch loop, with the same bits as the unmodified script.
+
+A snapshot is taken when the loop asks for the batch after an optimizer step. For the last step of an epoch that is after the code at the
+end of the epoch, so a per-epoch scheduler takes effect exactly once. When an epoch is resumed in the middle, the code at its start runs
+again, and its changes to the training state are undone.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from typing_extensions import Unpack
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.frames import is_break
+from unbroken.core.log import logger
+from unbroken.core.trial import trial_in_force
+from unbroken.data.evaluation import EvaluationLoaders
+from unbroken.data.failed import loaded
+from unbroken.data.foreign import num_samples
+from unbroken.data.plain import PlainLoader
+from unbroken.data.split import SplitChange
+from unbroken.diagnosis.batch import current as current_batch
+from unbroken.state.stages import undo_shape_inference, unpack_stages
+from unbroken.state.training_state import Parts, keyed_parts
+from unbroken.training.config import Options
+from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
+from unbroken.training.own_loops.carried import CarriedVariables
+from unbroken.training.own_loops.controls import Controls
+from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
+from unbroken.training.own_loops.own_anomalies import Overflows
+from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
+from unbroken.training.own_loops.updates import Updates
+from unbroken.training.recovery.attempts import attempt
+from unbroken.training.rewind import Rewind
+
+MAX_ITERATIONS = 2000
+"""No script is expected to accumulate the gradients of so many iterations."""
+
+NO_UPDATE = "Pass the optimizer that the loop steps, or call run.step(loss, updated=True) after each update"
+
+
+def follow(
+    directory: str | os.PathLike[str],
+    *,
+    model: Any,
+    optimizer: Any = None,
+    loader: Any = None,
+    scheduler: Any = None,
+    scaler: Any = None,
+    extras: dict[str, Any] | None = None,
+    rank_extras: dict[str, Any] | None = None,
+    lose_at_most: str | timedelta | None = None,
+    resume: str | None = None,
+    **options: Unpack[Options],
+) -> FollowedRun:
+    """Open a run for your own training loop, and restore its newest state. Call on all ranks, right before the loop.
+
+    Args:
+        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
+        model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP wrapper if there is one. For a pipeline,
+            pass this rank's `PipelineStage`, or a list of them. With DeepSpeed, pass the engine.
+        optimizer: An optimizer, or a list or dict of them. A DeepSpeed engine brings its own, and its scheduler.
+        loader: The training DataLoader, for `epochs` and `batches`. Omit it for `steps`.
+        scheduler: A scheduler, or a list or dict of them. Your loop keeps stepping it.
+        scaler: A GradScaler.
+        extras: Other state by name: objects with `state_dict`, generators, or plain values. The dict is updated in place.
+        rank_extras: Like `extras`, for state that differs between ranks, such as a generator seeded by rank or a running loss.
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
+        resume: "auto", "must" or "never".
+        **options: See `Options`. `total_steps`, `units` and `reduce` do not apply.
+
+    Returns:
+        The run, whose iterators replace those of the loop.
+
+    Raises:
+        NoCheckpoint: A checkpoint is required, and none is usable.
+        Refused: The folder is in use, or its state does not fit the objects.
+    """
+    models, stages = unpack_stages(keyed_parts(model, "model"))
+    parts = Parts(
+        models=models,
+        stages=stages,
+        optimizers=keyed_parts(optimizer, "optimizer"),
+        schedulers=keyed_parts(scheduler, "scheduler"),
+        scaler=scaler,
+        extras={} if extras is None else {"own": extras},
+        rank_extras={} if rank_extras is None else rank_extras,
+    )
+    run = FollowedRun(directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options})
+    for stage in keyed_parts(model, "model").values() if stages is not None and run.completed else ():
+        undo_shape_inference(stage, run._loop.streams)
+    return run
+
+
+@dataclass
+class _Position:
+    """Finished epochs, finished iterations of the current one, and whether the script has left the loop with `break`."""
+
+    epoch: int = 0
+    done: int = 0
+    has_left: bool = False
+
+    def state_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        vars(self).update(saved)
+
+
+class FollowedRun(Controls):
+    """The run that `unbroken.follow` returns. All ranks must run the same number of iterations, except inside DDP's `join()`."""
+
+    def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
+        self._position = parts.extras["loop"] = _Position()
+        self._loader = None if loader is None else PlainLoader(loader, self._digest_now)
+        self._training_loader, self._evaluation = loader, EvaluationLoaders()
+        world_size = dist.get_world_size() if dist.is_initialized() else 1
+        self._epoch_streams: dict[str, Any] = {}
+        self._updates = Updates()
+        self._carried: CarriedVariables | None = None
+        self._saved_dicts = [parts.extras.get("own", {}), parts.rank_extras]
+        self._is_first_rank = world_size == 1 or dist.get_rank() == 0
+        metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
+        inexact = self._loader.inexact if self._loader else ""
+        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit, self._loader.mismatch if self._loader else str)
+        try:
+            self._loop = loop = OwnLoop(directory, parts=parts, data=data, **options)
+        except BaseException:
+            if self._loader is not None:
+                self._loader.close()
+            raise
+        self._overflows = Overflows(parts.scaler)
+        self._evaluation.find(loader)
+        if loop.may_skip and self._loader is not None:
+            self._loader.tolerate_errors()
+        self._epoch_streams = loop.rank_state.get("epoch_rng", {})
+        if world_size > 1 and self._is_first_rank and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
+            logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
+        self._resumes_mid_epoch = bool(self._position.done)
+        if loop.is_resumed and self._loader is not None:
+            self._loader.restore(loop.rank_state["loader"], is_resplit=loop.split_change is not None)
+            if loop.split_change is not None:
+                self._position.done = loop.split_change.batches(self._position.done)
+        for optimizer in parts.optimizers.values() if loop.completed else ():
+            vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+        self._restored_streams = loop.streams.read() if loop.is_resumed else None
+        self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
+        is_counted_by_hooks = loop.version == 1 and loop.completed > 0
+        self._updates.interval = None if is_counted_by_hooks else loop.rank_state.get("update_interval", 1)
+        self._rewind: Rewind | None = None
+        self._num_epochs: int | None = None
+        self._is_accumulating = self._is_exhausted = self._is_declared = self._was_denied = False
+        self._iterations = 0  # of the step in progress
+        self._digest, self._samples = "", 0
+        self._batch_digest: str | PendingDigest = ""
+        self._losses: list[Any] = []
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch, from 0."""
+        return self._position.epoch
+
+    @property
+    def batch_index(self) -> int:
+        """The index of the current batch in its epoch. Use it instead of `enumerate`, which starts at 0 again after a restart."""
+        return self._position.done - 1
+
+    def epochs(self, num: int) -> Iterator[int]:
+        """Yield the unfinished epochs of `range(num)`, then close the run. A larger `num` extends a finished run."""
+        position, self._num_epochs = self._position, num
+        if not self._enter():
+            num = 0
+        for epoch in range(position.epoch, num):
+            self._loop.boundary()
+            self._loop.save_if_requested()
+            self._is_exhausted = False
+            self._rewind = self._loop.hold() if position.done or self._resumes_mid_epoch else None
+            self._resumes_mid_epoch = False
+            if self._rewind and self._epoch_streams:  # the code at the start of the epoch must draw what it drew before
+                self._loop.streams.write(self._epoch_streams)
+            self._epoch_streams = self._loop.streams.read()
+            try:
+                yield epoch
+            except GeneratorExit:
+                self._updates.end_iteration()
+                self._left(sys._getframe().f_back)
+                raise
+            self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
+            self._finish_iteration()
+            self._undo_repeated_code()
+            if self._loader is not None:
+                self._loader.end_epoch()
+            position.epoch, position.done = epoch + 1, 0
+        self._finish()
+
+    def batches(self) -> Iterator[Any]:
+        """Yield the unfinished batches of the current epoch. Without `epochs`, the run is one epoch long."""
+        if self._loader is None:
+            raise TypeError("run.batches() needs a loader: pass loader= to unbroken.follow(), or use run.steps(n)")
+        if self._num_epochs is None:
+            for _ in self.epochs(1):
+                yield from self.batches()
+            return
+        if self._is_exhausted:
+            raise RuntimeError("run.batches() was called twice in one epoch: write the outer loop as `for epoch in run.epochs(n)`")
+        self._undo_repeated_code()
+        position, length = self._position, self._loader.length
+        batches, stepped_at = self._loader.iterate(position.epoch, position.done, self._loop.streams), position.done
+        while True:
+            current_batch.epoch, current_batch.index = position.epoch, position.done
+            if position.done != length and not self._is_accumulating:
+                if length is None and not self._has_next(self._loader, batches):
+                    break
+                has_too_few_left = length is not None and length - position.done < position.done - stepped_at
+                if has_too_few_left and position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside:
+                    self._loop.save()  # no other update can follow, so this is the run's last step
+                stepped_at = position.done
+                self._begin_iteration()
+            if (fetched := self._loader.take(batches, self._loop.streams)) is None:
+                break
+            batch, digest = fetched
+            self._begin_iteration()
+            if self._loop.skips_step:
+                self._skip_step(batch, self._loader, batches)
+                continue
+            self._samples += num_samples(loaded(batch))
+            self._batch_digest = digest or PendingDigest(batch)
+            position.done += 1
+            self._compute()
+            yield batch
+            self._finish_iteration()
+        self._is_exhausted = True
+        current_batch.clear()
+        is_last = position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside
+        if self._loop.no_data() and length is None and is_last:
+            self._loop.save_now()  # the end came unannounced, after the last step's boundary
+
+    def steps(self, num: int) -> Iterator[int]:
+        """Yield the unfinished iterations of `range(num)`, then close the run. For loops that fetch their own batches."""
+        if self._loader is not None:
+            raise TypeError("run.steps() does not track a loader: use run.epochs(n) and run.batches(), and `break` to stop early")
+        if not self._enter():
+            num = 0
+        while (index := self._position.done) < num:
+            self._begin_iteration()
+            if self._loop.skips_step:
+                self._position.done = min(num, index + (self._updates.interval or 1))
+                self._drop([])
+                continue
+            self._position.done = index + 1
+            self._compute()
+            try:
+                yield index
+            except GeneratorExit:
+                self._left(sys._getframe().f_back)
+                raise
+            self._finish_iteration()
+        self._finish()
+
+    def step(self, loss: torch.Tensor | float | None = None, *, updated: bool | None = None) -> bool:
+        """Record an iteration. Call it after `optimizer.step()`; with gradient accumulation, after each batch or after each update.
+
+        Args:
+            loss: The loss to journal. A restart compares it when the step is recomputed. In a pipeline, pass None on
+                ranks without the last stage.
+            updated: Whether this iteration has updated the weights. By default, `optimizer.step()` tells, or else a sample of the
+                weights, which costs a wait for the device. Pass it if a CUDA graph or your own code applies the update.
+
+        Returns:
+            True if the weights were updated. False while gradients accumulate, or if the GradScaler skipped the step.
+
+        Raises:
+            StepLost: Another rank has failed.
+            GaveUp: The state is no longer finite.
+        """
+        if loss is not None:
+            self._losses.append(loss.detach().float().mean() if torch.is_tensor(loss) else loss)
+        if not self._is_accumulating:
+            return False
+        self._is_declared, self._was_denied = updated is not None, updated is False
+        if updated is None:
+            updated = not self._updates.has_hooks or self._updates.has_updated()
+        if not updated:
+            if self._overflows.is_lasting(self._iterations, self._updates.interval):
+                self._loop.keeps_overflowing(self._losses)
+            return False
+        self._overflows.updated()
+        losses, self._losses, self._is_accumulating = self._losses, [], False
+        self._add_batch_digest()
+        self._loop.unit(self._digest, self._samples, sum(losses) / len(losses) if losses else None)
+        self._loop.step()
+        return True
+
+    def close(self) -> None:
+        """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent.
+
+        Without `lose_at_most`, a write that takes more than 10 s is awaited only when the process exits.
+        """
+        self._updates.close()
+        self._loop.close()
+        self._evaluation.remove()
+        if self._loader is not None:
+            self._loader.close()
+
+    def _enter(self) -> bool:
+        """Start the loop. Returns False if the script had left it for good, and the launcher restarted it because of a later failure."""
+        if self._restored_streams is not None:  # whatever the script has drawn since `follow` was drawn before the checkpoint, too
+            self._loop.streams.write(self._restored_streams)
+            self._restored_streams = None
+        self._evaluation.find(self._training_loader)
+        if self._loop.is_resumed:
+            self._evaluation.restore(self._loop.rank_state)
+        if (trial := trial_in_force()) is not None and self._is_first_rank:
+            self._carried = CarriedVariables(sys._getframe(1), self._saved_dicts, trial.carried_file)
+        self._loop.enter()
+        self._position.has_left = self._position.has_left and attempt() > 0
+        return not self._position.has_left
+
+    def _has_next(self, loader: PlainLoader, batches: Iterator[Any]) -> bool:
+        """Look for the end of a stream, so that an epoch's last step is saved after the code at its end. Older runs save it before."""
+        return self._loop.version == 1 or self._loop.has_data(lambda: loader.look_ahead(batches, self._loop.streams))
+
+    def _begin_iteration(self) -> None:
+        if not self._is_accumulating:
+            if self._carried is not None:
+                self._carried.write()
+            self._loop.boundary()
+            self._loop.begin()
+            self._updates.begin_step()
+            self._is_accumulating, self._iterations = True, 0
+            self._digest, self._samples = "0" * 32, 0
+
+    def _skip_step(self, first: Any, loader: PlainLoader, batches: Iterator[Any]) -> None:
+        """Use up as many batches as the last update took, without yielding them."""
+        dropped = [first]
+        while len(dropped) < (self._updates.interval or 1) and (fetched := loader.take(batches, self._loop.streams)) is not None:
+            dropped.append(fetched[0])
+        self._position.done += len(dropped)
+        self._drop(dropped)
+
+    def _drop(self, batches: list[Any]) -> None:
+        self._is_accumulating = False
+        self._loop.drop(batches)
+        self._loop.step()
+
+    def _compute(self) -> None:
+        self._iterations += 1
+        self._was_denied = False
+        if self._iterations % MAX_ITERATIONS == 0:
+            self._loop.report_unprotected(f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE)
+        self._updates.begin_iteration(is_declared=self._is_declared)
+        self._loop.computing()
+
+    def _finish_iteration(self) -> None:
+        """Record an update if the script did not call `step`, or skipped it with `continue`."""
+        if self._is_accumulating and not self._was_denied and self._updates.has_updated():
+            self.step()
+        self._updates.end_iteration()
+        self._add_batch_digest()  # before the next fetch, which may reuse the batch's memory
+
+    def _digest_now(self, batch: Any) -> str:
+        """Hash a batch that has just been fetched, or return "" if that can wait until the accelerator is busy with it."""
+        is_compared = self._loader is not None and bool(self._loader.inexact)  # a restart compares a stream's batch as it was fetched
+        can_wait = self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
+        return "" if can_wait else self._loop.safeguard.call(lambda: content_digest(batch)) or ""
+
+    def _add_batch_digest(self) -> None:
+        if self._batch_digest:
+            self._digest = text_digest(self._digest, str(self._batch_digest))[:32]
+            self._batch_digest = ""
+
+    def _undo_repeated_code(self) -> None:
+        if self._rewind is not None:
+            self._rewind.apply()
+            self._evaluation.restore(self._loop.rank_state)
+            self._rewind = None
+
+    def _finish(self) -> None:
+        if self._loop.joins.defer(self._finish):
+            return
+        self._loop.boundary(last=True)
+        self._loop.save_if_requested(last=True)
+        self._loop.no_data()
+        self.close()
+
+    def _left(self, frame: FrameType | None) -> None:
+        """Save after `break`, before the rest of the script can change the state. After an exception nothing is saved."""
+        if not is_break(frame):
+            self._loop.interrupt()
+            return
+        self._undo_repeated_code()
+        position = self._position
+        self._finish_iteration()
+        if self._is_exhausted:
+            position.epoch, position.done = position.epoch + 1, 0
+        position.has_left = True
+        self._loop.save_if_requested(last=True)
+        self._loop.save_now()
+
+    def _rank_state(self) -> dict[str, Any]:
+        state = {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
+        return state | self._updates.state() | self._evaluation.state()
+
+    def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
+        return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done) if self._loader else None

@@ -1,0 +1,112 @@
+"""Compare a script's training data with the data that it had when the run was created.
+
+Other rows at the sampled positions alone prove nothing, because a script may shuffle or split its data without a seed.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Literal
+
+import msgspec
+from torch.utils.data import TensorDataset
+
+from unbroken.core.ports import Clock
+from unbroken.training.own_loops.identity.columns import Column, columns_of, is_table, row_hash
+
+MAX_COLUMNS = 8
+NUM_SAMPLES = 32
+
+READING_S = 2.0
+"""How long the pass over all rows may take. Of larger data, only the samples are compared."""
+
+_MASK = (1 << 32) - 1
+
+Verdict = Literal["same", "shuffled", "unclear", "replaced", "edited"]
+
+
+class ColumnSketch(msgspec.Struct, array_like=True):
+    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all rows were read."""
+
+    length: int
+    has_floats: bool
+    samples: list[int]
+    total: int | None
+
+
+class Sketch(msgspec.Struct, array_like=True):
+    """`selected_from` describes a source with another number of rows, which the data is a selection or a repacking of."""
+
+    columns: dict[str, ColumnSketch] = {}
+    selected_from: str = ""
+
+
+class DataSketcher:
+    """Reads a data set once. Keeps the hashes of all rows, to find the earlier samples in another order."""
+
+    def __init__(self, dataset: Any, clock: Clock) -> None:
+        self._clock, self._deadline_s = clock, clock.monotonic() + READING_S
+        self._hashes: dict[str, set[int]] = {}
+        self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
+        columns = {column.name: self._read(column) for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length}
+        self.sketch = Sketch(columns, _source_of(dataset))
+
+    def judge(self, created: Sketch) -> Verdict:
+        """Compare with the sketch of the run's first start."""
+        now = self.sketch.columns
+        before = {name: one for name, one in created.columns.items() if name in now and one.length == now[name].length}
+        kept = {name: _share_equal(one.samples, now[name].samples) for name, one in before.items()}
+        changed = [name for name, one in before.items() if _differs(one, now[name], kept[name])]
+        if not changed:
+            return "same"
+
+        # Only a column whose rows differ from each other shows where a row has gone.
+        keys = [name for name, one in before.items() if len(set(one.samples)) >= 0.75 * len(one.samples)]
+        moved = [name for name in keys if kept[name] < 0.5]
+        if not moved and keys:
+            return "edited" if all(kept[name] >= 0.9 for name in changed) else "replaced"
+        if not moved or any(name not in self._hashes for name in moved):
+            return "unclear"
+        if any(_share_found(before[name].samples, self._hashes[name]) >= 0.25 for name in moved):
+            return "shuffled"
+        is_drawn_from_same = bool(created.selected_from) and created.selected_from == self.sketch.selected_from
+        may_be_seeds = not self._has_only_rows and len(moved) < len(keys)  # a class may draw a seed or an offset for each row
+        return "unclear" if is_drawn_from_same or may_be_seeds else "replaced"
+
+    def _read(self, column: Column) -> ColumnSketch:
+        positions = sorted({number * column.length // NUM_SAMPLES for number in range(NUM_SAMPLES)})
+        samples, floats = zip(*(row_hash(column.row(position)) for position in positions), strict=True)
+        return ColumnSketch(column.length, any(floats), [sample & _MASK for sample in samples], self._read_all(column))
+
+    def _read_all(self, column: Column) -> int | None:
+        began_s, hashes = self._clock.monotonic(), []
+        for value in column.rows():
+            hashes.append(row_hash(value)[0] & _MASK)
+            if len(hashes) % 256 == 0:
+                row_s = (self._clock.monotonic() - began_s) / len(hashes)
+                if began_s + row_s * column.length > self._deadline_s:
+                    return None
+        self._hashes[column.name] = set(hashes)
+        return sum(hashes)
+
+
+def _differs(before: ColumnSketch, now: ColumnSketch, kept: float) -> bool:
+    if before.has_floats:  # a few rows may round the other way
+        return kept < 0.25
+    return kept < 1 or (None not in (before.total, now.total) and before.total != now.total)
+
+
+def _share_equal(one: list[int], other: list[int]) -> float:
+    return sum(a == b for a, b in zip(one, other, strict=False)) / max(len(one), 1)
+
+
+def _share_found(samples: list[int], hashes: set[int]) -> float:
+    return sum(sample in hashes for sample in samples) / len(samples)
+
+
+def _source_of(dataset: Any) -> str:
+    if not is_table(dataset) or not dataset.info.splits:
+        return ""
+    splits = sorted((name, split.num_examples, split.num_bytes) for name, split in dataset.info.splits.items())
+    is_whole = any(num_examples == dataset.data.num_rows for _, num_examples, _ in splits)
+    return "" if is_whole else f"{dataset.info.dataset_name} {splits}"

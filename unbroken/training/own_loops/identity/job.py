@@ -1,0 +1,161 @@
+"""Stop a job that would continue another job's run.
+
+The first rank samples the script's weights and data before the run is opened, and keeps the result in its rank state. A later launch
+compares its own. It stops only on evidence that no unseeded or self-resuming script explains, and never after an automatic restart.
+Otherwise it warns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import msgspec
+import torch.distributed as dist
+
+from unbroken.core.errors import Damaged, Refused, describe
+from unbroken.core.log import logger
+from unbroken.core.ports import Clock, environment
+from unbroken.state.flatten import Item
+from unbroken.training.own_loops.identity import data, weights
+from unbroken.training.recovery.attempts import opened_so_far
+from unbroken.training.recovery.moved_folder import without_time
+from unbroken.training.step.exchange import Exchange
+
+WAYS_ON = "To train anew, use a new run folder. To continue from step {step} on purpose, set UNBROKEN_IF_CHANGED=continue"
+
+_DATA = {
+    "edited": "the training data has changed in some rows",
+    "replaced": "the training data differs",
+    "unclear": "the training data differs, or is drawn without a seed",
+    "shuffled": "the training data has a different order or split, as if it were shuffled without a seed",
+}
+
+
+class Job(NamedTuple):
+    """What an integration knows of the job.
+
+    Attributes:
+        dataset: The training data, or None.
+        data_name: A name that selects the data, if the framework has one.
+        model_source: Where the model was loaded from, if it says so.
+    """
+
+    dataset: Any = None
+    data_name: str = ""
+    model_source: str = ""
+
+
+class Identity(msgspec.Struct, omit_defaults=True):
+    """The stored form, as MessagePack."""
+
+    initial_weights: weights.Sketch = {}
+    rows: data.Sketch = msgspec.field(default_factory=data.Sketch)
+    data_name: str = ""
+    model_source: str = ""
+
+
+class Findings(msgspec.Struct, frozen=True):
+    """Differences that show another job, and those that may have another cause."""
+
+    certain: list[str] = []
+    possible: list[str] = []
+
+
+class JobCheck:
+    """Create it before the run is opened.
+
+    Args:
+        job: What the integration knows.
+        directory: The run folder.
+        read_weights: Returns this rank's parameters.
+        clock: Limits the time for reading the data.
+        continues: The user has asked to continue in any case.
+        has_loaded: The framework has loaded one of its checkpoints, which it will not do once the run exists.
+
+    Attributes:
+        stored: What snapshots keep.
+    """
+
+    def __init__(
+        self, job: Job, directory: str, read_weights: Callable[[], list[Item]], clock: Clock, *, continues: bool, has_loaded: bool
+    ) -> None:
+        self._job, self._directory, self._read_weights, self._clock = job, directory, read_weights, clock
+        self._is_restart = any(without_time(folder) == without_time(directory) for _, folder in opened_so_far() or ())
+        self._now, self._sketcher, self.stored = Identity(), None, b""
+        self._continues, self._has_compared = continues, False
+        if dist.is_initialized() and dist.get_rank():
+            return
+        try:
+            self._sketcher = None if self._is_restart else data.DataSketcher(job.dataset, clock)
+            rows = data.Sketch() if self._sketcher is None else self._sketcher.sketch
+            self._now = Identity({} if has_loaded else weights.sketch_weights(read_weights()), rows, job.data_name, job.model_source)
+        except Exception as error:  # noqa: BLE001  a data set may be any object, and the job would run without this check
+            logger.warning(f"WARNING: the initial weights and the data cannot be compared with the run's: {describe(error)}")
+        self.stored = msgspec.msgpack.encode(self._now)
+
+    def compare(self, stored: bytes, step: int, exchange: Exchange) -> tuple[str, ...]:
+        """Compare with the restored run. Call on all ranks. Returns the differences that the run continues with on purpose.
+
+        Args:
+            stored: `stored` of the run, or nothing if an earlier version has created it.
+            step: The restored step.
+            exchange: All ranks.
+
+        Raises:
+            Refused: This is another job.
+        """
+        if self._has_compared:  # a rollback
+            return ()
+        continues = self._continues
+        is_restart = any(exchange.share(self._is_restart, bool))  # a spare's launcher has not opened the run yet
+        is_compared = exchange.rank == 0 and bool(stored) and not is_restart
+        found = exchange.share(self._findings(_decode(stored)) if is_compared else Findings(), Findings)[0]
+        self.end()
+        is_requeue = environment("SLURM_RESTART_COUNT", "0") != "0"
+        if found.certain and not (continues or any(exchange.share(is_requeue, bool))):
+            raise Refused(f"{self._directory} holds step {step} of another job: {' and '.join(found.certain)}. {WAYS_ON.format(step=step)}")
+
+        is_accepted = continues and bool(found.certain or found.possible)
+        if exchange.rank != 0:
+            self.stored = b""
+        elif stored and not is_accepted:
+            self.stored = stored
+        if exchange.rank == 0 and (found.certain or found.possible):
+            advice = "" if continues else " If this is another job, stop it and use a new run folder."
+            differences = " and ".join([*found.certain, *found.possible])
+            logger.warning(f"WARNING: since this run was created, {differences}. It continues from step {step}.{advice}")
+        return tuple(found.certain)
+
+    def end(self) -> None:
+        """Free the hashes of the rows, once the run is open."""
+        self._sketcher, self._has_compared = None, True
+
+    def _findings(self, created: Identity) -> Findings:
+        now, found = self._now, Findings()
+        of_weights: weights.Verdict = "same"
+        if created.initial_weights and now.initial_weights:
+            trained = weights.sketch_weights(self._read_weights())
+            has_other_source = PurePath(now.model_source).name != PurePath(created.model_source).name
+            of_weights = weights.judge_weights(created.initial_weights, now.initial_weights, trained, has_other_source=has_other_source)
+        if of_weights == "other":
+            found.certain.append("the initial weights differ")
+        elif of_weights == "drawn again":
+            found.possible.append("the initial weights differ, as if they were drawn with another seed or none")
+
+        of_data = "same" if self._sketcher is None else self._sketcher.judge(created.rows)
+        if created.data_name and now.data_name and now.data_name != created.data_name:
+            found.certain.append(f"the training data has changed from {created.data_name!r} to {now.data_name!r}")
+        elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):  # an unseeded script may draw its data too
+            found.certain.append(_DATA[of_data])
+        elif of_data != "same":
+            found.possible.append(_DATA[of_data])
+        return found
+
+
+def _decode(stored: bytes) -> Identity:
+    try:
+        return msgspec.msgpack.decode(stored, type=Identity)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise Damaged("/loader/job", f"is not valid: {error}") from error

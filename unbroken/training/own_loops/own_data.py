@@ -1,0 +1,206 @@
+"""Describe a loop that belongs to the script or a framework: its data, its options, and how its batch split may change."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from msgspec import msgpack, structs
+from torch.nn.parallel import DistributedDataParallel
+
+from unbroken.core.errors import Refused
+from unbroken.core.messages import Plan
+from unbroken.core.records import Piece
+from unbroken.data.source import Grade, Unit
+from unbroken.data.split import SplitChange, split_of, with_split
+from unbroken.state import sharded
+from unbroken.state.flatten import flatten, view
+from unbroken.state.rebuild import rebuild
+from unbroken.state.training_state import Parts
+from unbroken.training.config import Options, RunConfig, configure
+from unbroken.training.external_source import ExternalSource
+from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
+from unbroken.training.own_loops.identity.job import JobCheck
+from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
+from unbroken.training.step.exchange import Exchange
+
+_NOT_OURS = ("total_steps", "reduce", "units")
+"""Options that only `Run` supports."""
+
+LOOP_VERSION = 2
+"""Recorded when a run is created. A run keeps the behaviour of its version, and so its bits and state roots.
+
+Version 1 overwrote every rank's buffers with the first rank's after each step, counted only `optimizer.step()` as an update, and under
+Accelerate took an epoch's last snapshot before the code at the end of the epoch.
+"""
+
+
+class HeldRecord(Protocol):
+    """The part of `HeldState` that is saved with the rank's state."""
+
+    def look(self, rank_state: dict[str, Any], /) -> None: ...
+
+    def record(self) -> bytes: ...
+
+
+@dataclass
+class OwnLoopData(ExternalSource):
+    """Describes the data of an external loop.
+
+    Attributes:
+        given: JSON-serializable metadata, fixed when the run is created and compared at each start.
+        per_step: Micro-batches per step over all ranks.
+        rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
+        inexact: Why the data cannot be reproduced exactly, or "".
+        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
+        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its first step.
+    """
+
+    given: Mapping[str, Any]
+    per_step: int
+    rank_state: Callable[[], dict[str, Any]] = dict
+    inexact: str = ""
+    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    mismatch: Callable[[], str] = str
+    is_resplit: bool = False
+    """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
+    buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
+    """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
+    wrappers: Mapping[str, DistributedDataParallel] = dataclasses.field(default_factory=dict)
+    """The DDP wrappers whose next broadcast of buffers is saved with the rank's state."""
+    reducers: tuple[DistributedDataParallel, ...] = ()
+    """All DDP wrappers of the loop."""
+    origin: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The source of the initial state, if the loop has loaded one itself."""
+    max_steps: int | None = None
+    """The step at which the loop ends at the latest, as it counts them. It is only reported."""
+    held: HeldRecord | None = None
+    job: JobCheck | None = None
+
+    @property
+    def grade(self) -> Grade:
+        """The exactness that this data allows."""
+        return "order-only" if self.inexact else "equal-world-size"
+
+    @property
+    def limit(self) -> str:
+        """The limitation shown in the startup banner."""
+        return self.inexact or "the loop reduces its own gradients, so it resumes to the same bits on the same number of ranks only"
+
+    def facts(self) -> dict[str, Any]:
+        """Return the metadata. Sample ids are unknown, so the journal records digests of the batch contents."""
+        return {"kind": "foreign", "ids": "content", **self.given}
+
+    def recorded(self) -> dict[str, Any]:
+        return {}
+
+    def default_units(self, world_size: int) -> int:
+        return self.per_step
+
+    def num_steps(self) -> int | None:
+        return None
+
+    def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
+        """Do nothing, because the loop reads its own data. The same holds for the other reading methods."""
+
+    def seek(self, step: int) -> None: ...
+
+    def units(self) -> Iterator[Unit]:
+        return iter(())
+
+    def state(self) -> dict[str, Any]:
+        of_ddp = {"buckets": {key: order.state() for key, order in self.buckets.items()}, "unsynced": unsynced(self.wrappers)}
+        split = {"split": split_of(self.given)} if self.is_resplit else {}
+        state = {name: value for name, value in of_ddp.items() if value} | self.rank_state() | split
+        if self.held is not None:
+            self.held.look(state)
+        found = {"held": self.held and self.held.record(), "job": self.job and self.job.stored}
+        return state | {name: value for name, value in found.items() if value}
+
+    def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
+
+    def close(self) -> None: ...
+
+    def agree_on_length(self, exchange: Exchange) -> None:
+        """If each rank has a dataset of its own length, describe the data by the total, so that all ranks describe it alike."""
+        lengths = exchange.share((self.given.get("num_samples", -1), self.given.get("batches", -1)), tuple[int, int])
+        samples, batches = zip(*lengths, strict=True)
+        if len(set(samples)) > 1:
+            common = {"num_samples": sum(samples), "batches": max(batches)}
+            self.given = {name: common.get(name, value) for name, value in self.given.items()}
+
+    def loop_options(self, world_size: int) -> dict[str, Any]:
+        """Return what a new run stores about the loop."""
+        options: dict[str, Any] = {"loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS, "loop_version": LOOP_VERSION}
+        if moves_buckets(tuple(model for model in self.reducers if not can_replay(model)), world_size):
+            options["buckets"] = "moving"
+        if self.origin:
+            options["started_from"] = self.origin
+        return options
+
+    def accept_split(self, plan: Plan) -> Plan:
+        """Return the plan as if the run had today's batch split and number of processes. `convert_position` reports a change."""
+        if plan.options.get("loop") != "foreign":
+            return plan
+        created, now = plan.options["data"], self.facts()
+        data = with_split(created, now)
+        if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
+            data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
+        self.is_resplit = data != created
+        return structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step})
+
+    def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
+        """See `JobCheck.compare`."""
+        return () if self.job is None else self.job.compare(saved.get("job", b""), plan.step, exchange)
+
+    def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
+        """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
+        if exchange.world_size > plan.stored_world_size:
+            of_rank_0 = _broadcast(saved, exchange)
+            if exchange.rank >= plan.stored_world_size:
+                saved = of_rank_0
+        self.is_resplit |= "split" in saved
+        created = plan.options["data"]
+        before = with_split(created, saved.get("split", created)) | {"world_size": plan.stored_world_size}
+        now = self.facts() | {"world_size": exchange.world_size}
+        if split_of(before) == split_of(now):
+            return saved, None
+        converted = self.resplit(saved, SplitChange(before, now)) if self.resplit else None
+        return saved, SplitChange(before, now, converted)
+
+
+def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
+    """Return rank 0's `state` on every rank, without pickling it."""
+    encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
+    size = exchange.share(len(encoded), int)[0]
+    data = exchange.broadcast(torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size).to(exchange.device))
+    pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
+    return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
+
+
+def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
+    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
+    return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
+
+
+def config_of(lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool) -> RunConfig:
+    """Return the options of an external loop. Raises TypeError for those that need `Run`."""
+    for name in _NOT_OURS:
+        if name in options:
+            raise TypeError(f"{name}= belongs to unbroken.Run. It has no effect on a loop that reduces its own gradients: remove it")
+    config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
+    if config.replay is not None:
+        raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop")
+    if config.start_from is not None and goes_on:
+        config = dataclasses.replace(config, start_from=structs.replace(config.start_from, goes_on=True))
+    return config
+
+
+def ranks_per_batch(parts: Parts) -> int:
+    """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
+    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+    depth = 1 if parts.stages is None else parts.stages.num_ranks
+    return depth * sharded.ranks_per_batch(parts.models, world_size // depth)

@@ -1,0 +1,639 @@
+"""The driver for a loop that belongs to the script or a framework. `unbroken.follow` and the trainer integrations build on it.
+
+    own_loop = OwnLoop("runs/gpt", parts=Parts(...), data=OwnLoopData({...}, per_step=8), lose_at_most="30s")
+    own_loop.enter()                                 # the state is restored; resume at own_loop.completed
+    for each step:
+        own_loop.begin()                             # before fetching the data
+        own_loop.unit(digest, samples, loss)         # once per micro-batch of this rank
+        own_loop.step()                              # after the optimizer step, on all ranks
+        own_loop.boundary()                          # the step is finished; a snapshot may be taken
+    own_loop.close()
+
+The loop reduces its own gradients and uses the global RNGs, so a failed step cannot be undone in place. The process exits and resumes from
+the newest snapshot. The result is bit-identical only at the same world size.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import torch
+from typing_extensions import Unpack
+
+from unbroken.agent.heartbeat import Phase
+from unbroken.checkpoint.importing.spec import StartFrom
+from unbroken.core.codec.losses import NO_LOSS, loss_bits
+from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.log import logger
+from unbroken.core.messages import Plan
+from unbroken.core.ports import SystemClock, failpoint, position
+from unbroken.data.failed import FailedBatch
+from unbroken.data.foreign import num_samples
+from unbroken.state import sharded
+from unbroken.state.finite import first_poison
+from unbroken.state.rng import Streams
+from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.store.tiers.choose import absolute
+from unbroken.training.config import Options
+from unbroken.training.context import RunContext, device_of
+from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
+from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
+from unbroken.training.own_loops.deepspeed_engines import adopt_engines
+from unbroken.training.own_loops.held.held_state import HeldState
+from unbroken.training.own_loops.held.trial import write_fingerprints
+from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.identity.job import Job, JobCheck
+from unbroken.training.own_loops.joins import JoinWatcher
+from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
+from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
+from unbroken.training.own_loops.replica_buffers import track_buffers
+from unbroken.training.own_loops.step_report import ReportGatherer, StepReport, StepTotal, add_reports, on_device
+from unbroken.training.recovery.collective import as_step_lost
+from unbroken.training.recovery.journal_client import JournalClient
+from unbroken.training.rewind import Rewind
+from unbroken.training.session.checkpointer import SaveRequest
+from unbroken.training.session.generation import Generation
+from unbroken.training.session.safeguard import Safeguard, guarded
+from unbroken.training.session.session import DriverHooks, Session
+from unbroken.training.step.facts import Flags, bits
+from unbroken.training.step.update import Applied
+from unbroken.worker.exitcode import use_exit_codes
+from unbroken.worker.interrupt import Interrupt
+
+__all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
+
+
+class _Step(NamedTuple):
+    """A finished step of this rank: the digest, samples and loss of each micro-batch, whether it was skipped, and its metrics."""
+
+    units: list[tuple[str | PendingDigest, int, Any]]
+    skipped: bool
+    metrics: dict[str, Any]
+
+    def own_loss(self) -> float:
+        """Return this rank's loss. Waits for the device."""
+        return sum(float(loss) for _, _, loss in self.units if loss is not None)
+
+
+class _LoopRewind(Rewind):
+    """Also undoes what repeated code has done to the loop itself."""
+
+    undo_more: Callable[[], None]
+
+    def apply(self) -> None:
+        super().apply()
+        self.undo_more()
+
+
+class OwnLoop:
+    """One process's part in a run with an external loop. All ranks make the same calls in the same order.
+
+    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs a small
+    collective and one wait for the device; see `step_report`. A snapshot costs one copy of the state.
+
+    Args:
+        parts: The live objects.
+        data: The description of the loop's data.
+        wrapped: The modules that reduce gradients, if different from those in `parts`.
+        origin: The source of the initial state, if the loop loaded one itself.
+        goes_on: The loop also takes over the data position of `start_from`.
+        holds: Returns the objects in which a trainer keeps further state.
+        job: What tells this job from another one.
+    """
+
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        *,
+        parts: Parts,
+        data: OwnLoopData,
+        wrapped: tuple[Any, ...] = (),
+        lose_at_most: str | None = None,
+        resume: str | None = None,
+        origin: Mapping[str, Any] | None = None,
+        goes_on: bool = False,
+        holds: Callable[[], Roots] | None = None,
+        job: Job | None = None,
+        **options: Unpack[Options],
+    ) -> None:
+        self._clock = SystemClock()
+        moments = {"process": self._clock.monotonic()}
+        use_exit_codes()
+        directory = absolute(directory)
+        self._config = config_of(lose_at_most, resume, options, goes_on=goes_on)
+        adopt_engines(parts, wrapped)
+        device = device_of(parts.models)
+        self._held = parts.held = data.held = None if holds is None else HeldState(parts, holds, device, self._clock)
+        self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
+        if job is not None:
+            continues = self._config.if_changed == "continue" or self._config.trial is not None
+            data.job = JobCheck(job, directory, self._stack.models.tensor_items, self._clock, continues=continues, has_loaded=bool(origin))
+        self._is_inside = self._boundary_open = self._gave_up = False
+        self._has_data = False
+        self._units: list[tuple[str | PendingDigest, int, Any]] = []
+        self._flags, self._data = Flags(), data
+        self._early_metrics: dict[str, Any] = {}
+        self._has_computed = self._has_voted = False
+        self._joins = JoinWatcher(self._leaving_join, self._left_join)
+        self._uneven_steps: list[_Step] = []
+        """The steps of this rank since another one has run out of data inside `Join`."""
+        self.loss = float("nan")
+        self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
+        self._ranks_per_batch = ranks_per_batch(parts)
+        if self._ranks_per_batch > 1:
+            data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
+        data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
+        data.reducers, data.origin = tuple(self._wrappers.values()), dict(origin or {})
+        context = RunContext(directory, self._config, self._stack, data, device, self._clock, moments)
+        hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
+        self._session = Session(context, hooks)
+        seeded = self.streams.read()
+        self._session.open()
+        self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
+        self._bad_steps, self._anomalies = context.bad_steps, OwnAnomalies(self._session, self._stop_saving)
+        self.split_change = self._session.generation.split_change
+        """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
+        if data.job is not None:
+            data.job.end()
+        if self._held is not None and self.is_resumed:
+            self._resume_held(self._held)
+        if self.split_change is not None and self._ranks_per_batch > 1:
+            self._reseed_like(seeded)
+        is_moved = parts.stages is not None and self.split_change is not None  # the saved order may be another stage's
+        for key, order in data.buckets.items():
+            order.start(None if is_moved else self.rank_state.get("buckets", {}).get(key))
+        if self.version > 1:
+            data.wrappers = self._wrappers
+            skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
+        if self._session.exchange.world_size > 1:
+            self._joins.start()
+        self._session.heartbeat.mark(Phase.OUTSIDE)
+
+    def _enter(self, generation: Generation) -> int:
+        plan = generation.plan
+        world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
+        is_small = world_size <= plan.options.get("gathered_ranks", world_size)
+        self._combine = ReportGatherer() if is_small else add_reports
+        self.version: int = plan.options.get("loop_version", 1)
+        """See `LOOP_VERSION`."""
+        self._buffers = track_buffers(self._stack, self._session.exchange, self._wrappers.values()) if self.version == 1 else None
+        self.is_resumed = plan.source != "fresh"
+        self._unchecked: Plan | None = plan if self.is_resumed else None
+        self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
+        """The imported checkpoint, if this start created the run from one."""
+        return 0
+
+    def _resume_held(self, held: HeldState) -> None:
+        exchange, change = self._session.exchange, self.split_change
+        is_resharded = change is not None and change.before["world_size"] != change.now["world_size"]
+        is_from_older = exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
+        held.resume(self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older)
+
+    def _reseed_like(self, seeded: dict[str, Any]) -> None:
+        """Start new random streams, equal on those ranks that the script has seeded equally.
+
+        Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
+        """
+        exchange, generation = self._session.exchange, self._session.checkpointer.generation
+
+        def anew(initial: Any) -> dict[str, Any]:
+            digests = exchange.share(content_digest(initial), str)
+            self.streams.start_anew(generation, digests.index(digests[exchange.rank]))
+            return self.streams.read()
+
+        of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
+        self.streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the state is divided among the ranks."""
+        return self._stack.is_sharded
+
+    @property
+    def completed(self) -> int:
+        """The number of steps since the run was created."""
+        return self._session.counters.step + len(self._uneven_steps)
+
+    @property
+    def joins(self) -> JoinWatcher:
+        """Where the loop is in PyTorch's `Join`."""
+        return self._joins
+
+    @property
+    def rank_state(self) -> dict[str, Any]:
+        """What `OwnLoopData.state` gave on this rank when the state was saved; {} for a fresh run."""
+        return self._session.generation.loader_state
+
+    @property
+    def streams(self) -> Streams:
+        """The process's random streams."""
+        return self._stack.streams
+
+    @property
+    def may_skip(self) -> bool:
+        """Whether any step may be left out, so that the loader should deliver its errors as a `FailedBatch`."""
+        return self._bad_steps.is_active
+
+    @property
+    def skips_step(self) -> bool:
+        """Whether the next step is left out. The driver then passes its batches to `drop` and calls `step`, without computing."""
+        return bool(self._bad_steps.reason(self.completed + 1))
+
+    @guarded
+    def on_any_shard(self, found: bool) -> bool:
+        """Return True if any rank has found something in its part of the weights. Call on all ranks. Replicas need no collective."""
+        if not self.is_sharded or self._joins.is_inside:
+            return found
+        with _as_lost(f"in step {self.completed + 1},"):
+            return any(self._session.exchange.share(found, bool))
+
+    @guarded
+    def report_unprotected(self, reason: str, remedy: str) -> None:
+        """Report that the work in progress cannot be saved. Raises GaveUp if the run must stop then."""
+        protection = self._session.checkpointer.protection
+        protection.reject(self.completed + 1, reason, remedy)
+        protection.stop_if_asked()
+
+    def hold(self) -> Rewind:
+        """Remember the training state, to undo the effects of code that runs a second time after a restart."""
+        rewind = _LoopRewind(self._stack, self._session.generation.current_source())
+        skipping = unsynced(self._wrappers)
+
+        def undo_more() -> None:
+            skip_next_sync(self._wrappers, skipping)
+            self._early_metrics.clear()
+
+        rewind.undo_more = undo_more
+        return rewind
+
+    def settle(self) -> None:
+        """Restore what the trainer holds. Call once the start-up hooks have created it, unless `enter` comes next."""
+        if self._held is not None:
+            self._held.settle()
+
+    def enter(self) -> None:
+        """Start the loop: save a new run's initial state, and defer stop requests to step boundaries from now on."""
+        self._require_open()
+        if self._held is not None:
+            self._held.begin()
+        self._session.stop.underway()
+        self._session.heartbeat.mark(Phase.BODY)
+        if not self.is_resumed and not self.completed:
+            self._boundary_open = True
+            self.boundary()
+        self.safeguard.call(self._session.stop_if_requested)
+
+    def has_data(self, look_ahead: Callable[[], bool]) -> bool:
+        """Call a function that fetches the next step's data before the boundary. Its time counts for that step."""
+        heartbeat = self._session.heartbeat
+        heartbeat.begin(self.completed + 1)
+        heartbeat.mark(Phase.DATA)
+        try:
+            self._has_data = look_ahead()
+        finally:
+            heartbeat.mark(Phase.BODY)
+        return self._has_data
+
+    @guarded
+    def begin(self) -> None:
+        """Begin a step. Call before fetching its data."""
+        self._require_open()
+        self._is_inside = True
+        position[0] = self._bad_steps.computing = self.completed + 1
+        self._units.clear()
+        if not self._has_data:
+            self._session.heartbeat.begin(self.completed + 1)
+        self._has_data = False
+        self._session.heartbeat.mark(Phase.DATA)
+
+    @guarded
+    def no_data(self) -> bool:
+        """Record that the data is exhausted. Returns True if no step is in progress, so the state is that of the last boundary."""
+        if not self._units and not self._boundary_open:
+            self._bad_steps.computing = 0
+            self._is_inside = False
+            self._session.heartbeat.mark(Phase.BODY)
+        return not self._is_inside
+
+    @guarded
+    def computing(self) -> None:
+        """Record that the forward pass of a micro-batch begins."""
+        self._has_computed = True
+        self._session.heartbeat.mark(Phase.UNIT, len(self._units))
+        failpoint("step.forward")
+
+    @guarded
+    def unit(self, digest: str | PendingDigest, samples: int, loss: Any = None) -> None:
+        """Record a micro-batch after its backward pass.
+
+        Args:
+            digest: The `content_digest` of the micro-batch, or its `digest_later`.
+            samples: Its number of samples.
+            loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read when the step ends.
+        """
+        failpoint("step.backward")
+        self._units.append((digest, samples, sharded.local(loss.detach()) if torch.is_tensor(loss) else loss))
+
+    @guarded
+    def drop(self, batches: Sequence[Any]) -> None:
+        """Record the batches of a step that is left out."""
+        self._bad_steps.keep(self.completed + 1, batches)
+        samples = sum(num_samples(batch.indices if isinstance(batch, FailedBatch) else batch) for batch in batches)
+        self._units.append((content_digest(batches), samples, None))
+
+    @guarded
+    def keeps_overflowing(self, losses: Sequence[Any]) -> None:
+        """Report that a GradScaler has dropped `MAX_DROPPED` updates inside this step, with this rank's losses. Call on all ranks."""
+        if not self._joins.is_inside:
+            num_bad = sum(not math.isfinite(float(loss)) for loss in losses)
+            self._anomalies.trace_dropped(self.completed + 1, is_suspect=num_bad >= MAX_DROPPED)
+
+    def step(self, *, skipped: bool = False) -> None:
+        """Record an optimizer step. Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.
+
+        Raises:
+            StepLost: Another rank has failed, or the replicas differ.
+            GaveUp: An earlier state was non-finite.
+        """
+        number = self.completed + 1
+        self.safeguard.call(lambda: self._step(skipped=skipped))
+        if self.safeguard.is_off:  # drivers count their steps with `completed`
+            self._session.counters.step, self._uneven_steps = number, []
+
+    def _step(self, *, skipped: bool) -> None:
+        self._require_open()
+        self._bad_steps.computing = 0
+        step, self._units, self._early_metrics = _Step(self._units, skipped or self.skips_step, self._early_metrics), [], {}
+        self._has_computed = False
+        self._session.heartbeat.mark(Phase.COLLECTIVE)
+        if self._joins.has_lost_ranks():
+            self._uneven_steps.append(step)
+        else:
+            self._record(step)
+        self._session.heartbeat.done()
+        failpoint("step.applied")
+        if not self._uneven_steps:
+            self._require_sound()
+
+    def _record(self, step: _Step, *, is_uneven: bool = False) -> None:
+        """Combine the ranks' reports of a step, journal it and open its boundary."""
+        counters = self._session.counters
+        report, losses = self._report(step)
+        failpoint("step.reduce")
+        with _as_lost(f"step {counters.step + 1} was applied, but"):
+            total = self._combine(self._session.exchange, report, losses)
+            if total.wrote_buffers and self._buffers is not None:
+                self._buffers.settle()
+            self._check_data(counters.step + 1)
+        self._flags = total.flags
+        applied = self._applied(total, is_uneven=is_uneven)
+        if not is_uneven:
+            check = self._anomalies.judge if applied.status == "applied" else self._anomalies.dropped
+            check(None if applied.loss_bits == NO_LOSS else applied.loss, step.own_loss)
+        self.loss = applied.loss
+        counters.step, counters.samples = counters.step + 1, counters.samples + applied.num_samples
+        counters.applied += applied.status == "applied"
+        counters.skipped += applied.status == "skipped"
+        self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
+        self._boundary_open, self._has_voted = True, False
+        self.log(step.metrics)
+
+    def _require_sound(self) -> None:
+        self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
+        if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
+            self._anomalies.poisoned(self._flags.poisoned, self._session.context.link.poison or "an earlier state was not finite")
+
+    def _all_go_on(self, *, goes_on: bool) -> bool:
+        """Inside `Join`, ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
+        if self._has_voted:
+            return False
+        self._has_voted = True
+        with _as_lost(f"after step {self.completed},"):
+            return all(self._session.exchange.share(goes_on, bool))
+
+    @guarded
+    def _leaving_join(self) -> None:
+        self._session.heartbeat.mark(Phase.BODY)
+        if self._boundary_open:
+            self._all_go_on(goes_on=False)
+
+    @guarded
+    def _left_join(self) -> None:
+        """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
+        steps, self._uneven_steps = self._uneven_steps, []
+        checkpointer = self._session.checkpointer
+        own = len(steps), self._has_computed, self._boundary_open, checkpointer.wanted
+        with _as_lost("at the end of a Join block,"):
+            ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
+            lengths, has_gradients, is_open, requests = zip(*ranks, strict=True)
+            if max(lengths):  # a rank without data has not stepped its optimizer, so the replicas differ from now on
+                checkpointer.integrity.expect_differences()
+        for number in range(max(lengths)):
+            checkpointer.pass_over([self._flags])
+            self._record(steps[number] if number < len(steps) else _Step([], False, {}), is_uneven=True)
+        for request in filter(None, requests):  # a rank without data has not run the code that asked for a save
+            checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
+        self._boundary_open = bool(max(lengths) or any(is_open)) and not any(has_gradients)
+        if not self._boundary_open:
+            checkpointer.pass_over([self._flags])
+        self._is_inside = self._boundary_open or any(has_gradients)
+        self._has_voted = False
+        if max(lengths):
+            self._require_sound()
+
+    def _check_data(self, step: int) -> None:
+        """After a restart, lower the certificate's grade if any rank could not reproduce its data or held state."""
+        plan, self._unchecked, exchange = self._unchecked, None, self._session.exchange
+        of_held = "" if self._held is None else self._held.mismatch
+        if plan is not None and (reason := max(exchange.share(self._data.mismatch() or of_held, str))):
+            journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
+            journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
+
+    def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
+        """Return this rank's report, and its losses if they can stay on the device."""
+        losses = [loss for _, _, loss in step.units]
+        unread = on_device(losses, self._session.exchange.device)
+        must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
+        report = StepReport(
+            units=tuple(str(digest) for digest, _, _ in step.units),
+            samples=sum(samples for _, samples, _ in step.units),
+            loss=bits(sum(float(loss) for loss in losses)) if must_read else "",
+            skipped=step.skipped,
+            flags=self._session.checkpointer.flags(self._session.stop.requested),
+            wrote_buffers=self._buffers is not None and self._buffers.were_written(),
+        )
+        return report, unread
+
+    def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
+        """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
+        needed = 1 if is_uneven or self._stack.parts.stages is not None else self._session.exchange.world_size
+        loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
+        return Applied(
+            loss=float("nan") if loss is None else loss,
+            loss_bits=loss_bits(loss),
+            status="skipped" if total.skipped else "applied",
+            num_samples=total.samples // self._ranks_per_batch,
+            units=total.units,
+            reason=self._bad_steps.reason(self._session.counters.step + 1),
+        )
+
+    @guarded
+    def boundary(self, *, last: bool = False) -> None:
+        """Take a snapshot if one is due. Call after the step's logging and evaluation.
+
+        With `last`, wait until it is durable. If any rank has a stop request, commit and raise SystemExit(0).
+        """
+        if not self._boundary_open:
+            return
+        self._require_open()
+        self._boundary_open = False
+        if self._joins.is_inside and not self._all_go_on(goes_on=True):
+            return
+        if self._held is not None:
+            self._held.is_thorough = last or self._config.trial is not None
+            write_fingerprints(self._held, self._config.trial, self.completed, self._session.exchange.rank)
+        is_checked = last and self._session.checkpointer.can_store()
+        if is_checked and self.completed:  # no later step would carry the comparison
+            self._require_intact(self._session.checkpointer.integrity.inspect)
+        if (is_checked or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
+            found = first_poison(self._session.context.pieces(self._session.counters))
+            if found:
+                self._anomalies.found_alone(found)
+        with Interrupt().waiting():  # or the agent's pending reply would answer the next request
+            stop = self._session.boundary([self._flags], last=last)
+            self._is_inside = False
+        if stop:
+            self._session.stop_and_exit()
+
+    @guarded
+    def log(self, metrics: Mapping[str, Any]) -> None:
+        """Log metrics of the last step, as `Run.log` does. They are dropped if its boundary has passed."""
+        if self._boundary_open and not self._session.is_closed and self.completed:
+            self._session.checkpointer.log(metrics)
+
+    @guarded
+    def log_anytime(self, metrics: Mapping[str, Any]) -> None:
+        """Like `log`, but if it is too late for the last step, the metrics go to the next one."""
+        if self._session.is_closed:
+            return
+        checkpointer = self._session.checkpointer
+        is_unsaved = bool(checkpointer.num_unsaved) and not self._has_computed
+        if self.completed and not self._uneven_steps and (self._boundary_open or is_unsaved):
+            checkpointer.log(metrics)
+            return
+        kept = self._uneven_steps[-1].metrics if self._uneven_steps and not self._has_computed else self._early_metrics
+        kept |= {name: value.detach().clone() if torch.is_tensor(value) else value for name, value in metrics.items()}
+
+    def once(self, key: str) -> bool:
+        """See `Run.once`."""
+        self._require_open()
+        return self._session.context.once(key)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """See `Run.eval`."""
+        return self._session.evaluating(self.completed - self._boundary_open)
+
+    @guarded
+    def request_save(self, *, milestone: bool, wait: bool) -> None:
+        """Like `save`, but a request that misses the last step's boundary is kept for `save_if_requested` or the next boundary."""
+        if not self._session.is_closed:
+            self._session.checkpointer.want(milestone, wait)
+
+    @guarded
+    def save_if_requested(self, *, last: bool = False) -> None:
+        """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
+        needs_gradients = self._has_computed and not last  # no snapshot holds them
+        if self._session.is_active and not (needs_gradients or self._gave_up or self._joins.is_inside):
+            if self._session.checkpointer.wanted is not None:
+                self._session.rescuer.forget_boundary()
+            with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
+                self._session.checkpointer.save_wanted_late()
+
+    @guarded
+    def save(self, *, milestone: bool = False) -> None:
+        """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
+        if (self._boundary_open or self._uneven_steps) and not self._session.is_closed:
+            self._session.checkpointer.want(milestone, False, explicit=False)
+
+    @guarded
+    def save_now(self) -> None:
+        """Take a snapshot at once, because the loop has ended. Uses no collective."""
+        if self._joins.defer(lambda: self.boundary(last=True)):  # where the ranks meet whose loops have ended without `break`
+            return
+        if self._session.is_active and not self._gave_up:
+            self._is_inside = self._boundary_open = False
+            self._session.rescuer.forget_boundary()
+            with Interrupt().waiting():
+                self._session.checkpointer.save(milestone=False, wait=False, explicit=False)
+                self._session.heartbeat.mark(Phase.OUTSIDE)
+
+    def interrupt(self) -> None:
+        """Note that the loop was left at an unknown point, so that `close` does not save the state."""
+        self._is_inside = True
+        self._session.heartbeat.mark(Phase.OUTSIDE)
+        self.rescue()
+
+    def rescue(self) -> None:
+        """Have the last boundary saved, because an exception is leaving the loop. The script's handlers may change the state."""
+        self.safeguard.call(self._session.rescuer.rescue)
+
+    def leave(self, error: BaseException) -> None:
+        """Report that this rank is exiting with an error, so that the others do not wait for it."""
+        with self.safeguard.guard():  # a second error must not hide the script's
+            self._session.leave(error)
+
+    def close(self) -> None:
+        """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
+        has_not_trained = self._unchecked is not None and self.completed > 0 and not self._is_inside
+        if has_not_trained and self._data.job is not None and self._session.is_active and self._session.exchange.rank == 0:
+            logger.warning(
+                f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
+                "its stored result. To train anew, use a new run folder."
+            )
+        with self.safeguard.guard():
+            self._session.close()
+
+    def abandon(self) -> None:
+        """Close without another snapshot. Earlier snapshots still become durable. Idempotent."""
+        self._is_inside = self._gave_up = True
+        self._session.close()
+
+    def _finish(self) -> bool:
+        self._session.heartbeat.mark(Phase.OUTSIDE)
+        if self._is_inside and not self._gave_up:
+            step = self.completed + (not self._boundary_open)
+            warnings.warn(f"step {step} was interrupted, so its changes are not saved", SaveWarning, stacklevel=4)
+        return not self._is_inside
+
+    def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:
+        """After a corruption, discard the suspect snapshots and raise StepLost, because only a restart can rewind the loop."""
+        with as_step_lost(f"the replicas could not be compared after step {self.completed}"):
+            if not finds_corruption():
+                return
+        self._stop_saving()
+        self._session.leave_corruption()
+        step = self._session.generation.plan.step
+        raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {step}")
+
+    def _turn_off(self) -> None:
+        self._bad_steps.computing = 0
+        self._joins.stop()
+        self._stop_saving()
+
+    def _stop_saving(self) -> None:
+        self._is_inside = self._gave_up = True
+        self._boundary_open = False
+        self._session.rescuer.resign()
+
+    def _require_open(self) -> None:
+        if self._session.is_closed:
+            raise RuntimeError("this run is closed; its loop has ended, or close() was called")
+
+
+def _as_lost(when: str) -> AbstractContextManager[None]:
+    return as_step_lost(f"{when} the connection between the ranks is lost")

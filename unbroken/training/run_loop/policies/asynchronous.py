@@ -1,0 +1,107 @@
+"""The async policy: survivors finish the failed step and keep training, and replacements join between two steps.
+
+Every change of membership is one `Session.regroup`. This module repeats it until it succeeds, and deals the next step (`core.order.deal`).
+"""
+
+from __future__ import annotations
+
+from unbroken.agent.heartbeat import Phase
+from unbroken.core.errors import StepLost
+from unbroken.core.limits import MAX_ATTEMPTS
+from unbroken.core.log import logger
+from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, recovery_deal
+from unbroken.core.ports import environment
+from unbroken.core.records import EventRecord
+from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
+from unbroken.training.session.causes import Regroup
+from unbroken.training.session.membership import Membership
+from unbroken.training.session.session import Session
+from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.step.update import Finished
+from unbroken.worker.link import REPLACED_VARIABLE
+from unbroken.worker.replacement_setup import end_setup
+
+
+class Async(Policy):
+    """Continues with the replicas that are complete. `replica_size` ranks hold one copy of the model."""
+
+    def __init__(self, session: Session, replica_size: int) -> None:
+        super().__init__(session)
+        self._context = session.context
+        self._membership = Membership(session.context, replica_size)
+        self._failures = (0, 0)  # a step, and how often it has failed
+        self._failed_s: float | None = None
+
+    @property
+    def lacks_ranks(self) -> bool:
+        return bool(self._membership.view.lost)
+
+    def has_replacements(self) -> bool:
+        return self._context.exchange.rank == 0 and self._membership.has_replacements()
+
+    def open(self) -> FirstAttempt | None:
+        self._context.launcher.on_notice = self._membership.on_notice
+        end_setup()
+        if not environment(REPLACED_VARIABLE):
+            self._session.open()
+            return None
+        firsts: list[FirstAttempt] = []
+        self._session.open(join=lambda: firsts.append(self._regroup(Report(NO_STATE), None, admit=False)))
+        return firsts[0]
+
+    def step_failed(self, step: int, attempt: int, error: Exception) -> None:
+        self._failed_s = self._context.clock.monotonic()
+        self._context.launcher.report("stalled")
+        self._count_failure(step, error)
+
+    def regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
+        with self._session.heartbeat.within(Phase.VERDICT):
+            return self._regroup(report, finished, admit=admit)
+
+    def applied(self, step: int, deal: Deal) -> None:
+        if deal.dropped:
+            facts = {"compensation": self.options.compensate, "units": list(deal.dropped)}
+            self._session.checkpointer.record(EventRecord(name="approximated", step=step, facts=facts))
+
+    def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
+        """Try until a group has survived its own formation."""
+        session, began_s = self._session, self._failed_s or self._context.clock.monotonic()
+        while True:
+            try:
+                group = session.regroup(Regroup(self._membership, report, admit))
+                break
+            except ExchangeFailed as error:
+                self._context.exchange.abandon()
+                self._count_failure(report.step + 1, error)
+            if session.has_state and session.counters.step != report.step:  # it has received a newer state
+                report, finished = Report(session.counters.step), None
+            admit = False
+        if report.step == NO_STATE:  # a replacement's wait to be admitted is no outage
+            began_s = self._membership.connected_s
+        first = self._deal_first(group.reports, finished)
+        num_kept = sum(len(group.reports[rank].finished) for rank in first.deal.kept) if first.deal else 0
+        self._announce(group.joined, num_kept, began_s)
+        self._failed_s = None
+        self._context.launcher.report("stays")
+        return first
+
+    def _deal_first(self, reports: list[Report], finished: Finished | None) -> FirstAttempt:
+        replay, num_units, replica_size = self.options.compensate == "replay", self._context.num_units, self._membership.replica_size
+        if replica_size > 1:
+            return FirstAttempt(None if replay else approximate_deal(reports, num_units, replica_size))
+        deal = recovery_deal(reports, num_units, replay=replay)
+        return FirstAttempt(deal, finished if self._context.exchange.rank in deal.kept else None)
+
+    def _count_failure(self, step: int, error: Exception) -> None:
+        self._failures = step, self._failures[1] + 1 if self._failures[0] == step else 1
+        if self._failures[1] >= MAX_ATTEMPTS + self._membership.world_size:  # each lost rank may fail it once
+            raise StepLost(f"step {step} has failed {self._failures[1]} times: {error}") from error
+
+    def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
+        ranks, world_size, step = self._membership.ranks, self._membership.world_size, self._session.counters.step + 1
+        absent = sorted(set(range(world_size)) - set(ranks))
+        at, facts = {"begin": began_s, "end": self._context.clock.monotonic()}, {"absent": absent, "joined": joined, "kept_units": num_kept}
+        self._session.checkpointer.record(EventRecord(name="regrouped", step=step, at=at, facts=facts))
+        if self._context.exchange.rank == 0 and (absent or joined):
+            which = f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
+            logger.info(f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} of {world_size} ranks")
