@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
+
+if sys.version_info < (3, 10):  # noqa: UP036  (pip refuses to install it there, but a checkout may be on PYTHONPATH)
+    sys.exit(f"unbroken: Python {sys.version.split()[0]} is running, but unbroken needs Python 3.10 or newer")
 
 from unbroken import _aliases
 
@@ -91,6 +95,8 @@ def __getattr__(name: str) -> Any:
         return import_module(f"unbroken.{name}")
     if name not in _HOME:
         raise AttributeError(f"module 'unbroken' has no attribute {name!r}")
+    if _HOME[name].startswith(("unbroken.training", "unbroken.data")):
+        import_module("unbroken.core.floors").require_torch()
     return getattr(import_module(_HOME[name]), name)
 
 

@@ -31,7 +31,11 @@ OPENING = [
 ]
 """These are struck from the start, in an attached job."""
 OWN = {
-    "trainer": ["integrations.huggingface:TrainerLoop.stepped", "integrations.huggingface:digest_later", "training.own_loop:OwnLoop.unit"],
+    "trainer": [
+        "integrations.huggingface_loop:TrainerLoop.stepped",
+        "integrations.huggingface_loop:digest_later",
+        "training.own_loop:OwnLoop.unit",
+    ],
     "lightning": ["integrations.lightning:_updates", "integrations.lightning:digest_later", "training.own_loop:OwnLoop.computing"],
 }
 

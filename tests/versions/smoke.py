@@ -22,6 +22,8 @@ from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
+pytestmark = pytest.mark.long
+
 
 def command(*arguments: object) -> str:
     return subprocess.check_output([sys.executable, "-m", "unbroken", *map(str, arguments)], text=True, timeout=120)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from unbroken.core.errors import MissingExtra
+from unbroken.core.floors import require_torch
 
 if TYPE_CHECKING:
     from unbroken.cluster.launch import Outcome
@@ -39,6 +40,7 @@ def script_of(argv: Sequence[str]) -> str:
 @contextmanager
 def _importing_torch() -> Iterator[None]:
     """Import torch for the launcher. Its C++ code would print a stack trace for each lost node; workers keep the default level."""
+    require_torch()
     is_given = "TORCH_CPP_LOG_LEVEL" in os.environ
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
     try:

@@ -7,6 +7,7 @@ import time
 import torch
 from msgspec.structs import replace
 
+from unbroken.compat.pytorch import current_accelerator
 from unbroken.core.errors import describe
 from unbroken.health.job.preflight import DeviceResult
 
@@ -16,7 +17,7 @@ QUICK_BYTES = 32 << 20
 
 def own_device(local_rank: int) -> torch.device:
     """Select and return the device that a worker with this local rank uses by convention."""
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    accelerator = current_accelerator(check_available=True)
     if accelerator is None:
         return torch.device("cpu")
     torch.accelerator.set_device_index(local_rank)

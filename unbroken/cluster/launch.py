@@ -40,6 +40,7 @@ from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.failures import Failure, describe
+from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock, environment
 from unbroken.core.unprotected import Unprotected
@@ -90,6 +91,8 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
     keep, started_s = False, SystemClock().monotonic()
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
+        if command.attachment is not None and not is_one_job:
+            warn_of_old_frameworks(say)
         if _attach_one_folder(command, argv, say):
             raise OneJob
         tasks = LocalTasks(command.slurm_step, argv)

@@ -1,1 +1,1 @@
-"""What differs between the supported versions of Python and of libraries: one module each, and their lowest versions in `floors`."""
+"""What differs between the supported versions of Python and of each library. Their lowest versions are in `core/floors.py`."""

@@ -10,6 +10,7 @@
     │   │   └── HeldByTask           exit 4   the writer is another task of the Slurm step
     │   ├── NewerFormat              exit 4   written by a newer version
     │   ├── ForeignFolder            exit 4   not a run folder
+    │   ├── BelowFloor               exit 4   a library is older than the lowest supported version
     │   └── LayoutMismatch           exit 4   stored state cannot be mapped onto the live one
     ├── GaveUp                       exit 5   restart budget, same-step rule, or anomalies without end
     ├── SaveFailed                   exit 1   a save did not become durable (also an OSError when the disk said so)
@@ -97,6 +98,10 @@ class Fenced(Refused):
 
 class HeldByTask(Fenced):
     """Another task of the Slurm step has asked for the run first. If this ends the script, the tasks start again as one job."""
+
+
+class BelowFloor(Refused):
+    """A library is older than the lowest supported version."""
 
 
 class NewerFormat(Refused):

@@ -151,6 +151,12 @@ class CheckpointIndex(Struct, frozen=True, kw_only=True):
     packs: dict[Path, Count]
 
 
+def _require_marker(name: str, value: bool | UnsetType) -> None:
+    """Older versions of msgspec cannot decode the type `Literal[True]`."""
+    if value is False:
+        raise ValueError(f"`{name}` must be true or absent")
+
+
 class Manifest(Struct, frozen=True, kw_only=True):
     """All pieces that one node contributes to a checkpoint. Immutable; carries its generation's nonce.
 
@@ -169,8 +175,11 @@ class Manifest(Struct, frozen=True, kw_only=True):
     rank_roots: tuple[Digest, ...]
     chunks: tuple[ChunkRef, ...]
     pieces: tuple[StoredPiece, ...]
-    partial: Literal[True] | UnsetType = UNSET
+    partial: bool | UnsetType = UNSET
     index: CheckpointIndex | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        _require_marker("partial", self.partial)
 
 
 class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
@@ -293,7 +302,10 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
     journal_lines: Count
     time: str = ""
     loss: Loss | UnsetType = UNSET
-    indexed: Literal[True] | UnsetType = UNSET
+    indexed: bool | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        _require_marker("indexed", self.indexed)
 
 
 class CondemnEntry(Struct, frozen=True, kw_only=True, tag="condemn"):

@@ -7,7 +7,7 @@ with the generators that it had: those of the process, or those of its worker.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 import torch
@@ -37,6 +37,7 @@ class FrameworkLoader(PositionedLoader):
         base, self._seed = self._loader, seed
         self.starts_early = bool(self.inexact)
         self.unskipped = 0
+        self._skips_all = False
         self._restored: Mapping[str, Any] | None = None
         self._at_start: dict[str, Any] = {}
         self._workers: ResumableWorkers | None = None
@@ -89,6 +90,7 @@ class FrameworkLoader(PositionedLoader):
 
     def begin(self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0) -> None:
         self.unskipped = skip if self._reads_again else 0
+        self._skips_all = self._is_end(skip)
         super().begin(number, streams, saved, skip - self.unskipped)
         restored, self._restored = self._restored, None
         if restored is not None:
@@ -114,11 +116,15 @@ class FrameworkLoader(PositionedLoader):
             record = None if self._is_resplit else saved.get("fetches")
             self._fetches.begin(record, self._catching_up(streams.read(), saved))
         self.unskipped = skip - position
+        self._skips_all = self._is_end(skip)
         super().enter(number, streams, saved, position)
 
     def iterate(self) -> Iterator[Any]:
         """Return the batches that follow the position."""
-        return islice(self._whole, self.unskipped, None)
+        batches = islice(self._whole, self.unskipped, None)
+        if self._skips_all:  # older versions of Accelerate yield None for a loader without batches
+            return takewhile(lambda batch: batch is not None, batches)
+        return batches
 
     def catch_up(self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None) -> None:
         if self._fetches is not None and self._fetches.has_caught_up:
@@ -135,6 +141,12 @@ class FrameworkLoader(PositionedLoader):
         for hook in (self._workers, self._fetches):
             if hook is not None:
                 hook.remove()
+
+    def _is_end(self, position: int) -> bool:
+        try:
+            return position > 0 and position >= len(self._whole)
+        except (TypeError, NotImplementedError):
+            return False
 
     def _seed_fetches(self) -> None:
         """Continue a run that was created with seeded fetches, whose bits must not change."""

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 from typing_extensions import Unpack
 
+from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.core.errors import Refused
 from unbroken.core.frames import is_break
 from unbroken.data.evaluation import EvaluationLoaders
@@ -37,10 +38,10 @@ from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 
-VERSIONS = (1, 10), (2,)
-"""The supported accelerate versions: inclusive minimum and exclusive maximum."""
+UNTESTED = (2,)
+"""The first version that is not tested."""
 
-require("accelerate", *VERSIONS, extra="hf")
+require("accelerate", UNTESTED, extra="hf")
 
 __all__ = ["AcceleratedRun", "follow"]
 
@@ -112,6 +113,7 @@ class AcceleratedRun(Controls):
             raise Refused(f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see docs/engines.md")
         wrapped = keyed_parts(model, "model")
         self._accelerator = accelerator
+        self._engine = self_stepping_engine(accelerator)
         self._loader = loader
         self._progress = _Progress()
         self._placed = FrameworkLoader(loader, options.get("seed") or 0, accelerator.process_index, digest_of=content_digest)
@@ -201,6 +203,8 @@ class AcceleratedRun(Controls):
             saved = self._loop.rank_state["place"] if self._loop.is_resumed else None
             is_mid = self._resumes_mid_epoch
         self._seen = self._progress.batches if is_mid else 0
+        if is_mid and self._engine is not None:  # `sync_gradients` follows this count, and the update may have been between two of them
+            self._accelerator.step = self._seen
         self._begin_pass(saved, is_mid=is_mid)
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(self._epoch)
@@ -246,7 +250,8 @@ class AcceleratedRun(Controls):
         self._seen += 1
         share = None if loss is None else loss / self._accelerator.gradient_accumulation_steps
         self._loop.unit(self._digest, self._samples, share)
-        if not self._accelerator.sync_gradients:
+        is_update = self._accelerator.sync_gradients if self._engine is None else has_updated(self._engine)
+        if not is_update:
             return False
         self._end_step()
         return True

@@ -34,10 +34,10 @@ from unbroken.integrations.deepspeed_reshard import Recut
 from unbroken.integrations.versions import require
 from unbroken.state.deepspeed import cpu_adam
 
-VERSIONS = (0, 16, 9), (0, 21)
-"""Supported versions: inclusive lower and exclusive upper bound."""
+UNTESTED = (0, 21)
+"""The first version that is not tested."""
 
-require("deepspeed", *VERSIONS, extra="deepspeed")
+require("deepspeed", UNTESTED, extra="deepspeed")
 
 from deepspeed.runtime.checkpoint_engine.checkpoint_engine import CheckpointEngine  # noqa: E402  (not before its version is known to fit)
 from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler  # noqa: E402

@@ -15,7 +15,14 @@ from unbroken.data.positioned import PositionedLoader
 COUNTED = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
 """Of a TrainerState: what training moves, the same on every rank. What the script's arguments say is not taken from a checkpoint."""
 
-_OF_RANK = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", "_initial_num_input_tokens_seen", "_initial_global_step")
+_OF_RANK = (
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "current_flos",
+    "_initial_num_input_tokens_seen",
+    "_initial_global_step",
+    "_total_batched_samples",
+)
 """Of a Trainer: sums of this rank since the last log, and what a log is counted from. Some versions lack some."""
 
 _OF_TRL = (
@@ -33,8 +40,8 @@ _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
 WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate", "get_eval_dataloader")
 """The methods of a Trainer that the callback wraps during `train()`."""
 
-SAVED_BY_NAME = frozenset(_OF_TRL)
-"""The attributes of a subclass that `RankPart` saves."""
+SAVED_BY_NAME = frozenset((*_OF_TRL, "_tr_loss", "_total_batched_samples"))
+"""The attributes that `RankPart` saves, and that a Trainer's own code does not assign in every version."""
 
 NEEDED = (*WRAPPED, "_tr_loss", *_OF_RANK[:3])
 
@@ -57,7 +64,7 @@ class Progress:
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
         return {
-            "state": {name: plain(getattr(state, name)) for name in COUNTED},
+            "state": {name: plain(getattr(state, name, None)) for name in COUNTED},
             "place": {"epoch": self.epoch, "updates": self.updates, "stopped": self.stopped},
             "callbacks": json.dumps(self._callbacks(), sort_keys=True, default=_number),
         }
@@ -143,7 +150,7 @@ class RankPart:
         return {
             "tr_loss": trainer._tr_loss.detach().clone(),
             "sums": {name: plain(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)},
-            "trl": {name: _copy(vars(trainer)[name]) for name in names if name in vars(trainer)},
+            "trl": {name: copied(vars(trainer)[name]) for name in names if name in vars(trainer)},
             "log": self._log.text(trainer.state.log_history),
             "best_model_checkpoint": trainer.state.best_model_checkpoint,
             "place": self._placed.state(),
@@ -158,7 +165,7 @@ class RankPart:
         for name, value in saved["sums"].items():
             setattr(trainer, name, value)
         for name, value in saved.get("trl", {}).items():
-            setattr(trainer, name, _filled(getattr(trainer, name), value, trainer.args.device))
+            setattr(trainer, name, filled(getattr(trainer, name), value, trainer.args.device))
         trainer.state.log_history = json.loads(saved["log"])
         trainer.state.best_model_checkpoint = saved["best_model_checkpoint"]
 
@@ -171,25 +178,25 @@ def _shifted(factor: Callable[[int], float], offset: int, step: int) -> float:
     return factor(step - offset)
 
 
-def _copy(value: Any) -> Any:
+def copied(value: Any) -> Any:
     """Containers are copied, and are plain ones; a tensor in them is never changed in place."""
     if isinstance(value, Mapping):
-        return {key: _copy(inner) for key, inner in value.items()}
-    return [_copy(inner) for inner in value] if isinstance(value, list) else value
+        return {key: copied(inner) for key, inner in value.items()}
+    return [copied(inner) for inner in value] if isinstance(value, list) else value
 
 
-def _filled(live: Any, saved: Any, device: torch.device) -> Any:
+def filled(live: Any, saved: Any, device: torch.device) -> Any:
     """Move the tensors in `saved` to the device. Live dicts are filled in place, because some are defaultdicts."""
     if torch.is_tensor(saved):
         return saved.to(device)
     if isinstance(saved, list):
-        return [_filled(None, inner, device) for inner in saved]
+        return [filled(None, inner, device) for inner in saved]
     if not isinstance(saved, dict):
         return saved
     live = live if isinstance(live, dict) else {}
-    filled = {key: _filled(live.get(key), value, device) for key, value in saved.items()}
+    entries = {key: filled(live.get(key), value, device) for key, value in saved.items()}
     live.clear()
-    live.update(filled)
+    live.update(entries)
     return live
 
 

@@ -41,8 +41,8 @@ from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.safeguard import guarded
 
-VERSIONS = (2, 5), (3,)
-"""Supported versions of lightning: the lowest, and the first untested one."""
+UNTESTED = (3,)
+"""The first version that is not tested."""
 
 
 def _uses_standalone_package() -> bool:
@@ -53,11 +53,11 @@ def _uses_standalone_package() -> bool:
 
 
 if not TYPE_CHECKING and _uses_standalone_package():
-    require("pytorch-lightning", *VERSIONS, extra="lightning")
+    require("pytorch-lightning", UNTESTED, extra="lightning")
     from lightning_fabric.utilities.data import _set_sampler_epoch
     from pytorch_lightning import Callback
 else:
-    require("lightning", *VERSIONS, extra="lightning")
+    require("lightning", UNTESTED, extra="lightning")
     from lightning.fabric.utilities.data import _set_sampler_epoch
     from lightning.pytorch import Callback
 
@@ -518,7 +518,7 @@ def _scale(trainer: Any) -> float:
 
 def _refuse(trainer: Any, lacks: list[str]) -> None:
     """Raise Refused for Trainers and callbacks that cannot be resumed exactly."""
-    require_hooks("this Trainer", lacks, "lightning", *VERSIONS)
+    require_hooks("this Trainer", lacks, "lightning", UNTESTED)
     strategy, launcher = _classes(trainer.strategy), _classes(trainer.strategy.launcher)
     if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__

@@ -23,10 +23,10 @@ from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.integrations.dcp_location import Url, checked_step
 from unbroken.integrations.versions import require
 
-VERSIONS = (0, 16), (0, 17)
-"""Supported versions: inclusive lower and exclusive upper bound."""
+UNTESTED = (0, 17)
+"""The first version that is not tested."""
 
-require("megatron-core", *VERSIONS, extra="megatron")
+require("megatron-core", UNTESTED, extra="megatron")
 
 from megatron.core import dist_checkpointing  # noqa: E402  (not before its version is known to fit)
 from megatron.core.dist_checkpointing.core import CheckpointingConfig, save_config  # noqa: E402

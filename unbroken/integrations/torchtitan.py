@@ -11,7 +11,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict_loader import load
-from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save
 
 from unbroken.core.errors import ForeignFolder
 from unbroken.core.limits import KEEP_NEWEST
@@ -23,11 +22,12 @@ from unbroken.integrations.versions import require
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
-VERSIONS = (0, 3), (0, 4)
-"""Supported versions: inclusive lower and exclusive upper bound."""
+UNTESTED = (0, 4)
+"""The first version that is not tested."""
 
-require("torchtitan", *VERSIONS, extra="torchtitan")
+require("torchtitan", UNTESTED, extra="torchtitan")
 
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save  # noqa: E402
 from torchtitan.components.checkpointer import MODEL, AsyncMode  # noqa: E402  (not before its version is known to fit)
 from torchtitan.components.checkpointer import CheckpointManager as TorchtitanManager  # noqa: E402
 from torchtitan.tools import filesystem  # noqa: E402

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from unbroken.compat.pytorch import current_accelerator, device_count
 from unbroken.core import os as host
 from unbroken.core.ports import environment
 
@@ -126,7 +127,7 @@ def hardware(device: torch.device) -> dict[str, Any]:
         "system": platform.system(),
         "kernel": platform.release(),
         "byte_order": sys.byteorder,
-        "num_devices": torch.accelerator.device_count() if torch.accelerator.is_available() else 0,
+        "num_devices": device_count() if current_accelerator(check_available=True) else 0,
         "device_name": "cpu",
     }
     if device.type != "cpu":
@@ -184,13 +185,16 @@ def _matmul_precision() -> str:
 
 def _fp32_precision() -> str:
     """List the operators that compute float32 in a lower precision, such as TF32."""
+    if not hasattr(torch.backends, "fp32_precision"):  # before torch 2.9, cuDNN's flag covers what `_matmul_precision` does not
+        return "cudnn.conv=tf32 cudnn.rnn=tf32" if torch.backends.cudnn.allow_tf32 else ""
     values = {name: attrgetter(name)(torch.backends).fp32_precision for name in _FP32_OPERATORS}
     return " ".join(f"{name}={value}" for name, value in values.items() if value not in ("none", "ieee"))
 
 
 def _cuda_settings() -> dict[str, Any]:
     names = ("allow_fp16_reduced_precision_reduction", "allow_bf16_reduced_precision_reduction", "allow_fp16_accumulation")
-    return {name: getattr(torch.backends.cuda.matmul, name) for name in names} | {"cudnn_attention": torch._C._get_cudnn_sdp_enabled()}
+    flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in names}  # torch 2.6 lacks the last
+    return flags | {"cudnn_attention": torch._C._get_cudnn_sdp_enabled()}
 
 
 def _processor() -> str:

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from unbroken.compat.pytorch import on_device
 from unbroken.core.order.streams import rank_seed, stream_seed
 
 
@@ -116,5 +117,5 @@ def seed_torch(seed: int, device: torch.device) -> None:
     torch.default_generator.manual_seed(seed)
     module = _device_module(device)
     if module is not None:
-        with torch.accelerator.device_index(device.index):  # manual_seed affects only the current device
+        with on_device(device):  # manual_seed affects only the current device
             module.manual_seed(seed)

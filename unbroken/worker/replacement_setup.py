@@ -32,6 +32,8 @@ def begin_setup() -> None:
     from torch.distributed import distributed_c10d as c10d
     from torch.nn.parallel import DistributedDataParallel
 
+    from unbroken.compat.pytorch import ddp_start_collectives
+
     _is_active.append(True)
     _changes.callback(_is_active.clear)
     if parking() is None:
@@ -45,6 +47,8 @@ def begin_setup() -> None:
 
     _patch(rendezvous, "_create_c10d_store", create_apart)
     _patch(dist, "barrier", lambda *args, **kwargs: None)
+    for name in ddp_start_collectives():
+        _patch(inspect.getmodule(DistributedDataParallel), name, lambda *args, **kwargs: None)
     _patch(DistributedDataParallel, "__init__", _with(DistributedDataParallel.__init__, init_sync=False))
 
 

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 from unbroken.compat.python import HAS_SAFE_PATH
 from unbroken.core.attachment import add_bootstrap, attachment_in_force
-from unbroken.core.errors import HeldByTask, StepLost, UnbrokenError
+from unbroken.core.errors import BelowFloor, HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
@@ -127,6 +127,10 @@ def _run_module(name: str) -> None:
 
 def _report(error: BaseException) -> None:
     """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
+    if isinstance(error, BelowFloor):
+        _write_error_file(error, None)
+        print(f"unbroken: {error}", file=sys.stderr)
+        return
     frames = _programs_frames(error.__traceback__)
     _write_error_file(error, frames)
     says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)

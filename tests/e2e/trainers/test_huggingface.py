@@ -7,6 +7,7 @@ import runpy
 import shutil
 import signal
 import sys
+from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -248,22 +249,23 @@ def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what:
     else:
         setattr(trainer, name, True)
     with pytest.raises(unbroken.Refused, match=what):
-        huggingface.TrainerLoop(trainer, None)
+        huggingface._refuse(trainer)
 
 
 def test_an_unsupported_version_of_transformers_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert versions.require("transformers", *huggingface.VERSIONS, extra="hf")
-    for version in ("5.2.9", "4.57.1"):
-        monkeypatch.setattr(versions.metadata, "version", lambda package, version=version: version)
-        with pytest.raises(unbroken.Refused, match=rf"transformers {version} is installed, but unbroken supports transformers>=5.3,<6"):
-            versions.require("transformers", *huggingface.VERSIONS, extra="hf")
-    monkeypatch.setattr(versions.metadata, "version", lambda package: "6.0.0")
+    assert versions.require("transformers", huggingface.UNTESTED, extra="hf")
+    monkeypatch.setattr("sys.excepthook", print)
+    for version in ("4.45.2", "4.9.0"):
+        monkeypatch.setattr(metadata, "version", lambda package, version=version: version)
+        with pytest.raises(unbroken.Refused, match=rf"transformers {version} is installed, but unbroken needs transformers 4.46 or newer"):
+            versions.require("transformers", huggingface.UNTESTED, extra="hf")
+    monkeypatch.setattr(metadata, "version", lambda package: "6.0.0")
     with pytest.warns(UserWarning, match=r"transformers 6.0.0 is newer than the versions that unbroken is tested with"):
-        assert versions.require("transformers", *huggingface.VERSIONS, extra="hf") == "6.0.0"
+        assert versions.require("transformers", huggingface.UNTESTED, extra="hf") == "6.0.0"
 
     def missing(package: str) -> str:
-        raise versions.metadata.PackageNotFoundError(package)
+        raise metadata.PackageNotFoundError(package)
 
-    monkeypatch.setattr(versions.metadata, "version", missing)
+    monkeypatch.setattr(metadata, "version", missing)
     with pytest.raises(unbroken.MissingExtra, match=r"this needs transformers: pip install 'unbroken\[hf\]'"):
-        versions.require("transformers", *huggingface.VERSIONS, extra="hf")
+        versions.require("transformers", huggingface.UNTESTED, extra="hf")

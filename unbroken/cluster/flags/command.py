@@ -22,6 +22,8 @@ from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
 from unbroken.cluster.slurm import Step, fill_flags
+from unbroken.compat.pytorch import current_accelerator, device_count
+from unbroken.compat.torchrun import newer_option
 from unbroken.core.attachment import Attachment
 from unbroken.core.devices import VARIABLES, Devices, visible
 from unbroken.core.errors import Refused
@@ -167,8 +169,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
         options = _restart_options(args, settings)
-        named(args.signals_to_handle)
-        _require_event_handler(args.event_log_handler)
+        named(newer_option(args, "signals_to_handle"))
+        _require_event_handler(newer_option(args, "event_log_handler"))
         config, _, _ = config_from_args(args)
         name = settings["health_node"].value
         endpoint = endpoint_of(
@@ -196,7 +198,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         leaves_on_signal=leaves,
         program=program,
         options=options,
-        end_signals=args.signals_to_handle,
+        end_signals=newer_option(args, "signals_to_handle"),
         preload=modules(settings["preload"].value),
         learns_imports=settings["preload"].origin == "default",
         devices=_devices(options) if has_leader else Devices(),  # no node could tell its own fault from a peer's
@@ -310,7 +312,7 @@ def _devices(options: Options) -> Devices:
     """Return the workers' devices. torch is queried only when necessary, because it may have to load a driver."""
     num_workers = options.max_workers
     is_listed = not whole_environment().keys().isdisjoint(VARIABLES)
-    accelerator = torch.accelerator.current_accelerator() if num_workers > 1 and not is_listed else None
+    accelerator = current_accelerator() if num_workers > 1 and not is_listed else None
     if accelerator is None:
         return visible(whole_environment(), num_workers, 0)
-    return visible(whole_environment(), num_workers, torch.accelerator.device_count(), accelerator.type)
+    return visible(whole_environment(), num_workers, device_count(), accelerator.type)

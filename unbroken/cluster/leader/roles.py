@@ -24,6 +24,7 @@ from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState
 from unbroken.cluster.leader.mailbox import ERRORS, IDS, VERSION, FollowerMailbox, LeaderMailbox, announce
 from unbroken.cluster.leader.membership import BEAT_S, Membership, Rules
+from unbroken.compat.pytorch import ADOPTED_SOCKET_OPTIONS
 from unbroken.core.hosts import Timeouts, is_loopback, listen
 from unbroken.core.os import raise_open_files_limit
 from unbroken.core.ports import Clock
@@ -232,7 +233,8 @@ def serve(host: str, port: int, timeouts: Timeouts) -> Any:
     raise_open_files_limit()
     listener, timeout = listen(host, port), timedelta(seconds=timeouts.node_s)
     host, port = host if is_loopback(host) else "127.0.0.1", listener.getsockname()[1]
-    store: Any = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout, master_listen_fd=listener.detach())
+    adopted = {"master_listen_fd": listener.detach()} | ADOPTED_SOCKET_OPTIONS
+    store: Any = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout, **adopted)
     store.append(IDS, "")
     return store
 

@@ -15,6 +15,7 @@ from torch.distributed.elastic.timer.file_based_local_timer import FileTimerRequ
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.pool.torchrun import Assignment
+from unbroken.compat.torchrun import newer_option
 from unbroken.core.ports import Clock
 
 _STATUS = "torchelastic.worker.status"
@@ -79,7 +80,8 @@ class Events:
 
     def _record(self, name: str, source: EventSource, details: dict[str, Any], **fields: Any) -> None:
         config = self._config
-        if config.event_log_handler == "null":  # the host name may need a slow lookup
+        handler = newer_option(config, "event_log_handler")
+        if handler == "null":  # the host name may need a slow lookup
             return
         common: dict[str, Any] = {
             "run_id": config.run_id,
@@ -92,7 +94,7 @@ class Events:
             "agent_restarts": self.restarts,
         }
         absent = dict.fromkeys(("global_rank", "worker_id", "raw_error", "duration_ms"))
-        record(Event(name, source, metadata=common | absent | fields), config.event_log_handler)
+        record(Event(name, source, metadata=common | absent | fields), handler)
 
 
 def _raw_error(failure: ProcessFailure, error_file: str) -> str:

@@ -12,11 +12,11 @@ from string import Template
 from typing import TextIO
 
 from msgspec import Struct
-from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 from torch.distributed.elastic.timer.file_based_local_timer import FileTimerServer
 from torch.distributed.elastic.utils.api import macros
 from torch.distributed.launcher.api import LaunchConfig
 
+from unbroken.compat.torchrun import newer_option, tail_log
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
@@ -64,7 +64,7 @@ def variables(config: LaunchConfig, assignment: Assignment, local: int, inherite
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": inherited.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     values |= {name: inherited[name] for name in ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES") if name in inherited}
-    if config.virtual_local_rank:
+    if newer_option(config, "virtual_local_rank"):
         values |= {"LOCAL_RANK": 0, "CUDA_VISIBLE_DEVICES": _own_device(local, inherited.get("CUDA_VISIBLE_DEVICES"))}
     return {name: str(value) for name, value in values.items()} | assignment.round_variables()
 
@@ -102,12 +102,10 @@ class Logs(contextlib.ExitStack):
     def follow(self) -> None:
         """Copy the workers' output to where `--tee` and the filters ask for it."""
         config, files = self._config, self.files
-        for sources, console, filtered, words in (
-            (files.tee_stdouts, sys.stdout, files.filtered_stdout, config.duplicate_stdout_filters),
-            (files.tee_stderrs, sys.stderr, files.filtered_stderr, config.duplicate_stderr_filters),
-        ):
+        for name, sources, console in (("stdout", files.tee_stdouts, sys.stdout), ("stderr", files.tee_stderrs, sys.stderr)):
             self._copy(sources, console, [""])
-            if words:
+            if words := newer_option(config, f"duplicate_{name}_filters"):
+                filtered = newer_option(files, f"filtered_{name}")
                 self._copy(sources, self.enter_context(open(filtered, "w", errors="replace", buffering=1)), words)  # noqa: SIM115
 
     def _copy(self, sources: dict[int, str], target: TextIO, words: list[str]) -> None:
@@ -115,5 +113,5 @@ class Logs(contextlib.ExitStack):
         if template := self._config.log_line_prefix_template:
             for local, rank in enumerate(self._ranks):
                 prefixes[local] = Template(template).safe_substitute(role_name=role, rank=rank, local_rank=local)
-        tail = TailLog(role, sources, target, prefixes, log_line_filter=lambda line: any(word in line for word in words))
+        tail = tail_log(role, sources, target, prefixes, lambda line: any(word in line for word in words))
         self.callback(tail.start().stop)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from msgspec import structs
-from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.pool.events import Events
@@ -22,6 +21,7 @@ from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
+from unbroken.compat.torchrun import newer_option, start_process
 from unbroken.core.devices import Devices
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock, whole_environment
@@ -55,7 +55,7 @@ class Setup:
         """Return True if the workers run Python code in this interpreter, with a given thread count and no NUMA options."""
         is_python = self.python == sys.executable and self.argv[0] != "--exec"
         has_threads = "OMP_NUM_THREADS" in env or THREADS_VARIABLE in env
-        return self.server is not None and is_python and has_threads and self.config.numa_options is None
+        return self.server is not None and is_python and has_threads and newer_option(self.config, "numa_options") is None
 
 
 class Process:
@@ -295,7 +295,7 @@ class WorkerPool:
         setup, (stdout, stderr) = self.setup, self._output.streams(local)
         if setup.server is None or not self.is_forked:
             args = ("-u", "-m", "unbroken.worker", *self._argv(local))
-            handler = get_subprocess_handler(setup.python, args, env, stdout, stderr, local, setup.config.numa_options)
+            handler = start_process(setup.config, setup.python, args, env, stdout, stderr, local)
             for file in filter(None, (handler._stdout, handler._stderr)):  # its own `close` would end the worker
                 file.close()
             return Process(handler.proc)

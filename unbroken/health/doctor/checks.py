@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from unbroken.core.floors import FLOORS, too_old
 from unbroken.core.hosts import Timeouts
 from unbroken.core.limits import HANG_FLOOR_S, PACK_BYTES
 from unbroken.core.os import NETWORK_FILE_SYSTEMS
@@ -20,7 +21,7 @@ SLOW_SYNC_S = 0.1
 SLOW_WRITE_BYTES_PER_S = 50 << 20
 SLOW_NAME_S = 1.0
 SANE_YEARS = range(2025, 2100)
-TORCH_FROM, TORCH_BELOW = (2, 11), (3, 0)
+TORCH_FROM, TORCH_BELOW = FLOORS["torch"], (3, 0)
 MIN_PYTHON = (3, 10)
 
 
@@ -42,8 +43,10 @@ def packages(versions: Mapping[str, str | None], has_jax: bool = False) -> Findi
         extra = "unbroken[torch]" if missing == ["torch"] else "unbroken"
         return judged("packages", seen, problem=f"pip install '{extra}' brings {', '.join(missing)}")
     number = tuple(int(part) for part in (versions.get("torch") or "").split(".")[:2] if part.isdigit())
-    fits = len(number) == 2 and TORCH_FROM <= number < TORCH_BELOW
-    return judged("packages", seen, warning="" if fits else "tested with torch 2.11 and newer, below 3: install one of these")
+    if len(number) == 2 and number < TORCH_FROM:
+        return judged("packages", seen, problem=too_old("torch", versions["torch"]))
+    fits = len(number) == 2 and number < TORCH_BELOW
+    return judged("packages", seen, warning="" if fits else "tested with torch 2.6 and newer, below 3: install one of these")
 
 
 def threads(cores: int, quota: float | None, asked: str) -> Finding:

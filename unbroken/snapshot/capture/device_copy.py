@@ -18,6 +18,7 @@ from concurrent.futures import Future
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from unbroken.compat.pytorch import on_stream
 from unbroken.core.errors import SaveFailed
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.records import Piece
@@ -100,7 +101,7 @@ class DeviceCopy:
             ChangedDuringCopy: What was copied does not have the fingerprint that was taken at the boundary.
         """
         stream = _side_stream(self._device)
-        with _stream_lock, stream:
+        with _stream_lock, on_stream(stream):
             try:
                 sums = {piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later}
             finally:

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 
 import torch
 
+from unbroken.compat.pytorch import on_stream
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.device_copy import ROW_WORDS, DeviceCopy, enter_side_thread, flat_bytes, row_keys
 from unbroken.snapshot.slots import checksum
@@ -37,7 +38,7 @@ class Reserve:
         # The streams in which DDP's hooks wait come from the pool of normal priority.
         self._stream = torch.Stream(device, priority=_HIGH_PRIORITY)
         self._stream.wait_stream(torch.accelerator.current_stream(device))
-        with self._stream, torch.inference_mode(False):
+        with on_stream(self._stream), torch.inference_mode(False):
             self._block = torch.empty(BLOCK_BYTES, dtype=torch.uint8, device=device)
             self._products = torch.empty(BLOCK_BYTES // _ROW_BYTES, ROW_WORDS, dtype=torch.int64, device=device)
             self._sums = torch.empty(len(self._products), dtype=torch.int64, device=device)
@@ -58,7 +59,7 @@ class Reserve:
     def use(self) -> Iterator[None]:
         """Make this thread's captures and samples use the reserve. They do not wait for any other stream."""
         enter_side_thread(self.device)
-        with self._lock, self._stream:
+        with self._lock, on_stream(self._stream):
             token = _in_use.set(self)
             try:
                 yield

@@ -259,6 +259,12 @@ class OwnLoop:
         protection.reject(self.completed + 1, reason, remedy)
         protection.stop_if_asked()
 
+    @guarded
+    def expect_differences(self) -> None:
+        """Save each rank's weights from now on, because the loop updates them with unreduced gradients. Call on all ranks."""
+        with _as_lost(f"in step {self.completed + 1},"):
+            self._session.checkpointer.integrity.expect_differences()
+
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
         rewind = _LoopRewind(self._stack, self._session.generation.current_source())

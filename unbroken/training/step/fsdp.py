@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from unbroken.compat.fsdp import reduce_scatter_of, sum_gradients
 from unbroken.state import sharded
 from unbroken.training.step.flat import sum_type
 from unbroken.training.step.reduce_scatter import ShardSums
@@ -115,7 +116,7 @@ def distinct_modules(models: Mapping[str, torch.nn.Module]) -> list[tuple[str, A
 
 def reducers_of(models: Mapping[str, torch.nn.Module]) -> list[OrderedReduceScatter]:
     """Return what `replace_reduction` has installed."""
-    installed = (_group(module)._reduce_scatter_comm for _, module in distinct_modules(models))
+    installed = (reduce_scatter_of(_group(module)) for _, module in distinct_modules(models))
     return [one for one in installed if isinstance(one, OrderedReduceScatter)]
 
 
@@ -132,15 +133,15 @@ def own_parameters(module: Any) -> list[torch.Tensor]:
 def replace_reduction(module: Any, reduce_scatter: OrderedReduceScatter | None) -> Callable[[], None]:
     """Turn off FSDP2's averaging and HSDP's all-reduce, and install `reduce_scatter`. Returns a function that undoes this."""
     group = _group(module)
-    names = ("force_sum_reduction_for_comms", "gradient_divide_factor", "mesh_info", "_reduce_scatter_comm")
-    before = {name: getattr(group, name) for name in names}
-    module.set_force_sum_reduction_for_comms(True)
-    module.set_gradient_divide_factor(1.0)
-    group.mesh_info = copy.copy(group.mesh_info)
+    restore_average, mesh_info = sum_gradients(module, group, reduce_scatter), group.mesh_info
+    group.mesh_info = copy.copy(mesh_info)
     group.mesh_info.replicate_process_group = None  # set_requires_all_reduce(False) would also withhold the gradients
-    if reduce_scatter is not None:
-        module.set_custom_reduce_scatter(reduce_scatter)
-    return lambda: vars(group).update(before)
+
+    def undo() -> None:
+        restore_average()
+        group.mesh_info = mesh_info
+
+    return undo
 
 
 def _group(module: Any) -> Any:

@@ -95,7 +95,7 @@ def _patch(name: str, module: ModuleType) -> None:
     where, _, function = PATCHES[name].partition(":")
     try:
         patches = importlib.import_module(f"unbroken.worker.attach.{where}")
-    except ImportError as error:
+    except (ImportError, SystemExit) as error:  # the latter in a Python that is too old
         if name.endswith(_NEEDED):  # a tool of the command may import the others without training
             print(f"unbroken: WARNING: not attached to {name} ({error}). Install unbroken for {sys.executable}", file=sys.stderr)
         return

@@ -118,7 +118,7 @@ def unsafe() -> str:
     if threads > 1:
         return f"started {threads - 1} threads, which a fork does not copy"
     torch: Any = _torch()
-    device = None if torch is None else torch.accelerator.current_accelerator()
+    device = None if torch is None else _accelerator()
     if device is not None and torch.get_device_module(device).is_initialized():
         return "initialised an accelerator, which a forked process cannot use"
     if _is_driver_initialised():
@@ -264,6 +264,12 @@ class _State(NamedTuple):
         if (torch := _torch()) is not None:
             generators["torch"] = torch.default_generator.get_state().numpy().tobytes()
         return cls(dict(os.environ._data), _open_files(), generators)  # type: ignore[attr-defined]
+
+
+def _accelerator() -> Any:
+    from unbroken.compat.pytorch import current_accelerator
+
+    return current_accelerator()
 
 
 def _raised() -> str:

@@ -24,7 +24,9 @@ def hold(say: Callable[[str], None]) -> None:
     """Create this process's device context, if there is an accelerator. Failures are logged and raised."""
     import torch
 
-    device = torch.accelerator.current_accelerator()
+    from unbroken.compat.pytorch import current_accelerator
+
+    device = current_accelerator()
     if device is None:
         say("a standby process holds no context: torch sees no accelerator")
         return

@@ -23,7 +23,7 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("packages", (WHOLE | {"torch": None},), "problem", "pip install 'unbroken[torch]'"),
     ("packages", (WHOLE | {"torch": None}, True), "warning", "JAX loops work without torch"),
     ("packages", (WHOLE | {"numpy": None},), "problem", "pip install 'unbroken' brings numpy"),
-    ("packages", (WHOLE | {"torch": "2.4.1"},), "warning", "torch 2.11 and newer"),
+    ("packages", (WHOLE | {"torch": "2.4.1"},), "problem", "torch 2.6 or newer"),
     ("packages", (WHOLE | {"torch": "3.0.0"},), "warning", "below 3"),
     ("packages", (WHOLE | {"torch": "2.12.0a0+git"},), "ok", "2.12.0a0"),
     ("packages", (WHOLE | {"torch": "nonsense"},), "warning", "nonsense"),

@@ -207,7 +207,7 @@ def make(torch, kind):
     return f"fake:{os.environ['LOCAL_RANK']}, which takes about 400 MiB of it"
 parked._make = make
 import torch
-torch.accelerator.current_accelerator = lambda: torch.device("cuda")
+torch.accelerator.current_accelerator = lambda check_available=False: torch.device("cuda")
 """
 """A device that remembers in which process its context was made."""
 

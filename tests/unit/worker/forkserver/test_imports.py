@@ -165,7 +165,8 @@ def test_a_library_that_initialises_the_accelerator_is_skipped(job: Job) -> None
     torch = """
 from types import SimpleNamespace as Of
 used = []
-accelerator = Of(current_accelerator=lambda: "cuda")
+__version__ = "2.13.0"
+accelerator = Of(current_accelerator=lambda check_available: "cuda")
 default_generator = Of(get_state=lambda: Of(numpy=lambda: memoryview(b"")))
 def get_device_module(device): return Of(is_initialized=lambda: bool(used))
 def set_num_threads(number): pass

@@ -1,0 +1,182 @@
+"""The loop of a Trainer before transformers 5.3, which `compat/transformers.py` has split into epochs.
+
+A Trainer fetches the batches of one update as a group. When an epoch ends inside a group, some of these versions carry its gradients
+into the next epoch, and the updates of 4.46 and of older DeepSpeed set-ups then fall inside the groups. No snapshot holds gradients. So a
+step ends where the weights change, and a snapshot inside a group holds the group's remaining batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from unbroken.compat.accelerate import has_updated, self_stepping_engine
+from unbroken.compat.transformers import HOOK
+from unbroken.integrations.huggingface_loop import TrainerLoop
+from unbroken.integrations.huggingface_state import WRAPPED, copied, filled
+
+
+class _Group(list[Any]):
+    """The batches of a group. Iterating over it passes each through `before`."""
+
+    before: Callable[[Any], Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self.before, super().__iter__())
+
+
+class _StandIn:
+    """Takes the loader's place in an epoch that is entered in its middle, so that the Trainer starts no workers."""
+
+    def __init__(self, loader: Any) -> None:
+        if hasattr(loader, "set_epoch"):
+            self.set_epoch = loader.set_epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+
+class LegacyLoop(TrainerLoop):
+    """A `TrainerLoop` that keeps its own position in the epoch."""
+
+    _wrapped = WRAPPED[1:]
+
+    def __init__(self, trainer: Any, loader: Any) -> None:
+        super().__init__(trainer, loader)
+        self._engine = self_stepping_engine(trainer.accelerator)
+        self._num_groups = self._num_trained = 0
+        self._rest: list[Any] = []
+        """The batches of the current group that have not been trained on."""
+        self._num_items: Any = None
+        self._is_accumulating = self._is_in_saved_group = self._needs_placing = self._is_first_of_group = False
+
+    def _take_over_methods(self) -> None:
+        super()._take_over_methods()
+        self._theirs["_run_epoch"] = self._rest_of_epoch
+        setattr(self._trainer, HOOK, self._run_epoch)
+
+    def _give_back(self) -> None:
+        vars(self._trainer).pop(HOOK, None)
+        super()._give_back()
+
+    def stepped(self) -> None:
+        if self._engine is None or self.own_loop.skips_step:
+            self._end_step()
+
+    def log(self, logs: Mapping[str, Any]) -> None:
+        if not self._is_accumulating:
+            super().log(logs)
+            return
+        self.own_loop.log_anytime({name: value for name, value in logs.items() if isinstance(value, int | float)})
+
+    def save(self, *, milestone: bool) -> None:
+        if self._is_accumulating:
+            self.own_loop.request_save(milestone=milestone, wait=False)
+        else:
+            super().save(milestone=milestone)
+
+    def _end_step(self) -> None:
+        is_unreduced = bool(self._rest) and isinstance(self._trainer.model_wrapped, DistributedDataParallel)
+        if is_unreduced:  # 4.46 reduces gradients only at the last batch of a group, so its replicas differ from now on
+            self.own_loop.expect_differences()
+        self._is_accumulating = False
+        super().stepped()
+
+    def _rank_state(self) -> dict[str, Any]:
+        group = {"groups": self._num_groups, "trained": self._num_trained, "rest": copied(self._rest)}
+        state = super()._rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
+        if self._needs_placing:  # the loader has not moved since the restart
+            state["place"] = self._saved_place()
+        return state
+
+    def _run_epoch(self, *, epoch: int, **given: Any) -> None:
+        self._begin_epoch = given["begin_epoch"]
+        super()._run_epoch(epoch=epoch, **given)
+
+    def _call_epoch_hooks(self, epoch: int) -> None:
+        self._begin_epoch(epoch)  # these versions call `set_epoch` before the hooks
+        super()._call_epoch_hooks(epoch)
+
+    def _batches_done(self) -> int:
+        self._needs_placing = False
+        saved = self.own_loop.rank_state.get("group")
+        if saved is None or self._is_entered or not self._is_mid_epoch or self.own_loop.split_change is not None:
+            done = super()._batches_done()
+            self._num_groups, self._num_trained, self._rest = done // self._trainer.args.gradient_accumulation_steps, done, []
+            if self._omitted and hasattr(self._trainer, "_total_batched_samples"):
+                self._trainer._total_batched_samples = self._omitted
+            return done
+        self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self._trainer.args.device)
+        self._is_in_saved_group = bool(self._rest)
+        self._num_groups, self._num_trained = saved["groups"] - self._is_in_saved_group, saved["trained"]
+        return self._num_trained + len(self._rest)
+
+    def _place_loader(self, epoch: int) -> None:
+        # The saved batches draw random numbers, so they come before the loader's replay.
+        self._needs_placing = self._is_in_saved_group
+        if not self._needs_placing:
+            super()._place_loader(epoch)
+
+    def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
+        return {"train_dataloader": _StandIn(self._loader) if self._done else None}
+
+    def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, **_: Any) -> None:
+        rest_of_epoch(epoch, train_dataloader, self._num_groups, self._num_trained)
+        self._is_mid_epoch = False
+        if self._is_accumulating and self._trainer.control.should_training_stop:  # no update will use these gradients
+            self._end_step()
+
+    def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
+        if self._is_in_saved_group:
+            self._is_in_saved_group = False
+            self.own_loop.begin()
+        elif self._is_exhausted():  # the boundary waits for the hooks at the end of the epoch
+            self._rest, self._num_items = [], None
+            if self._batches is not None or not self._done:
+                self._rest, self._num_items = self._theirs["get_batch_samples"](
+                    self._batches or epoch_iterator, num_batches, *args, **given
+                )
+        else:
+            if self._needs_placing:
+                self._next_step()
+                self._needs_placing, self._streams_then = False, self.own_loop.streams.read()
+                super()._place_loader(self._progress.epoch)
+            batches, self._num_items = super()._get_batch_samples(epoch_iterator, num_batches, *args, **given)
+            self._rest = list(batches)
+        self._num_groups += 1
+        group = _Group(self._rest)
+        group.before = self._before_batch
+        self._is_first_of_group = True
+        return group, self._num_items
+
+    def _is_exhausted(self) -> bool:
+        """Up to 4.51, the Trainer asks for one more group after the last batch."""
+        try:
+            return self._num_trained >= len(self._loader)
+        except TypeError:
+            return False
+
+    def _next_step(self) -> None:
+        if not self._is_accumulating:
+            super()._next_step()
+
+    def _before_batch(self, batch: Any) -> Any:
+        if not self._is_first_of_group:
+            self._next_step()
+        self._is_first_of_group, self._is_accumulating = False, True
+        self._rest, self._num_trained = self._rest[1:], self._num_trained + 1
+        if not self.own_loop.skips_step:
+            return batch
+        return super()._skip_step([batch], self._trainer.args.gradient_accumulation_steps)[0][0]
+
+    def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
+        return batches, None  # `_before_batch` skips them, because the step may end inside the group
+
+    def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
+        loss = super()._training_step(model, inputs, *args, **given)
+        if self._engine is not None and has_updated(self._engine):
+            with self.own_loop.safeguard.guard():
+                self._end_step()
+        return loss
