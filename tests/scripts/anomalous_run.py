@@ -129,7 +129,7 @@ def compute(run: unbroken.Run, batch: Any, case: Case) -> None:
 
 def update(run: unbroken.Run, batch: Any, case: Case) -> bool:
     """The same update by the loop's own hand, as often as there are passes."""
-    parts = run._stack.parts
+    parts = run._state.parts
     with run.update() as own:
         for number in range(case.passes):
             if number:

@@ -16,7 +16,7 @@ from unbroken.core.attachment import attachment_in_force
 
 SHARED = [
     *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_report", "_applied", "_require_sound", "_require_open")),
-    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "_look_again", "close")),
+    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "_replace_lost_agent", "close")),
     "training.session.checkpointer:Checkpointer._pieces",
     "training.session.checkpointer:Checkpointer._drops_incomplete_snapshot",
     "training.recovery.snapshots:Snapshots.take",

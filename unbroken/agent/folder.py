@@ -184,10 +184,10 @@ class RunFolder:
             self._repository = Repository.create(self._tier, facts)
             self._facts_raw = self._read_facts()
         elif choice.source == "fresh" and plan.options.get("started_from", {}) != message.origin:
-            born = plan.options.get("started_from", {}).get("source", "nothing")
+            created_from = plan.options.get("started_from", {}).get("source", "nothing")
             now = message.origin.get("source", "nothing")
             raise Refused(
-                f"this run was created with another start_from: start_from={born} then, {now} now (or another step "
+                f"this run was created with another start_from: start_from={created_from} then, {now} now (or another step "
                 "of it). Pass the original value, or use a new folder"
             )
         self._sync_journal()

@@ -87,7 +87,7 @@ class PositionedBatches(BatchSampler):
         """Treat the next iterator that is advanced as the training loop's. It omits its first `skip` batches."""
         self._expected, self.trace, self.has_new_draws = (epoch, skip, replay), {}, False
 
-    def put_back(self) -> None:
+    def restore_rng(self) -> None:
         """Restore the process's own global generators after a fetch. Idempotent."""
         if self._own is not None:
             (python, numpy, cpu), self._own = self._own, None
@@ -122,7 +122,7 @@ class PositionedBatches(BatchSampler):
             elif self.records_fetches:
                 self._before_fetch(number)
             yield batch
-            self.put_back()
+            self.restore_rng()
 
     def _before_fetch(self, number: int) -> None:
         latest = self.trace.get("fetch")
@@ -317,17 +317,17 @@ class PositionedLoader:
         """Restore an iterable dataset that has been read up to the saved position. The script may have changed it on the way."""
         self._write_order(saved.get("order"))
 
-    def put_back(self) -> None:
+    def restore_rng(self) -> None:
         """Restore the process's own global generators. Call it whenever a batch has arrived."""
         if self._batches is not None:
-            self._batches.put_back()
+            self._batches.restore_rng()
 
     def remove(self) -> None:
         """Give the loader its own sampler back. Idempotent."""
         if self.can_skip and vars(self._loader).get("_get_iterator") == self._tolerant_iterator:
             del vars(self._loader)["_get_iterator"]
         if self._batches is not None and getattr(self._loader, self._name) is self._batches:
-            self._batches.put_back()
+            self._batches.restore_rng()
             _put(self._loader, self._name, self._batches._inner)
 
     def _write_order(self, saved: Mapping[str, Any] | None) -> None:

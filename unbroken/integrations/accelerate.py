@@ -213,7 +213,7 @@ class AcceleratedRun(Controls):
             if not self._is_at_end:
                 self._next_step()
             batch = self._fetch(iterator)
-            self._placed.put_back()
+            self._placed.restore_rng()
             if is_mid:
                 self._placed.catch_up(self._loop.streams, self._streams_then, saved)
                 is_mid = False
@@ -291,7 +291,7 @@ class AcceleratedRun(Controls):
         dropped, state = [first], self._accelerator.gradient_state
         while len(dropped) < self._accelerator.gradient_accumulation_steps and not state.end_of_dataloader:
             dropped.append(next(batches))
-            self._placed.put_back()
+            self._placed.restore_rng()
         self._seen += len(dropped)
         self._loop.drop(dropped)
         self._end_step()

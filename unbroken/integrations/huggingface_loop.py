@@ -303,7 +303,7 @@ class TrainerLoop:
             self.own_loop.leave(error)
             raise
         finally:
-            self._placed.put_back()
+            self._placed.restore_rng()
             self._batches, trainer.args.ignore_data_skip = None, self._ignores_data_skip
         self._placed.end_epoch()
         ends = trainer.control.should_training_stop
@@ -323,7 +323,7 @@ class TrainerLoop:
             batches = self._skip_step(dropped, len(dropped))
         else:
             batches = self._theirs["get_batch_samples"](map(loaded, source) if self.own_loop.may_skip else source, count, *args, **given)
-        self._placed.put_back()
+        self._placed.restore_rng()
         if self._is_mid_epoch:
             self._is_mid_epoch = False
             self._placed.catch_up(self.own_loop.streams, self._streams_then, self._saved_place())

@@ -480,7 +480,7 @@ class FittedLoop:
 
     def _after_fetch(self) -> None:
         self._theirs["_on_after_fetch"]()
-        self._placed.put_back()
+        self._placed.restore_rng()
         if self.own_loop.skips_step:
             self._skipped_step.drop_next_batch()
         if self._saved is not None:

@@ -88,7 +88,7 @@ class RunContext:
 
     directory: str
     config: RunConfig
-    stack: TrainingState
+    state: TrainingState
     source: Source
     device: torch.device
     clock: Clock
@@ -111,7 +111,7 @@ class RunContext:
             self.directory = self.config.trial.directory
         self.use_group(Exchange(self.device, self.config.collective_timeout))
         self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, probe=stream_probe(self.device))
-        self.differences = Differences(self.stack)
+        self.differences = Differences(self.state)
         self.saving = OptionalPart("saving", is_own=is_own_fault)
         self.recording = OptionalPart("the recording of metrics and timings", is_own=is_own_fault)
 
@@ -212,29 +212,29 @@ class RunContext:
     def interleave(self, data_ranks: int) -> int:
         """Return how many ranks deal units round-robin (see `blocks`). Where a unit's data depends on its rank, the run keeps its deal."""
         if self.source.grade == "exact" or (self.source.grade == "order-only" and self.stored_interleave):
-            return max_shards(self.stack)
+            return max_shards(self.state)
         return math.gcd(self.stored_interleave or 1, data_ranks)
 
     def pieces(self, counters: Counters) -> list[Item]:
         """Return the current value of every piece that a resume restores."""
-        return [*self.stack.collect(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
+        return [*self.state.collect(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
 
     def loop_pieces(self, counters: Counters) -> list[Item]:
         """Return those of `pieces` that belong to no model or optimizer. See `TrainingState.loop_items`."""
-        return [*self.stack.loop_items(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
+        return [*self.state.loop_items(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
 
     def _position(self, counters: Counters) -> dict[str, int]:
-        return {"step": counters.step, "consumed_samples": counters.samples, "seed": self.stack.streams.seed}
+        return {"step": counters.step, "consumed_samples": counters.samples, "seed": self.state.streams.seed}
 
     def facts(self) -> list[Item]:
         """Return the metadata pieces, refreshed because settings can change mid-run. Costs 20 us, plus 5 us per module."""
-        kernels, structure, naming = current = facts.kernel_settings(self.device), self.stack.structure(), self.stack.naming()
+        kernels, structure, naming = current = facts.kernel_settings(self.device), self.state.structure(), self.state.naming()
         if self._flattened is None or self._flattened[0] != current:
             self._sheet["/environment"][0]["kernels"] = kernels
             self._sheet["/model/structure"] = (structure, *self._sheet["/model/structure"][1:])
             self._sheet["/naming"] = (naming, *self._sheet["/naming"][1:])
             self._flattened = current, fact_items(self._sheet)
-        return self.stack.as_stored(list(self._flattened[1]))
+        return self.state.as_stored(list(self._flattened[1]))
 
     def record_facts(self, plan: Plan) -> None:
         """Collect the metadata that `facts` returns during the generation of `plan`."""
@@ -246,23 +246,23 @@ class RunContext:
         topology = facts.topology(self.exchange.rank, self.exchange.world_size, plan.generation)
         self._flattened = None
         self._sheet = {
-            "/model/structure": (self.stack.structure(), "compared", "logical", "framework"),
+            "/model/structure": (self.state.structure(), "compared", "logical", "framework"),
             **({"/model/parallel": (split, "compared", "logical", "framework")} if (split := self._parallelism()) else {}),
             "/environment": (environment_facts, "compared", "rank", "hardware"),
             "/options": (plan.options, "recorded", "logical", "scheduling"),
             **({SKIPS: (self.source.recorded(), "recorded", "logical", "scheduling")} if self.source.recorded() else {}),
             "/hardware": (facts.hardware(self.device), "recorded", "rank", "hardware"),
             "/topology": (topology, "recorded", "rank", "scheduling"),
-            "/layout": (self.stack.layout(), "recorded", "logical", "scheduling"),
-            "/naming": (self.stack.naming(), "recorded", "logical", "framework"),
+            "/layout": (self.state.layout(), "recorded", "logical", "scheduling"),
+            "/naming": (self.state.naming(), "recorded", "logical", "framework"),
             "/anomalies": (self.config.anomalies.as_facts(), "compared", "logical", "scheduling"),
         }
 
     def _parallelism(self) -> dict[str, str]:
         """Return the aspects of the parallel layout that affect the bits. A restart compares them."""
         if not self.is_followed:
-            return self.stack.split(roles_of(self.stack, self.exchange).degree)
-        placements = {parameter["placement"] for parameter in self.stack.layout().values()} - {"replicated"}
+            return self.state.split(roles_of(self.state, self.exchange).degree)
+        placements = {parameter["placement"] for parameter in self.state.layout().values()} - {"replicated"}
         return {"placements": "; ".join(sorted(placements))} if placements else {}
 
 

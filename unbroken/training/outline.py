@@ -52,11 +52,11 @@ class Outline:
     """
 
     def __init__(self, context: RunContext) -> None:
-        self._context, stack = context, context.stack
-        self._optimizers = stack.optimizer_views()
-        self._optimizer_pieces = OptimizerPieces(self._optimizers, extended=stack.models.extended)
-        self._arrange = stack.arrangement(self._optimizers)
-        model = self._arrange(stack.models.items())
+        self._context, state = context, context.state
+        self._optimizers = state.optimizer_views()
+        self._optimizer_pieces = OptimizerPieces(self._optimizers, extended=state.models.extended)
+        self._arrange = state.arrangement(self._optimizers)
+        model = self._arrange(state.models.items())
         self.model_tensors = [item for item in model if not isinstance(item.data, bytes)]
         self.fixed = [*(item for item in model if isinstance(item.data, bytes)), *self._name_lists(), *context.facts()]
         pieces = (item.piece for item in (*self.model_tensors, *self.optimizer_state()))
@@ -67,7 +67,7 @@ class Outline:
 
         # No marker shows what get_extra_state() or a custom state_dict() would return.
         self._has_module_code = any(item.piece.kind in _READ_FROM_MODULES for item in model)
-        self._modules = [module for one in stack.parts.models.values() for module in one.modules()]
+        self._modules = [module for one in state.parts.models.values() for module in one.modules()]
         self._registries = [registry for one in self._modules for registry in (one._parameters, one._buffers, one._modules)]
         self._entries = self._registered()  # kept alive, so that no other object gets one of their ids
         self._tensors = [entry for entry in self._entries if isinstance(entry, torch.Tensor)]
@@ -126,7 +126,7 @@ class Outline:
         return [member for registry in self._registries if registry for member in registry.values()]
 
     def _read_marker(self, values: Values) -> list[Any]:
-        stack = self._context.stack
+        state = self._context.state
         groups = [group for view in self._optimizers.values() for group in view.live_groups()]
         return [
             list(map(id, self._registered())),
@@ -134,12 +134,12 @@ class Outline:
             list(map(_FORM, self._tensors)),
             [id(leaf) for one in self._indirect for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()],
             [one.data_ptr() == other.data_ptr() for one, other in self._tied],
-            len(stack.models.first_ranks_buffers),
-            len(stack.models.summed),
+            len(state.models.first_ranks_buffers),
+            len(state.models.summed),
             [list(map(id, group["params"])) for group in groups],
             len(values.tensors),
             _strides(values.tensors),
-            stack.models.changed_options(),
+            state.models.changed_options(),
             environment.kernel_settings(self._context.device),
         ]
 

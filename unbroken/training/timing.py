@@ -59,8 +59,8 @@ def latest_moments(context: RunContext) -> dict[str, float]:
         context.exchange.share(None, None)
         now_s = context.clock.monotonic()
         offset_s = context.exchange.share(now_s, float)[0] - now_s
-    told = context.exchange.share({name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float])
-    return {name: max(moments[name] for moments in told) for name in context.moments}
+    by_rank = context.exchange.share({name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float])
+    return {name: max(moments[name] for moments in by_rank) for name in context.moments}
 
 
 class EvaluationTimer:

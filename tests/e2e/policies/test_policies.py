@@ -209,7 +209,7 @@ def before(step):
     if target and not marks(target):
         mark(target)
         if target == "gradients":
-            assert flip_bit(run._stack, target, 1)
+            assert flip_bit(run._state, target, 1)
         else:
             model[3].weight.data.mul_(1.5)
 """

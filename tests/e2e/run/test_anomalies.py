@@ -120,7 +120,7 @@ def test_a_rollback_restores_all_parts_of_the_state_together(directory: Path, tm
 def test_the_average_and_the_rate_are_those_of_the_steps_that_count(directory: Path) -> None:
     life = Life(directory, Case(bad={13: "gradient"}))
     assert int(life.extras["ema"].n_averaged) == 20  # run.step() is True for a skipped step, too: the loop's body has run once for each
-    assert life.run._stack.parts.schedulers[""].last_epoch == 19
+    assert life.run._state.parts.schedulers[""].last_epoch == 19
     assert all(p.grad is None for p in life.run.model.parameters())
 
 

@@ -100,7 +100,7 @@ def test_the_gan_example_ends_in_one_root_wherever_it_is_killed(tmp_path: Path) 
 def own_loop(directory: Path, steps: int, *, inside: bool, **options: Any) -> list[float]:
     """What run.step(clip_grad_norm=1.0) does, by hand."""
     run = open_run(directory, total_steps=steps, **options)
-    optimizer = next(iter(run._stack.parts.optimizers.values()))
+    optimizer = next(iter(run._state.parts.optimizers.values()))
     losses = []
     for batch in run:
         if not inside:
@@ -224,7 +224,7 @@ def test_an_error_after_a_reduction_is_a_step_left_half_way(tmp_path: Path) -> N
             for micro in batch:
                 micro.backward(loss_of(run.model, micro))
             with run.update():
-                next(iter(run._stack.parts.optimizers.values())).step()
+                next(iter(run._state.parts.optimizers.values())).step()
                 raise ZeroDivisionError
     with pytest.raises(RuntimeError, match="was interrupted"):
         run.save()

@@ -59,7 +59,7 @@ def train(sampler: Any, fetch: Callable[..., Any], peeks: bool, *, is_tracked: b
         else:
             placed.begin(epoch, streams)
         for batch in fetch(loader):
-            placed.put_back()
+            placed.restore_rng()
             if saved:
                 placed.catch_up(streams, saved["rng"], saved["loader"])
             saved, done = None, done + 1

@@ -40,7 +40,7 @@ def read(loader: Any, placed: PositionedLoader, num: int = BATCHES) -> list[list
     found, iterator = [], iter(loader)
     for _ in range(num):
         batch = next(iterator)
-        placed.put_back()
+        placed.restore_rng()
         torch.rand(3)
         found.append(batch.tolist())
     return found
@@ -71,12 +71,12 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
     placed.enter(0, streams, saved, skip=done if is_skipped_here else 0)
     iterator = iter(loader if is_skipped_here else skip_first_batches(loader, done))
     rest = [next(iterator)]
-    placed.put_back()
+    placed.restore_rng()
     placed.catch_up(streams, now, saved)
     for _ in range(BATCHES - done - 1):
         torch.rand(3)
         rest.append(next(iterator))
-        placed.put_back()
+        placed.restore_rng()
     torch.rand(3)
     assert [batch.tolist() for batch in rest] == whole[done:]
     assert (len(placed.state()["generators"]), torch.rand(1)) == (len(after_whole[0]), after_whole[1]), (
@@ -94,7 +94,7 @@ def test_ranks_and_passes_draw_differently_and_fetching_moves_no_stream() -> Non
         iterator = iter(loader)
         before = torch.get_rng_state()
         batch = next(iterator)
-        placed.put_back()
+        placed.restore_rng()
         assert torch.equal(torch.get_rng_state(), before)
         return [value % 1 for value in batch.tolist()]
 

@@ -49,7 +49,7 @@ def move_state(job):
 
 
 def models(job):
-    return job.run._loop._session.context.stack.models
+    return job.run._loop._session.context.state.models
 
 
 CHANGES = {

@@ -94,11 +94,11 @@ class _Plan:
         self.report["missing"].append(f"{part}: not in the source, starts fresh")
 
 
-def start_from(stack: TrainingState, spec: StartFrom, rank: int, *, lazy: bool = False, below: int | None = None) -> StartReport:
+def start_from(state: TrainingState, spec: StartFrom, rank: int, *, lazy: bool = False, below: int | None = None) -> StartReport:
     """Load a source into the live objects of a new run.
 
     Args:
-        stack: The live objects.
+        state: The live objects.
         spec: The source, and the parts to take.
         rank: This rank, which gets its own random state.
         lazy: Read only this rank's shards. The caller must then check the report's `damage` on all ranks.
@@ -110,26 +110,26 @@ def start_from(stack: TrainingState, spec: StartFrom, rank: int, *, lazy: bool =
     Raises:
         LayoutMismatch: It names every mismatch, and the live objects are unchanged. See `open_source` for other errors.
     """
-    sharded.reshard(stack.parts.models)
+    sharded.reshard(state.parts.models)
     foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=lazy, below=below)
     try:
-        return _load(stack, foreign, spec, rank)
+        return _load(state, foreign, spec, rank)
     except Damaged as error:
         if not foreign.is_newest:
             raise
         return StartReport(source=spec.source, format=foreign.format, step=foreign.step, damage=str(error))
 
 
-def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) -> StartReport:
+def _load(state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) -> StartReport:
     parts, plan = understand(foreign), _Plan()
     plan.report["left_over"] += parts.left_over
     plan.report["notes"] += parts.notes
-    _weights(stack, parts, spec, plan)
-    _optimizers(stack, parts, spec, plan)
-    _schedulers(stack, parts, spec, plan)
-    _scaler(stack, parts, spec, plan)
-    _extras(stack, foreign, spec, plan)
-    _streams(stack, foreign, spec, rank, plan)
+    _weights(state, parts, spec, plan)
+    _optimizers(state, parts, spec, plan)
+    _schedulers(state, parts, spec, plan)
+    _scaler(state, parts, spec, plan)
+    _extras(state, foreign, spec, plan)
+    _streams(state, foreign, spec, rank, plan)
     if plan.missing or plan.unexpected or plan.wrong:
         lines = [f"missing in the source: {name}" for name in plan.missing]
         lines += [f"not in the live model: {name}" for name in plan.unexpected]
@@ -159,14 +159,14 @@ def _load(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
     return replace(report, **plan.report)
 
 
-def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
+def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
     if "model" not in spec.take:
         return
     if not parts.model:
         plan.wrong.append("model: the source holds no recognizable weights (a dict of names and tensors)")
         return
-    live = Live.of(stack, parts.model.keys())
-    engines = stack.parts.engines.values()
+    live = Live.of(state, parts.model.keys())
+    engines = state.parts.engines.values()
     found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
     plan.report["notes"] += into_deepspeed.excuse_frozen(live, found) if engines else []
     if spec.strict or not found.pairs:
@@ -195,11 +195,11 @@ def _weights(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
     def put_into_engines() -> None:
         into_deepspeed.put_weights(engines, [(live.tensors[name], parts.model[source]) for name, source in use.items()])
 
-    plan.acts += [put_into_engines if engines else put, stack.mark_imported]
+    plan.acts += [put_into_engines if engines else put, state.mark_imported]
 
 
-def _optimizers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
-    live = stack.parts.optimizers
+def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
+    live = training_state.parts.optimizers
     if "optimizer" not in spec.take:
         plan.report["left_over"] += ["optimizer state (not asked for)"] if parts.optimizers else []
         return
@@ -213,10 +213,10 @@ def _optimizers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan
         label, notes = f"optimizer {key}".strip(), plan.report["notes"]
         saved, listed = parts.optimizers[key], parts.names.get(key, [])
         fit, put = partial(fitted, optimizer), partial(_put_optimizer, optimizer)
-        if (engine := stack.parts.engines.get(key)) is not None and engine.partitions:
+        if (engine := training_state.parts.engines.get(key)) is not None and engine.partitions:
             fit, put = partial(into_deepspeed.fitted_to_engine, engine), partial(into_deepspeed.put_optimizer, engine)
         try:
-            state = fit(stack.names, saved, listed, notes)
+            state = fit(training_state.names, saved, listed, notes)
         except Unfit as error:
             plan.wrong += [f"{label}: {line}" for line in error.lines]
             continue
@@ -235,8 +235,8 @@ def _has_names(saved: Mapping[str, Any], listed: list[str]) -> bool:
     return bool(listed) or all("param_names" in g or all(isinstance(p, str) and not p.isdecimal() for p in g["params"]) for g in groups)
 
 
-def _schedulers(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
-    live = stack.parts.schedulers
+def _schedulers(training_state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
+    live = training_state.parts.schedulers
     if "scheduler" not in spec.take or not live:
         plan.report["left_over"] += ["scheduler state"] if parts.schedulers else []
         return
@@ -269,8 +269,8 @@ def _same_kind(live: Any, value: Any) -> bool:
     return live is None or value is None or isinstance(value, type(live)) or isinstance(live, type(value))
 
 
-def _scaler(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
-    scaler = stack.parts.scaler
+def _scaler(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
+    scaler = state.parts.scaler
     if "scaler" not in spec.take or scaler is None:
         plan.report["left_over"] += ["loss scaler"] if parts.scaler is not None else []
         return
@@ -285,16 +285,16 @@ def _scaler(stack: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) ->
     plan.acts.append(lambda: scaler.load_state_dict(dict(saved)))
 
 
-def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan) -> None:
+def _extras(state: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan) -> None:
     """Plan to load extras. Only unbroken runs have them in a known location."""
     saved = foreign.state.get("extras") if foreign.format == "unbroken" and isinstance(foreign.state, Mapping) else None
-    if not stack.parts.extras or "extras" not in spec.take:
+    if not state.parts.extras or "extras" not in spec.take:
         return
     if not isinstance(saved, dict):
         plan.lacks("extras")
         return
-    saved, live = into_deepspeed.common_extras(saved, stack.parts.extras)
-    pieces = _own_pieces(stack, saved)
+    saved, live = into_deepspeed.common_extras(saved, state.parts.extras)
+    pieces = _own_pieces(state, saved)
     found = differences(pieces, live, pointer="/extras")
     plan.missing += [f"extras.{name}" for name in found.missing]
     plan.wrong += [f"extras.{name}: in the source, not here" for name in found.unexpected]
@@ -308,7 +308,7 @@ def _extras(stack: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
     plan.acts.append(put)
 
 
-def _own_pieces(stack: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple[Piece, Buffer]]:
+def _own_pieces(state: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple[Piece, Buffer]]:
     """Flatten the source's extras, with only this rank's box of each tensor that is sharded here."""
     deferred: dict[int, DeferredTensor] = {}
 
@@ -318,7 +318,7 @@ def _own_pieces(stack: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple
         return made
 
     items = flatten(loaded(extras, stand_in), "/extras")
-    boxes = stack.shares(item.piece for item in items)
+    boxes = state.shares(item.piece for item in items)
     pieces: dict[str, tuple[Piece, Buffer]] = {}
     for item in items:
         piece, box = item.piece, boxes.get(item.piece.pointer)
@@ -330,7 +330,7 @@ def _own_pieces(stack: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple
     return pieces
 
 
-def _streams(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int, plan: _Plan) -> None:
+def _streams(training_state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int, plan: _Plan) -> None:
     """Plan to load the RNG state that is used outside units. Inside units, it derives from the seed."""
     if "rng" not in spec.take or not foreign.rng:
         return
@@ -338,12 +338,12 @@ def _streams(stack: TrainingState, foreign: Foreign, spec: StartFrom, rank: int,
         plan.report["notes"].append("random state: the source has none for every rank of this run")
         return
     try:
-        state = as_streams(foreign.rng[rank], stack.streams.device.type)
+        state = as_streams(foreign.rng[rank], training_state.streams.device.type)
     except ValueError as error:
         plan.wrong.append(f"random state of rank {rank}: {error}")
         return
     plan.report["taken"].append("random state")
-    plan.acts.append(lambda: stack.streams.write(state))
+    plan.acts.append(lambda: training_state.streams.write(state))
 
 
 def _keys(parts: Mapping[str, Any]) -> str:

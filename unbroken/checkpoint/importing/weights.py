@@ -39,19 +39,19 @@ class Live:
     needed: list[list[str]]
 
     @classmethod
-    def of(cls, stack: TrainingState, source_names: Collection[str] = ()) -> Live:
+    def of(cls, state: TrainingState, source_names: Collection[str] = ()) -> Live:
         """Collect parameters and buffers. Non-persistent buffers are optional.
 
         A quantized weight stands for its inner tensors if the source has such names, as a checkpoint of the same model does.
         """
         found: dict[str, torch.Tensor] = {}
-        for key, model in stack.parts.models.items():
+        for key, model in state.parts.models.items():
             for name, value in (names.parameters(model) | names.buffers(model)).items():
                 parts = wrappers.leaves(value, name)
                 is_stored_inside = name not in parts and any(other.endswith(tuple(parts)) for other in source_names)
                 for path, tensor in parts.items() if is_stored_inside else [(name, value)]:
                     found[f"{key}.{path}" if key else path] = tensor
-        transient = set(names.transient_buffers(stack.parts.models))
+        transient = set(names.transient_buffers(state.parts.models))
         tied: dict[int, list[str]] = {}
         for name, value in found.items():
             if name not in transient:

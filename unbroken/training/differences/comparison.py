@@ -44,9 +44,9 @@ class Differences:
         separate: The groups that have been seen to differ. The set only grows within a generation.
     """
 
-    def __init__(self, stack: TrainingState) -> None:
+    def __init__(self, state: TrainingState) -> None:
         self.separate: set[str] = set()
-        self._stack = stack
+        self._state = state
         self._members: dict[str, Member] = {}
         self._distrust: Distrust = ""
         self._reduced: list[torch.Tensor] | None = None
@@ -75,7 +75,7 @@ class Differences:
             wrappers: The DDP wrappers of an external loop, or None under `Run`.
             distrust: What this rank's restored record says.
         """
-        stages, self._rank = self._stack.parts.stages, exchange.rank
+        stages, self._rank = self._state.parts.stages, exchange.rank
         self.separate, self._members, self._ranks = set(), {}, range(exchange.world_size)
         if stages is not None:  # only the ranks of one stage are compared
             self._ranks = [rank for rank, prefix in enumerate(exchange.share(stages.prefix, str)) if prefix == stages.prefix]
@@ -97,7 +97,7 @@ class Differences:
 
     def classifier(self) -> Classifier:
         """Return what `as_stored_by` needs to know about the models, as they are now."""
-        return classifier_of(self._stack, self._reduced, len(self._ranks)) if self.is_active else lambda items: {}
+        return classifier_of(self._state, self._reduced, len(self._ranks)) if self.is_active else lambda items: {}
 
     def as_stored(self, items: list[Item], *, cautious: bool = False, members: dict[str, Member] | None = None) -> list[Item]:
         """Return the items as a snapshot holds them. Uses no collective.
@@ -123,7 +123,7 @@ class Differences:
             is_own = member is not None and (member.group in self.separate or (cautious and member.is_minor))
             stored.append(self._as_own(item, member) if member is not None and is_own else item)
         record = record_items(stored, self._trained_names(), self._distrust, is_partitioned=any(item.is_partial for item in items))
-        return stored + self._stack.as_stored(record)
+        return stored + self._state.as_stored(record)
 
     def is_replicated(self, piece: Piece) -> bool:
         """Return True if a difference in this piece would be a fault."""
@@ -207,7 +207,7 @@ class Differences:
         if self._has_told or not names or self._peers.rank != 0:
             return
         self._has_told = True
-        is_unreduced = self._reduced == [] and not self._stack.is_sharded and not self._stack.parts.engines
+        is_unreduced = self._reduced == [] and not self._state.is_sharded and not self._state.parts.engines
         if is_unreduced and any(member.content == "weights" and member.group in self.separate for member in self._members.values()):
             logger.warning(
                 "WARNING: weights differ between the ranks, so each rank saves its own. If they should be equal, "

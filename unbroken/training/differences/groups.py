@@ -55,19 +55,19 @@ def reduced_by(ddp_wrappers: Iterable[DistributedDataParallel], num_ranks: int) 
 Classifier = Callable[[Sequence[Item]], dict[str, Member]]
 
 
-def classifier_of(stack: TrainingState, reduced: Sequence[torch.Tensor] | None, num_ranks: int) -> Classifier:
+def classifier_of(state: TrainingState, reduced: Sequence[torch.Tensor] | None, num_ranks: int) -> Classifier:
     """Return a function that describes the logical pieces that could be saved per rank, by pointer. It does not read the models.
 
     Args:
-        stack: This rank's live objects.
+        state: This rank's live objects.
         reduced: The parameters whose gradients all ranks reduce. None stands for all parameters and buffers, as under `Run`.
         num_ranks: The number of ranks that hold this model, or this stage of a pipeline.
     """
-    parameters = [*stack.parameters().values(), *stack.outside_models.values()]
-    equal = parameters if reduced is None else [*reduced, *_kept_equal(stack, parameters, num_ranks)]
+    parameters = [*state.parameters().values(), *state.outside_models.values()]
+    equal = parameters if reduced is None else [*reduced, *_kept_equal(state, parameters, num_ranks)]
     equal_ids = {id(tensor) for parameter in equal for tensor in (parameter, *wrappers.leaves(sharded.local(parameter)).values())}
     is_all_equal = all(id(parameter) in equal_ids for parameter in parameters if parameter.requires_grad)
-    owners, stages = stack.optimizer_owners(), stack.parts.stages
+    owners, stages = state.optimizer_owners(), state.parts.stages
 
     def members_of(items: Sequence[Item]) -> dict[str, Member]:
         found = {}
@@ -88,11 +88,11 @@ def classifier_of(stack: TrainingState, reduced: Sequence[torch.Tensor] | None, 
     return members_of
 
 
-def _kept_equal(stack: TrainingState, parameters: Sequence[Any], num_ranks: int) -> Sequence[torch.Tensor]:
+def _kept_equal(state: TrainingState, parameters: Sequence[Any], num_ranks: int) -> Sequence[torch.Tensor]:
     """Return the parameters whose gradients FSDP, a mesh or DeepSpeed reduces over all ranks."""
-    if sharded.fsdp1_handles(stack.parts.models):
+    if sharded.fsdp1_handles(state.parts.models):
         return parameters
-    if stack.parts.engines:
+    if state.parts.engines:
         return [p for p in parameters if getattr(p, "allreduce", True)]  # DeepSpeed marks its experts in this way
     return [p for p in parameters if sharded.is_distributed(p) and len(_ranks_of(p.device_mesh)) == num_ranks]
 

@@ -206,7 +206,7 @@ class IntegrityMonitor:
         if not self._differences.is_active:
             return
         try:
-            items = [*self._context.stack.collect({}, {}, {}), *self._context.facts()]
+            items = [*self._context.state.collect({}, {}, {}), *self._context.facts()]
         except Exception:  # noqa: BLE001  the other ranks are waiting, and the next snapshot raises or reports it
             items = None
         self._differences.compare_live(items)

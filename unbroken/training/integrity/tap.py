@@ -38,9 +38,9 @@ class GradientTap:
         is_open: True between `open` and `close`.
     """
 
-    def __init__(self, stack: TrainingState, update: Update) -> None:
-        self._stack, self._update = stack, update
-        self._reducers = fsdp.reducers_of(stack.parts.models) if stack.is_sharded else []
+    def __init__(self, state: TrainingState, update: Update) -> None:
+        self._state, self._update = state, update
+        self._reducers = fsdp.reducers_of(state.parts.models) if state.is_sharded else []
         self._thread: CommThread | None = None
         self._hooks: list[Any] = []
         self._scattered: list[Future[list[bytes]]] = []
@@ -54,7 +54,7 @@ class GradientTap:
         self.is_open = True
         for reducer in self._reducers:
             reducer.observer, reducer.discards = self._scattering, discard
-        for parameter in () if self._stack.is_sharded else self._stack.parameters().values():
+        for parameter in () if self._state.is_sharded else self._state.parameters().values():
             if parameter.requires_grad and not is_lazy(parameter) and parameter.nbytes >= BACKGROUND_BYTES:
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._accumulated))  # type: ignore[no-untyped-call]
 
@@ -70,7 +70,7 @@ class GradientTap:
         if loss_only:
             return combined(tensor_fingerprints([None if loss is None else local(loss.detach())]))
         scattered = {id(parameter) for reducer in self._reducers for parameter in reducer.parameters}
-        parameters = [parameter for parameter in self._stack.parameters().values() if id(parameter) not in scattered]
+        parameters = [parameter for parameter in self._state.parameters().values() if id(parameter) not in scattered]
         pending = [None if loss is None else self._unchanged(parameter) for parameter in parameters]  # a script may edit `.grad.data`
         rest = iter(tensor_fingerprints(dense(parameter.grad) for parameter, one in zip(parameters, pending, strict=True) if not one))
         whole = [one.result.result()[0] if one else next(rest) for one in pending]

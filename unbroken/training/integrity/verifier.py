@@ -88,7 +88,7 @@ class Verifier:
     ) -> None:
         self._context, self._monitor, self._coverage, self._update = context, monitor, coverage, update
         self._roles, self._blocks, self._padding = roles, deal.units, padding
-        self._tap = GradientTap(context.stack, update)
+        self._tap = GradientTap(context.state, update)
         self._most_units = max(map(len, deal.units))
         self._positions: list[int] = []
         self._has_warned = False
@@ -100,15 +100,15 @@ class Verifier:
 
     def begin(self, step: int, turn: int = 0, *, skip: bool = False) -> None:
         """Choose the units to verify in this pass over the batch. With `skip`, choose none."""
-        coverage, stack, self._positions = self._coverage, self._context.stack, []
+        coverage, state, self._positions = self._coverage, self._context.state, []
         self._tap.close()
         if skip or not coverage.budget or coverage.compares == "nothing" or self._monitor.corruption is not None:
             return
         budget = 1.0 if step <= coverage.full_until else coverage.budget
-        rounds = min(check_rounds(stack.streams.seed, step, budget * self._most_units), self._most_units)
-        if not rounds or any(map(is_lazy, stack.parameters().values())):
+        rounds = min(check_rounds(state.streams.seed, step, budget * self._most_units), self._most_units)
+        if not rounds or any(map(is_lazy, state.parameters().values())):
             return
-        draw = random.Random(stream_seed(stack.streams.seed, step, 0, "verify"))
+        draw = random.Random(stream_seed(state.streams.seed, step, 0, "verify"))
         self._step, self._turn = step, turn
         self._positions = draw.sample(range(self._most_units), rounds)
         self._offset = draw.randint(1, max(1, self._roles.world_size - 1))
@@ -235,9 +235,9 @@ class Verifier:
         context.watchdog.heartbeat.mark(Phase.UNIT, unit.unit)
         self._update.start_unit()
         self._tap.open(discard=True)
-        context.stack.streams.enter(unit.step, unit.unit, self._turn)
-        yield Micro(unit, backward, is_collective=context.stack.is_sharded, is_padding=is_padding, is_check=True)
-        context.stack.streams.leave()
+        context.state.streams.enter(unit.step, unit.unit, self._turn)
+        yield Micro(unit, backward, is_collective=context.state.is_sharded, is_padding=is_padding, is_check=True)
+        context.state.streams.leave()
         self._tap.close()
 
     def _result(self, micro: Micro, loss: torch.Tensor | None) -> int:

@@ -46,7 +46,7 @@ class OwnAnomalies:
         is_careful = step <= self._bad_steps.check_until
         with as_step_lost(f"step {step} could not be checked"):
             if loss is not None and not math.isfinite(loss):
-                if self._context.stack.parts.scaler is not None:  # it leaves out such an update by itself
+                if self._context.state.parts.scaler is not None:  # it leaves out such an update by itself
                     self.dropped(loss, own_loss)
                 elif self._skips_nan:
                     self._leave_out(step, f"the loss is {loss}", is_proven=is_careful, is_suspect=not math.isfinite(own_loss()))

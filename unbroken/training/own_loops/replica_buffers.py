@@ -17,9 +17,9 @@ from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.live_buffers import REPLACED, LiveBuffers, as_bytes, from_first_rank
 
 
-def track_buffers(stack: TrainingState, replicas: Exchange, wrappers: Iterable[Any]) -> BroadcastBuffers | OwnBuffers | None:
+def track_buffers(state: TrainingState, replicas: Exchange, wrappers: Iterable[Any]) -> BroadcastBuffers | OwnBuffers | None:
     """Choose how the buffers of these DDP wrappers are kept. Call on all ranks."""
-    models, stages = stack.models, stack.parts.stages
+    models, stages = state.models, state.parts.stages
     if stages is not None:
         replicas = replicas.part([rank for rank, prefix in enumerate(replicas.share(stages.prefix, str)) if prefix == stages.prefix])
     if replicas.world_size > 1 and any(wrapper.broadcast_buffers for wrapper in wrappers):

@@ -71,9 +71,9 @@ class JournalClient:
         journal._aligned_s = journal._compensated_s = self._aligned_s
         clock = [msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),)) for r in kept]
         journal._uncovered.extend(clock)
-        told = [event for event in self._uncovered_metrics if event.step > plan.step]
-        journal._uncovered_metrics.extend(told)
-        records: list[StepRecord | EventRecord] = [*clock, *told]
+        metrics = [event for event in self._uncovered_metrics if event.step > plan.step]
+        journal._uncovered_metrics.extend(metrics)
+        records: list[StepRecord | EventRecord] = [*clock, *metrics]
         in_order = sorted(records, key=lambda record: record.step)  # a step stays before its metrics
         journal.write(EventRecord(name="continued", step=plan.step, facts={"steps": len(kept)}), *in_order)
         return journal

@@ -137,19 +137,19 @@ class Nodes:
 
     def request_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
         """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
-        rank, told = self._exchange.rank, ""
+        rank, reason = self._exchange.rank, ""
         deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
         while True:
-            ask = lambda is_asked=bool(told): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
+            ask = lambda is_asked=bool(reason): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
             answer = self._exchange.share(on_rank_0(self._exchange, ask), Plan | Wait | None)[0]
             if isinstance(answer, Plan):
                 return answer
             assert isinstance(answer, Wait)
-            if rank == 0 and answer.text != told:
+            if rank == 0 and answer.text != reason:
                 logger.info(answer.text)
-            told = answer.text
+            reason = answer.text
             if self._clock.monotonic() >= deadline_s:
-                raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {told}")
+                raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {reason}")
 
     def _join_agents(self, link: AgentClient) -> None:
         """Connect the followers to the coordinator. Call before reading a checkpoint: this proves that the folder is shared."""

@@ -50,9 +50,9 @@ class Resident:
     _loaded: dict[str, tuple[Piece, str, Hashes]] = field(default_factory=dict)  # of `commit`, with each piece's stored digest
 
     @classmethod
-    def of(cls, stack: TrainingState, step: int = -1, generation: int = -1) -> Resident:
+    def of(cls, state: TrainingState, step: int = -1, generation: int = -1) -> Resident:
         """Collect the live tensors. Those of a sharded or pipelined model are left to the ordinary restore."""
-        items: Iterable[Item] = () if stack.is_sharded or stack.is_staged else stack.collect({}, {}, {})
+        items: Iterable[Item] = () if state.is_sharded or state.is_staged else state.collect({}, {}, {})
         found = {item.piece.pointer: item.data.detach() for item in items if tensors.is_plain(item.data) and _is_large(item.piece)}
         return cls({pointer: tensor for pointer, tensor in found.items() if tensor.is_contiguous()}, step, generation)
 
@@ -100,7 +100,7 @@ class Resident:
                 return reader.read(structs.replace(plan, source="memory"), InMemory(memory.slots))
         return reader.read(plan, memory)
 
-    def restore(self, stack: TrainingState, plan: Plan, loaded: Loaded) -> set[str] | None:
+    def restore(self, state: TrainingState, plan: Plan, loaded: Loaded) -> set[str] | None:
         """Load the live objects. Returns the pointers of the tensors that were verified, or None if an ordinary restore must follow."""
         current = self.tensors if plan.step == self.step else self._loaded if self._has_loaded(plan) else {}
         placed: dict[str, tuple[Piece, Buffer]] = {}
@@ -109,8 +109,8 @@ class Resident:
                 if pointer not in current:
                     tensors.fill(self.tensors[pointer], piece.dtype, piece.shape, raw(data))
                 placed[pointer] = piece, tensors.Placed.of(raw(data), self.tensors[pointer])
-        stack.restore(loaded.pieces | placed, own_streams=loaded.own)
-        items = [item for item in stack.collect({}, {}, {}) if item.piece.pointer in placed]
+        state.restore(loaded.pieces | placed, own_streams=loaded.own)
+        items = [item for item in state.collect({}, {}, {}) if item.piece.pointer in placed]
         return None if mismatched(items, loaded.hashes) else {item.piece.pointer for item in items}
 
     def _has_loaded(self, plan: Plan) -> bool:

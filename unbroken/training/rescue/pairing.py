@@ -19,7 +19,7 @@ def pair_nodes(context: RunContext, address: Address | None) -> Pair | None:
     groups, rank = context.nodes.groups, context.exchange.rank
     if len(groups) == 1:
         return None
-    told = context.exchange.share((_shards_of(context.stack, rank), address), tuple[str, Address | None])
+    told = context.exchange.share((_shards_of(context.state, rank), address), tuple[str, Address | None])
     own = {told[other][0] for other in context.nodes.own_ranks}
     ring = [ranks[0] for ranks in groups if told[ranks[0]][1] is not None and {told[other][0] for other in ranks} == own]
     if len(ring) == 1 or context.nodes.first_rank not in ring:
@@ -32,10 +32,10 @@ def pair_nodes(context: RunContext, address: Address | None) -> Pair | None:
     return Pair(guardian=guardian, ward=ward)
 
 
-def _shards_of(stack: TrainingState, rank: int) -> str:
+def _shards_of(state: TrainingState, rank: int) -> str:
     """Return a name that is equal on replicas."""
-    stages = stack.parts.stages
-    if stack.is_sharded and stages is None and not sharded.is_sharded(stack.parts.models):  # ZeRO and FSDP1
+    stages = state.parts.stages
+    if state.is_sharded and stages is None and not sharded.is_sharded(state.parts.models):  # ZeRO and FSDP1
         return str(rank)
-    boxes = (str(sharded.box_of(parameter)) for parameter in stack.parameters().values())
+    boxes = (str(sharded.box_of(parameter)) for parameter in state.parameters().values())
     return text_digest("" if stages is None else stages.prefix, *boxes)[:16]

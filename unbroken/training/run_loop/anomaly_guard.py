@@ -161,7 +161,7 @@ class AnomalyGuard:
         watch.streak += 1
         if watch.streak > self.rules.max_skipped:
             self._give_up(f"{watch.streak} steps in a row could not be applied, the last is step {step}: {applied.reason}")
-        if self._context.stack.parts.scaler is not None and not math.isfinite(applied.loss):
+        if self._context.state.parts.scaler is not None and not math.isfinite(applied.loss):
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
         self._say(
@@ -255,8 +255,8 @@ class AnomalyGuard:
         """Describe the non-finite state on the lowest rank that has any, or return "". Costs one scan and two small gathers."""
         context = self._context
         mine = together(context.exchange, lambda: found or first_poison(context.pieces(counters)))  # a state_dict of the user's may raise
-        told = context.exchange.share(mine, str)
-        return next((f"{text} on rank {rank}" if not all(told) else text for rank, text in enumerate(told) if text), "")
+        texts = context.exchange.share(mine, str)
+        return next((f"{text} on rank {rank}" if not all(texts) else text for rank, text in enumerate(texts) if text), "")
 
     def _give_up(self, why: str) -> None:
         self.gave_up = True

@@ -106,9 +106,9 @@ def materialize(
         Replay(directory=tier.root, source=lineage, lineage=name, step=step, report=""), script, num_ranks or world_size, say
     )
     if report is not None:
-        told = [f"now, {text}" for text in report.differences]
+        differences = [f"now, {text}" for text in report.differences]
         return Materialized(
-            outcome="parted", lineage=name, step=step, base=base[0], exit_code=1, parted=report, differences=told, reason=str(report)
+            outcome="parted", lineage=name, step=step, base=base[0], exit_code=1, parted=report, differences=differences, reason=str(report)
         )
     made = _commit(tier, name, step)
     if made is None:

@@ -120,7 +120,7 @@ class Run:
         self._rewind: Rewind | None = None
         seed = config.seed if config.seed is not None else int(self._source.facts().get("seed") or 0)
         self._streams = Streams(seed, device)
-        self._stack = TrainingState(parts, self._streams)
+        self._state = TrainingState(parts, self._streams)
         self._interrupt = Interrupt()
         self._guard = AnomalyGuard(config.anomalies)
         self._looping = False
@@ -128,7 +128,7 @@ class Run:
         self._loop: CodeType | None = None
         self._versions_left: Any = None
         self._session = Session(
-            RunContext(self._directory, config, self._stack, self._source, device, self._clock, moments),
+            RunContext(self._directory, config, self._state, self._source, device, self._clock, moments),
             DriverHooks(enter=self._enter, finish=self._finish, hand_over=self._hand_over, release=self._release),
         )
         self._policy = choose_policy(self._session)
@@ -141,7 +141,7 @@ class Run:
             steps_per_epoch = getattr(self._source, "steps_per_epoch", None)
             describe_scheduler(one, scheduler_interval, steps_per_epoch, config.total_steps or self._source.num_steps())
         self._streams_at_start: dict[str, Any] | None = self._streams.read()
-        self._versions: Any = self._stack.versions()
+        self._versions: Any = self._state.versions()
 
     def __repr__(self) -> str:
         if not self._has_stepper:
@@ -181,7 +181,7 @@ class Run:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
                 repeats_start = self._is_joining or not self._is_epoch_start()
-                self._rewind = Rewind(self._stack, self._session.generation.current_source()) if repeats_start else None
+                self._rewind = Rewind(self._state, self._session.generation.current_source()) if repeats_start else None
                 position = self.completed, self._session.checkpointer
                 self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
                 yield self._epoch
@@ -265,7 +265,7 @@ class Run:
 
     def _applied(self) -> None:
         self._boundary_open = True
-        for scheduler in self._stack.parts.schedulers_per("epoch"):
+        for scheduler in self._state.parts.schedulers_per("epoch"):
             for _ in range(self._epoch_after(self.completed - 1), self._epoch_after(self.completed)):
                 scheduler.step()
 
@@ -300,7 +300,7 @@ class Run:
     def _require_unchanged(self) -> None:
         """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
         versions, self._versions = self._versions, None
-        if versions is not None and versions != self._stack.versions():
+        if versions is not None and versions != self._state.versions():
             changed = self._session.changed_parameters()
             if changed:
                 raise RuntimeError(
@@ -447,7 +447,7 @@ class Run:
             is_checked = last and self._session.checkpointer.can_store()
             if self._guard.finds_poison(asked=is_checked or self._session.checkpointer.must_wait, bad_norm=self._stepper.has_bad_norm()):
                 return
-            if self._session.boundary(self._stepper.told, last=last, put_off=self._stepper.was_skipped):
+            if self._session.boundary(self._stepper.rank_flags, last=last, put_off=self._stepper.was_skipped):
                 self._session.stop_and_exit()
         self._stepper.mark()
 
@@ -479,7 +479,7 @@ class Run:
 
     def _should_admit(self) -> bool:
         """Return True if replacements are ready, or only one step is left: the code after the loop needs all ranks."""
-        return self._stepper.told[0].regroup or self._at_end(steps_ahead=1)
+        return self._stepper.rank_flags[0].regroup or self._at_end(steps_ahead=1)
 
     def _regroup(self) -> None:
         """Keep this process while ranks are lost or replaced. The policy decides how."""
@@ -504,7 +504,7 @@ class Run:
         self._stepper.give_up()
         if self._stepper.is_whole and not self._boundary_open:
             self._session.hand_over()
-        self._versions_left = self._stack.versions()
+        self._versions_left = self._state.versions()
 
     # -- the session's hooks, see `DriverHooks` -----------------------------------------------------------------------------
 
@@ -525,7 +525,7 @@ class Run:
     def _hand_over(self) -> None:
         """Save a step that ended with `break`, unless the state has changed since."""
         is_left_whole = self._boundary_open and not self._looping and self._stepper.is_whole and not left_by_error(self._loop)
-        if is_left_whole and self._versions_left == self._stack.versions():
+        if is_left_whole and self._versions_left == self._state.versions():
             self._session.hand_over()
 
     def _release(self) -> None:

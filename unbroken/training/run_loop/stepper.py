@@ -50,17 +50,17 @@ class Stepper:
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard, self._bad_steps = guard, context.bad_steps
-        self._stack, self._streams = context.stack, context.stack.streams
+        self._state, self._streams = context.state, context.state.streams
         self._exchange, self._heartbeat = context.exchange, context.watchdog.heartbeat
         self._is_ring = context.config.reduce == "ring"
-        roles = roles_of(self._stack, self._exchange)
+        roles = roles_of(self._state, self._exchange)
         interleave = context.interleave(roles.world_size)
         self._update = _make_update(context, roles, interleave, policy.options.continues)
         self._shadows = ShadowCheck(context, checkpointer.integrity, self._update)
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
         self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, context.clip_version)
-        self._lr_hooks = scale_learning_rates(self._stack.parts.optimizers.values(), context.lr_factor)
-        self._undo = Undo(self._stack.parts.extras)
+        self._lr_hooks = scale_learning_rates(self._state.parts.optimizers.values(), context.lr_factor)
+        self._undo = Undo(self._state.parts.extras)
         self._roles, rank, world_size = roles, roles.rank, roles.world_size
         self._deal = self._regular = regular_deal(context.num_units, world_size, interleave)
         block = self._regular.units[rank]
@@ -84,7 +84,7 @@ class Stepper:
         self.is_inside = False
         self.is_whole = True
         self.is_own = False
-        self.told = [Flags()]
+        self.rank_flags = [Flags()]
         self._finished: Finished | None = None
         self._scheduler_steps: list[Any] = []
         self.must_regroup = False
@@ -177,7 +177,7 @@ class Stepper:
         try:
             applied = self._update.apply(reduced, clip_grad_norm, skip=skip, lost_share=lost_share, **checks)
         except ExchangeFailed as error:  # while clipping sharded gradients, so before any optimizer has run
-            if not self._policy.options.continues or self._stack.parts.scaler is not None:
+            if not self._policy.options.continues or self._state.parts.scaler is not None:
                 raise
             self.is_whole = True
             self._refuse(error)
@@ -207,9 +207,9 @@ class Stepper:
         for number in self._deal.units[self._roles.rank]:
             ids, weight = loaded.get(number) or (self._ids(number), len(self._ids(number)))
             units.append(UnitFacts(number, unit_digest(ids), weight, "", samples=weight))
-        told = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._flags(stop))
+        own_facts = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._flags(stop))
         try:
-            facts = share_facts(self._exchange, told, self._update.reduction.shares.most_units)
+            facts = share_facts(self._exchange, own_facts, self._update.reduction.shares.most_units)
         except ExchangeFailed as error:
             self._refuse(error)
             return True
@@ -273,7 +273,7 @@ class Stepper:
         return int(reduced.facts.units["samples"][list(self._deal.dropped)].sum()) / max(1, reduced.facts.num_samples)
 
     def _read_schedulers(self) -> list[Any]:
-        return [getattr(one, "last_epoch", None) for one in (*self._stack.parts.schedulers.values(), *self._stack.parts.extras.values())]
+        return [getattr(one, "last_epoch", None) for one in (*self._state.parts.schedulers.values(), *self._state.parts.extras.values())]
 
     def _to_compute(self, step: int) -> Sequence[int]:
         """Return the units that this rank loads and computes. Its own come last, so that their gradients can be sent during backward."""
@@ -337,7 +337,7 @@ class Stepper:
         self._streams.enter(unit.step, unit.unit, self._turn)
         position[0] = unit.step
         failpoint("step.forward")
-        micro = Micro(unit, self._backward, is_collective=self._stack.is_sharded, is_padding=not unit.weight)
+        micro = Micro(unit, self._backward, is_collective=self._state.is_sharded, is_padding=not unit.weight)
         self._shadows.watch(micro)
         yield micro
         self._streams.leave()
@@ -373,7 +373,7 @@ class Stepper:
         failpoint("step.backward")
         samples = len(micro.ids)
         if loss is not None:
-            refuse_scaled(self._stack.parts.scaler, loss)
+            refuse_scaled(self._state.parts.scaler, loss)
             is_last = micro.unit in self._cursor.block[-1:] and micro.unit in self._deal.units[self._roles.rank]
             last_unit = micro.unit if is_last and not (self._verifier.is_due or self._shadows.is_due) else None
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
@@ -422,7 +422,7 @@ class Stepper:
 
     def _commit(self, applied: Applied, reduced: Reduced, now_s: float) -> None:
         self._bad_steps.computing = 0
-        self.told = [reduced.facts.flags]
+        self.rank_flags = [reduced.facts.flags]
         self._was_skipped = bool(applied.reason)
         self._count(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)
@@ -461,11 +461,11 @@ class Stepper:
 
 
 def _make_update(context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
-    common = (context.stack, context.num_units, context.exchange, full_weight(context.source.facts(), context.num_units))
-    if context.config.reduce == "ring" and not context.stack.is_sharded:
+    common = (context.state, context.num_units, context.exchange, full_weight(context.source.facts(), context.num_units))
+    if context.config.reduce == "ring" and not context.state.is_sharded:
         return RingUpdate(*common)
     per_host = ranks_per_host(context.nodes.groups, roles.degree)
-    if context.stack.is_sharded:
+    if context.state.is_sharded:
         return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host, outlives_replicas=outlives_replicas)
     return Update(*common, interleave=interleave, per_host=per_host)
 

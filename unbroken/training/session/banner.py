@@ -56,8 +56,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
     if plan.source == "fresh":
-        warn_of_unsaved_plateau(context.stack.parts)
-    for note in (*plan.notes, *generation.notes, *context.stack.notes):
+        warn_of_unsaved_plateau(context.state.parts)
+    for note in (*plan.notes, *generation.notes, *context.state.notes):
         logger.info(note)
     for difference in generation.differences:
         warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)

@@ -95,7 +95,7 @@ class Checkpointer:
         if plan.source == "memory" and not plan.state_root:
             self._snapshots.unwritten_step = plan.step
         cores = idle_cores(max(map(len, context.nodes.groups)) * torch.get_num_threads())
-        has_replicas = world_size > 1 and not context.stack.is_sharded
+        has_replicas = world_size > 1 and not context.state.is_sharded
         self.memory_schedule = MemorySchedule(
             context.config.snapshot_every, clock, num_nodes=len(context.nodes.groups), cores=cores, has_replicas=has_replicas
         )
@@ -146,7 +146,7 @@ class Checkpointer:
         announce_saves_to(lock_path(context.directory, context.config.lineage, context.nodes.first_rank))
         layouts = context.exchange.share(layout_of(items), tuple[str, str])
         snapshots.replicas = Replicas.among(self._rank, {rank: layouts[rank] for rank in node_ranks})
-        parts = context.stack.parts
+        parts = context.state.parts
         future = future_moments(parts.optimizers.values(), parts.engines.values()) if self._counters.step == 0 else []
         self._grace.expect(items, future)
         other_nodes = [ranks for ranks in context.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s]
@@ -166,8 +166,8 @@ class Checkpointer:
         origin = self._plan.options.get("started_from")
         self._journal.start(latest_moments(self._context), **start_facts(self._context, origin))
         if self._plan.source == "fresh" and origin:
-            told = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
-            self.note("started_from", step=0, taken=", ".join(origin["taken"]), **told)
+            facts = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
+            self.note("started_from", step=0, taken=", ".join(origin["taken"]), **facts)
 
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
@@ -222,19 +222,19 @@ class Checkpointer:
                 f"Check that all state is passed to the run, or try `unbroken check --steps {2 * max(1, self._plan.step)} SCRIPT`"
             )
 
-    def boundary(self, told: list[Flags], *, last: bool, put_off: bool = False) -> bool:
+    def boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.
 
-        `told` holds the ranks' flags for the step just applied. `put_off` postpones a periodic snapshot to the next boundary. Raises
+        `rank_flags` holds the ranks' flags for the step just applied. `put_off` postpones a periodic snapshot to the next boundary. Raises
         Refused as `stepped` does.
         """
-        if self._wanted == _AFTER_OWN_SAVE and any(rank.storage_slow for rank in told):
+        if self._wanted == _AFTER_OWN_SAVE and any(rank.storage_slow for rank in rank_flags):
             self._wanted = None  # the trainer has just used the storage, and has a checkpoint of this step
-        is_needed = last or self.must_wait or any(rank.stop for rank in told)
+        is_needed = last or self.must_wait or any(rank.stop for rank in rank_flags)
         if self._context.config.is_milestone(self._counters.step) or (self._wanted is not None and self._wanted.milestone):
             self._milestone_step = self._counters.step
         try:
-            return self._boundary(told, last=last, put_off=put_off)
+            return self._boundary(rank_flags, last=last, put_off=put_off)
         except ExchangeFailed as error:
             if not self._context.policy.continues:
                 raise
@@ -244,7 +244,7 @@ class Checkpointer:
             self._schedule.due = True
             return False
 
-    def _boundary(self, told: list[Flags], *, last: bool, put_off: bool) -> bool:
+    def _boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool) -> bool:
         if self._replay is not None:
             self._replay.boundary(self._counters)
             put_off = put_off or not self._replay.keeps(self._counters.step)
@@ -252,11 +252,11 @@ class Checkpointer:
         self._settle(wait=False)
         self._context.recording.call(self._report)
         self._tuner.pace(self._grace.growth, self.generation)
-        first, stop = self._counters.step == 0, any(rank.stop for rank in told)
+        first, stop = self._counters.step == 0, any(rank.stop for rank in rank_flags)
         milestone = self._context.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
-        is_lost = any(rank.agent_lost for rank in told)
-        is_memory_due = self.memory_schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in told))
+        is_lost = any(rank.agent_lost for rank in rank_flags)
+        is_memory_due = self.memory_schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
         self._schedule.due |= self.integrity.take_snapshot_request()
         if stop or last or self.must_wait:  # the ranks meet at this boundary anyway
             with contextlib.suppress(ExchangeFailed):
@@ -271,9 +271,9 @@ class Checkpointer:
         elif is_memory_due and not (put_off or is_lost):
             self._snapshot_in_memory()
         if (stop or last) and not is_lost:
-            self._look_again(milestone, wait=not stop, may_defer=True)
+            self._replace_lost_agent(milestone, wait=not stop, may_defer=True)
         if not first:
-            self._schedule.due = told[0].snapshot_next or (self._schedule.due and put_off)
+            self._schedule.due = rank_flags[0].snapshot_next or (self._schedule.due and put_off)
         self._was_asked = stop
         self.protection.review(self._counters.step, last=last)
         self.protection.stop_if_asked()
@@ -302,9 +302,9 @@ class Checkpointer:
         with as_step_lost(f"the ranks could not synchronize after step {self._counters.step}"):
             return all(exchange.share(together(exchange, lambda: bool(self._context.saving.call(can_flatten))), bool))
 
-    def pass_over(self, told: list[Flags]) -> None:
+    def pass_over(self, rank_flags: list[Flags]) -> None:
         """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""
-        self._schedule.due |= told[0].snapshot_next
+        self._schedule.due |= rank_flags[0].snapshot_next
 
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
@@ -385,7 +385,7 @@ class Checkpointer:
     def note(self, name: str, *, step: int, is_last: bool = False, **facts: str) -> None:
         """Journal an event. With `is_last`, all ranks exit at this boundary after making its snapshot durable."""
         self._journal.event(name, step, **facts)
-        if is_last and self._look_again(self._context.config.is_milestone(step), wait=True):
+        if is_last and self._replace_lost_agent(self._context.config.is_milestone(step), wait=True):
             self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
 
     def owed(self) -> Owed:
@@ -600,7 +600,7 @@ class Checkpointer:
             self.memory_schedule.took(taken.step, stall_s - taken.setup_s)
         return stall_s
 
-    def _look_again(self, milestone: bool, *, wait: bool, may_defer: bool = False) -> bool:
+    def _replace_lost_agent(self, milestone: bool, *, wait: bool, may_defer: bool = False) -> bool:
         """Check for an agent failure at the final boundary, which no later step would reveal. Returns True if a new agent took over.
 
         `wait` first waits for the snapshot, as `close` would. Pass False if a stop has yet to be journalled. Costs two small gathers.

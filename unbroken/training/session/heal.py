@@ -71,7 +71,7 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     pieces: dict[str, tuple[Piece, Buffer]] = {piece.pointer: (piece, data) for piece, data in header.small}
     pieces |= {piece.pointer: (piece, _receive(pair, size)) for piece, size in header.large}
     of_header, *sent = map(bytes.fromhex, pair.share([], list[str])[0])
-    context.stack.restore(pieces, own_streams=True)
+    context.state.restore(pieces, own_streams=True)
     context.done.restore(pieces)
     counters = Counters.restored(rebuild(pieces, "/counters"))
     sums = {piece.pointer: checksum(data) for piece, data in header.small}

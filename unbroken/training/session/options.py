@@ -28,20 +28,20 @@ def require_sound_parts(context: RunContext) -> None:
     """Raise TypeError for state that cannot be stored, and Refused or ValueError for gradients that cannot be reduced."""
     if not context.is_followed:
         _require_reducible(context)
-    context.stack.collect({}, {}, {})
+    context.state.collect({}, {}, {})
 
 
 def _require_reducible(context: RunContext) -> None:
-    stack, is_ring = context.stack, context.config.reduce == "ring"
-    if stack.is_staged:
+    state, is_ring = context.state, context.config.reduce == "ring"
+    if state.is_staged:
         raise Refused("unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with fully_shard(), or use unbroken.follow")
-    if stack.is_sharded and is_ring:
+    if state.is_sharded and is_ring:
         raise Refused('reduce="ring" with a sharded model is not supported: remove it. The default reduces shards in a fixed order')
-    if stack.is_sharded:
-        require_known_sharding(stack)
-        roles_of(stack, context.exchange)
+    if state.is_sharded:
+        require_known_sharding(state)
+        roles_of(state, context.exchange)
     elif is_ring:
-        require_fixed_buckets(stack.parts.models, context.exchange.world_size)
+        require_fixed_buckets(state.parts.models, context.exchange.world_size)
 
 
 def require_place(context: RunContext) -> None:
@@ -73,7 +73,7 @@ def new_run_options(context: RunContext) -> dict[str, Any]:
         **scaling_options(config.batch_scaling, source, units, world_size),
         **_step_options(context),
         "units": units,
-        "seed": context.stack.streams.seed,
+        "seed": context.state.streams.seed,
         "threads": config.threads or (1 if has_one_thread else torch.get_num_threads()),
         "reduce": config.reduce,
         "keep": config.keep,
@@ -86,22 +86,22 @@ def new_run_options(context: RunContext) -> dict[str, Any]:
 def _default_units(context: RunContext) -> int:
     if context.is_followed:  # the loop divides the work, so any mesh will do
         return context.source.default_units(context.exchange.world_size)
-    primaries = roles_of(context.stack, context.exchange).world_size
+    primaries = roles_of(context.state, context.exchange).world_size
     if context.policy.shadows:
-        primaries -= context.policy.shadows * max_shards(context.stack)
+        primaries -= context.policy.shadows * max_shards(context.state)
     return context.source.default_units(max(primaries, 1))
 
 
 def _step_options(context: RunContext) -> dict[str, int]:
     """Return the choices that depend on sharding and affect the bits, so that a resume on any mesh repeats them."""
-    stack, grad_norm = context.stack, context.config.grad_norm
-    is_sharded = stack.is_sharded and not context.is_followed
+    state, grad_norm = context.state, context.config.grad_norm
+    is_sharded = state.is_sharded and not context.is_followed
     options = {}
     if is_sharded and context.source.grade != "exact":
-        options["interleave"] = max_shards(stack)
+        options["interleave"] = max_shards(state)
     if grad_norm == "sharded" or (grad_norm is None and is_sharded):
         options["clip"] = INTEGER_NORM
-    elif len({p.dtype for p in stack.parameters().values()}) > 1:
+    elif len({p.dtype for p in state.parameters().values()}) > 1:
         options["clip"] = TORCH_NORM
     return options
 
@@ -110,24 +110,26 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
     """Adopt the options that the run was created with, and reject arguments that contradict them."""
     if isinstance(context.source, ExternalSource):
         plan = context.source.accept_split(plan)
-    born, config = plan.options, context.config
-    if "units" not in born:
+    created_options, config = plan.options, context.config
+    if "units" not in created_options:
         raise Refused(f"{context.directory} holds checkpoints of a Store, not a run: use another folder")
     mine = {"seed": config.seed, "units": config.units, "threads": config.threads, "reduce": config.reduce}
-    wrong = [f"{k}: created with {born.get(k)!r}, now {v!r}" for k, v in mine.items() if v is not None and born.get(k) != v]
-    context.clip_version, context.stored_interleave = born.get("clip", 1), born.get("interleave", 0)
+    wrong = [
+        f"{k}: created with {created_options.get(k)!r}, now {v!r}" for k, v in mine.items() if v is not None and created_options.get(k) != v
+    ]
+    context.clip_version, context.stored_interleave = created_options.get("clip", 1), created_options.get("interleave", 0)
     grad_norm = "sharded" if context.clip_version == INTEGER_NORM else "torch"
     if config.grad_norm not in (None, grad_norm):
         wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
-    scaling = BatchScaling.of(born)
+    scaling = BatchScaling.of(created_options)
     if (rule := scaling.rule if scaling else "keep") != config.batch_scaling:
         wrong.append(f"batch_scaling: created with {rule!r}, now {config.batch_scaling!r}")
     if config.reduce == "ring" and plan.stored_world_size not in (0, context.exchange.world_size):
         wrong.append(f"world size: {plan.stored_world_size} at the checkpoint, now {context.exchange.world_size} (reduce='ring' keeps it)")
     try:
         if isinstance(context.source, OrderedSource):
-            context.source.extend(born.get("data"))
-        check_same(born.get("data", {}), context.source.facts())
+            context.source.extend(created_options.get("data"))
+        check_same(created_options.get("data", {}), context.source.facts())
     except LayoutMismatch as error:
         if not wrong:
             raise
@@ -139,7 +141,7 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
             + "\nPass the original values, or use a new folder"
         )
         raise LayoutMismatch(text, mismatched=tuple(wrong))
-    context.num_units = scaling.units_at(context.exchange.world_size) if scaling else born["units"]
+    context.num_units = scaling.units_at(context.exchange.world_size) if scaling else created_options["units"]
     if context.is_followed and context.num_units % context.exchange.world_size:
         raise ValueError(
             f"the launcher has started {context.exchange.world_size} processes, but the script trains as a single one. "
@@ -147,8 +149,8 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
         )
     if config.reduce == "ring":
         require_equal_shares(context.num_units, context.exchange.world_size)
-    context.stack.streams.seed = born["seed"]
-    torch.set_num_threads(born["threads"])
+    context.state.streams.seed = created_options["seed"]
+    torch.set_num_threads(created_options["threads"])
 
 
 def scale_batch(context: RunContext, plan: Plan, counters: Counters) -> tuple[str, ...]:

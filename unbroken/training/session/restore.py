@@ -63,7 +63,7 @@ class Restorer:
 
     def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
         self._context, self._resident = context, resident
-        self.exchange, self.stack, self.nodes = context.exchange, context.stack, context.nodes
+        self.exchange, self.state, self.nodes = context.exchange, context.state, context.nodes
         self.counters = Counters()
         self.root = ""
         self.hashes: dict[str, Hashes] = {}
@@ -176,14 +176,14 @@ class Restorer:
         self, link: AgentClient, plan: Plan, memory: InMemory, commit: CommitEntry | None = None, replicas: Replicas | None = None
     ) -> tuple[Loaded | None, _Found]:
         """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
-        rank, stack, loaded = self.exchange.rank, self.stack, None
+        rank, state, loaded = self.exchange.rank, self.state, None
         tier, config = tier_at(self._context.directory), self._context.config
-        wants = stack.wants if stack.is_staged else None
-        self._pretrained = None if self._resident else PretrainedWeights(stack)
+        wants = state.wants if state.is_staged else None
+        self._pretrained = None if self._resident else PretrainedWeights(state)
         substitute = self._pretrained.substitute if self._pretrained else None
         try:
             reader = RankReader(
-                link, tier, rank, self.exchange.world_size, config.lineage, stack.shares, wants, substitute, commit, replicas
+                link, tier, rank, self.exchange.world_size, config.lineage, state.shares, wants, substitute, commit, replicas
             )
             loaded = self._resident.read(reader, plan, memory) if self._resident else reader.read(plan, memory)
             if config.anomalies.nan != "ignore":
@@ -208,7 +208,7 @@ class Restorer:
             require_same_ranks(record, plan.stored_world_size, self.exchange.world_size)
             self.distrust = "" if record is None else record.distrust
             resident, self._resident = self._resident, None
-            if (kept := resident.restore(self.stack, plan, loaded) if resident else None) is None:
+            if (kept := resident.restore(self.state, plan, loaded) if resident else None) is None:
                 self._restore_objects(loaded)
             loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in (kept or ())}
             self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
@@ -216,9 +216,9 @@ class Restorer:
             self.loader_state = {k: v for pieces in found if "/loader" in pieces for k, v in rebuild(pieces, "/loader").items()}
             self._context.done.restore(loaded.pieces)
             if not loaded.own:
-                self.stack.streams.start_anew(plan.generation, self.exchange.rank)
+                self.state.streams.start_anew(plan.generation, self.exchange.rank)
             try:
-                self._verified = check_copied(loaded, self.stack.collect({}, {}, {})) if loaded.unverified else set()
+                self._verified = check_copied(loaded, self.state.collect({}, {}, {})) if loaded.unverified else set()
                 self._verified |= kept or set()
             except Damaged as error:
                 return _Found(path=error.path, reason=error.reason)
@@ -240,11 +240,11 @@ class Restorer:
         return []
 
     def _restore_objects(self, loaded: Loaded) -> None:
-        self.stack.restore(loaded.pieces, own_streams=loaded.own)
+        self.state.restore(loaded.pieces, own_streams=loaded.own)
         pretrained, source = self._pretrained, self.source
         if pretrained and source and (overwritten := pretrained.overwritten(loaded.hashes)):
             with source.read(overwritten) as pieces:
-                self.stack.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
+                self.state.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
 
     def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
         if self.exchange.rank == 0:
@@ -259,7 +259,7 @@ class Restorer:
         changed = mismatched([item for item in items if item.piece.pointer not in self._verified], self.hashes)
         wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
         if wrong:
-            volatile, vacant = self._volatile(items), tuple(f"{pointer}/" for pointer in self.stack.vacant)
+            volatile, vacant = self._volatile(items), tuple(f"{pointer}/" for pointer in self.state.vacant)
             wrong = [pointer for pointer in wrong if pointer not in volatile and not f"{pointer}/".startswith(vacant)]
         if wrong:
             raise CheckFailed(
@@ -271,7 +271,7 @@ class Restorer:
         """Return the pointers of the pieces that an object serialises itself, to other bytes each time. They were verified when read."""
         serialised = [item for item in items if item.piece.kind in ("module_state", "extra", OPAQUE)]
         first = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in serialised}
-        again = [item for item in self.stack.collect({}, {}, {}) if item.piece.pointer in first]
+        again = [item for item in self.state.collect({}, {}, {}) if item.piece.pointer in first]
         return {*mismatched(again, first), *(item.piece.pointer for item in serialised if _is_opaque(item.piece))}
 
     def _initial_root(self, items: list[Item]) -> str:
@@ -280,7 +280,7 @@ class Restorer:
         try:
             return global_root(self.exchange, ((i.piece, i.data, self.hashes[i.piece.pointer].checksum.hex()) for i in items))
         except CheckFailed as error:
-            same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.stack.is_staged
+            same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.state.is_staged
             raise ValueError(f"the ranks do not start from the same state; {error}. {_SEED if same_names else _STAGES}") from None
 
 

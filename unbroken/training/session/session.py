@@ -218,9 +218,9 @@ class Session:
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
-        stack, clock = self.context.stack, self.context.clock
+        state, clock = self.context.state, self.context.clock
         obeying, began_s = self.stop.evaluating(lambda: self.checkpointer.num_unsaved), clock.monotonic()
-        with obeying, self.heartbeat.within(Phase.EVAL), stack.streams.aside(), stack.evaluating(), torch.no_grad():
+        with obeying, self.heartbeat.within(Phase.EVAL), state.streams.aside(), state.evaluating(), torch.no_grad():
             yield
         self.checkpointer.evaluations.took(clock.monotonic() - began_s, boundary)
 
@@ -307,7 +307,7 @@ class Session:
 
     def _arm_faults(self) -> None:
         context = self.context
-        arm_from_environment(self.exchange.rank, self.generation.plan.generation, context.phase, partial(flip_bit, context.stack))
+        arm_from_environment(self.exchange.rank, self.generation.plan.generation, context.phase, partial(flip_bit, context.state))
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""

@@ -69,7 +69,7 @@ class Stages:
                 self._meet_all_ranks()
             case Rejoin():
                 self._wait_for_replacements()
-                self._resident = Resident.of(context.stack, previous.counters.step, self._newest_tried)
+                self._resident = Resident.of(context.state, previous.counters.step, self._newest_tried)
                 self._meet_all_ranks()
             case Rollback():
                 self._mark("process")
@@ -209,7 +209,7 @@ class Stages:
         if not cause.keeps_state:
             self._mark("rollback")
         if isinstance(cause, Rejoin | Rollback):
-            context.stack.notes.clear()  # they name options that the script has set since, which have been put back
+            context.state.notes.clear()  # they name options that the script has set since, which have been put back
         match cause:
             case Start() | Rejoin():
                 self._tell_launcher()
@@ -241,7 +241,7 @@ class Stages:
         context, lineage = self._context, self._context.config.lineage
         if (parked := parking()) is not None:
             self._resident = follow_until_promoted(
-                parked, context.directory, lineage, context.stack, device=context.device, clock=context.clock
+                parked, context.directory, lineage, context.state, device=context.device, clock=context.clock
             )
             self._mark("process")
 
@@ -309,7 +309,7 @@ class Stages:
         context = self._context
         if context.exchange.rank == 0 and not is_object(context.directory):
             context.room = look_around(context.directory, 0)
-        return nondeterminism(context.device, context.stack.parts.models.values())
+        return nondeterminism(context.device, context.state.parts.models.values())
 
     def _tell_launcher(self) -> None:
         tell_launcher(self._context.directory, self._context.config.lineage, self._context.nodes.first_rank)

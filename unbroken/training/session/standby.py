@@ -23,15 +23,15 @@ PAUSE_FACTOR = 3
 
 
 def follow_until_promoted(
-    parking: Parking, directory: str, lineage: str, stack: TrainingState, *, device: torch.device, clock: Clock
+    parking: Parking, directory: str, lineage: str, state: TrainingState, *, device: torch.device, clock: Clock
 ) -> Resident | None:
     """Load each new checkpoint into this process's tensors, and return them when the process has become a worker."""
     # `Resident` loads whole tensors, and knows no engine's own buffers.
-    if stack.is_sharded or stack.is_staged or stack.parts.engines:
+    if state.is_sharded or state.is_staged or state.parts.engines:
         parking.report("with its model built, and loads the state only as a worker", _device_memory(device))
         parking.is_promoted.wait()
         return None
-    resident, done, pause_s = Resident.of(stack), None, 0.0
+    resident, done, pause_s = Resident.of(state), None, 0.0
     while not parking.is_promoted.wait(pause_s):
         began_s = clock.monotonic()
         with contextlib.suppress(UnbrokenError, OSError):  # for example, it was pruned meanwhile; the restore reads what is missing
@@ -41,7 +41,7 @@ def follow_until_promoted(
                 resident.follow(tier, newest, device, parking.is_promoted.is_set)
                 done = newest
                 if device.type == "cpu" and not parking.is_promoted.is_set():  # for the gradients and their buckets
-                    trained_bytes = sum(one.nbytes for one in stack.parameters().values() if one.requires_grad)
+                    trained_bytes = sum(one.nbytes for one in state.parameters().values() if one.requires_grad)
                     prefault_heap(sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes)
                 parking.report(f"with the state of step {newest.step}", _device_memory(device))
         pause_s = max(POLL_S, PAUSE_FACTOR * (clock.monotonic() - began_s))

@@ -25,24 +25,24 @@ def take_over(context: RunContext, restorer: Restorer, plan: Plan, spec: StartFr
         ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
         restorer.notes += (ignored,) if is_first else ()
         return plan
-    report = load_source(context.exchange, context.stack, spec, context.clock)
+    report = load_source(context.exchange, context.state, spec, context.clock)
     restorer.origin = report.facts()
     restorer.notes += tuple(report.lines())
     return structs.replace(plan, options=plan.options | {"started_from": restorer.origin})
 
 
-def load_source(exchange: Exchange, stack: TrainingState, spec: StartFrom, clock: Clock) -> StartReport:
+def load_source(exchange: Exchange, state: TrainingState, spec: StartFrom, clock: Clock) -> StartReport:
     """Load a source on as many ranks at once as fit into their host's memory. Call on all ranks.
 
     A rank of a sharded model reads only its shards, and so sees only their damage. If one finds any, all try an older checkpoint.
     """
-    need_bytes = 0 if stack.is_sharded else reader_bytes(spec.source)
+    need_bytes = 0 if state.is_sharded else reader_bytes(spec.source)
     below: int | None = None
     passed: list[str] = []
     attempt = 0
     while True:
         attempt += 1
-        load = partial(start_from, stack, spec, exchange.rank, lazy=stack.is_sharded, below=below)
+        load = partial(start_from, state, spec, exchange.rank, lazy=state.is_sharded, below=below)
         try:
             report = within_memory(exchange, load, need_bytes, clock, name=str(attempt))
         except NoCheckpoint as error:

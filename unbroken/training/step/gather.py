@@ -49,9 +49,9 @@ class ShardGatherer:
             for index, tensor in self._round(owners, parts):
                 answers[index] = question(tensor)
         self._exchange.confirm()
-        told = self._exchange.share([answers.get(i) for i in range(len(self._places))], list[as_type | None])
+        by_rank = self._exchange.share([answers.get(i) for i in range(len(self._places))], list[as_type | None])
         owner = {index: rank for owners in self._rounds for rank, owned in enumerate(owners) for index in owned}
-        return [told[owner[i]][i] for i in range(len(self._places))]
+        return [by_rank[owner[i]][i] for i in range(len(self._places))]
 
     def _round(self, owners: Sequence[Sequence[int]], parts: Sequence[torch.Tensor]) -> list[tuple[int, torch.Tensor]]:
         rank, world_size = self._exchange.rank, self._exchange.world_size

@@ -22,9 +22,9 @@ class LazyModules:
         pending: The tensors that were uninitialized at the beginning of the step. The names are the same on all ranks.
     """
 
-    def __init__(self, stack: TrainingState, buffers: LiveBuffers) -> None:
-        self._streams, self._buffers = stack.streams, buffers
-        self._modules = stack.models.lazy_modules()
+    def __init__(self, state: TrainingState, buffers: LiveBuffers) -> None:
+        self._streams, self._buffers = state.streams, buffers
+        self._modules = state.models.lazy_modules()
         self.pending: dict[str, Any] = {}
         for name, module in self._modules.items():
             module.initialize_parameters = partial(self._initialize, name, module)

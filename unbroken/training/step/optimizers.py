@@ -24,20 +24,20 @@ class Optimizers:
     With `reads_norm`, the clip norm is read at once. Otherwise it is kept in `unread` and read with the next step's losses.
     """
 
-    def __init__(self, stack: TrainingState, *, reads_norm: bool) -> None:
-        self._stack = stack
-        self.parameters = list(stack.parameters().values())
-        self._ran = {id(o): False for o in stack.parts.optimizers.values()}
+    def __init__(self, state: TrainingState, *, reads_norm: bool) -> None:
+        self._state = state
+        self.parameters = list(state.parameters().values())
+        self._ran = {id(o): False for o in state.parts.optimizers.values()}
         self._applying: list[Applying] = ["no"]  # the hooks hold this and `_ran`, not us: an optimizer may outlive the run
         self._undone: list[Callable[[], None]] = []
         self.reads_norm = reads_norm
         self.unread: torch.Tensor | None = None
         self.clipper = Clipper()
-        for optimizer in stack.parts.optimizers.values():
+        for optimizer in state.parts.optimizers.values():
             self._undone += [hook.remove for hook in _step_hooks(optimizer, self._applying, self._ran)]
         self.touched_rows: dict[int, torch.Tensor | None] = {}
         """By id of a sparse parameter: non-zero for the rows that some unit had a gradient for."""
-        every = [member for optimizer in stack.parts.optimizers.values() for member in members(optimizer).values()]
+        every = [member for optimizer in state.parts.optimizers.values() for member in members(optimizer).values()]
         self._sparse = [member for member in every if any("Sparse" in base.__name__ for base in type(member).__mro__)]
         self._undone += [member.register_step_pre_hook(partial(_sparsify, self.touched_rows)).remove for member in self._sparse]
 
@@ -59,11 +59,11 @@ class Optimizers:
     @property
     def have_run(self) -> bool:
         """Return True if any optimizer stepped in the loop's own update. A GradScaler may have skipped all of them."""
-        return self._stack.parts.scaler is None or any(self._ran.values())
+        return self._state.parts.scaler is None or any(self._ran.values())
 
     def run(self, clip_grad_norm: float | None, *, check_norm: bool, careful: bool) -> tuple[bool, str]:
         """Step the optimizers. Returns whether they ran, and the anomaly that prevented it. A GradScaler overflow is not an anomaly."""
-        scaler, optimizers = self._stack.parts.scaler, list(self._stack.parts.optimizers.values())
+        scaler, optimizers = self._state.parts.scaler, list(self._state.parts.optimizers.values())
         if scaler is not None:
             optimizers = [o for o in optimizers if _has_gradient(o)]  # a scaler refuses the others
             for optimizer in optimizers:
@@ -95,8 +95,8 @@ class Optimizers:
 
     def show_scaler(self) -> None:
         """Update the GradScaler for a step skipped because of a non-finite loss, so that its scale reacts to every overflow."""
-        scaler = self._stack.parts.scaler
-        optimizers = [o for o in self._stack.parts.optimizers.values() if _has_gradient(o)]
+        scaler = self._state.parts.scaler
+        optimizers = [o for o in self._state.parts.optimizers.values() if _has_gradient(o)]
         for optimizer in optimizers:
             scaler.unscale_(optimizer)
         if optimizers:
@@ -110,7 +110,7 @@ class Optimizers:
         return self.clipper.agree(next(self._bad_gradients(), ""))
 
     def _bad_gradients(self) -> Iterator[str]:
-        for name, parameter in self._stack.parameters().items():
+        for name, parameter in self._state.parameters().items():
             found = fault_of(local(parameter.grad)) if parameter.grad is not None else ""
             if found:
                 yield f"the gradient of {name} holds {found}"

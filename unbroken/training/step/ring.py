@@ -52,15 +52,15 @@ class RingUpdate(Update):
     This mode cannot retry in place: a failed collective raises inside the user's backward.
     """
 
-    def __init__(self, stack: TrainingState, num_units: int, exchange: Exchange, full_weight: int = 0) -> None:
-        super().__init__(stack, num_units, exchange, full_weight, silence=False)
+    def __init__(self, state: TrainingState, num_units: int, exchange: Exchange, full_weight: int = 0) -> None:
+        super().__init__(state, num_units, exchange, full_weight, silence=False)
 
     def start_unit(self) -> None:
         """Do nothing, because DDP manages the buffers."""
 
     def backward(self, loss: torch.Tensor, weight: int, samples: int | None = None, *, last_unit: int | None = None) -> None:
         """Run backward as a plain loop does. DDP averages over the ranks."""
-        scaled(self._stack.parts.scaler, loss).backward()  # type: ignore[no-untyped-call]
+        scaled(self._state.parts.scaler, loss).backward()  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
     def take_over(self, weight: int, samples: int) -> None:

@@ -32,18 +32,18 @@ class Roles:
         return list(range(of % self.degree, self.world_size * self.degree, self.degree))
 
 
-def roles_of(stack: TrainingState, exchange: Exchange) -> Roles:
+def roles_of(state: TrainingState, exchange: Exchange) -> Roles:
     """Derive the ranks' roles from the parameters' meshes.
 
     Without any, all ranks are data parallel. Raises Refused for another mesh order.
     """
     rank, world_size = exchange.rank, exchange.world_size
     is_shrunk = dist.is_initialized() and world_size < dist.get_world_size()  # possible only without tensor parallelism
-    if not stack.is_sharded or is_shrunk:
+    if not state.is_sharded or is_shrunk:
         return Roles(rank, world_size)
-    owned = {id(p): module for _, module in sharded.named_fsdp_modules(stack.parts.models) for p in module.parameters()}
+    owned = {id(p): module for _, module in sharded.named_fsdp_modules(state.parts.models) for p in module.parameters()}
     degree = 1
-    found = {name: p for name, p in stack.parameters().items() if sharded.is_distributed(p)}
+    found = {name: p for name, p in state.parameters().items() if sharded.is_distributed(p)}
     for name, parameter in found.items():
         own = _degree(owned[id(parameter)], world_size, name) if id(parameter) in owned else _size(parameter)
         if degree not in (1, own) and own != 1:

@@ -33,28 +33,28 @@ from unbroken.training.step.roles import Roles
 from unbroken.training.step.update import Update
 
 
-def require_known_sharding(stack: TrainingState) -> None:
+def require_known_sharding(state: TrainingState) -> None:
     """Raise Refused for a setup whose result would depend on the mesh."""
-    for name, module in sharded.named_fsdp_modules(stack.parts.models):
+    for name, module in sharded.named_fsdp_modules(state.parts.models):
         if sharded.num_meshes(module) > 1:
             raise Refused(f"{name} is sharded over several meshes (shard_placement_fn): pass one mesh to fully_shard()")
         if (mesh := sharded.data_mesh(module)).ndim > 2:
             raise Refused(f"{name} is sharded over a mesh of shape {list(mesh.shape)}: use one dimension, or (replicas, shards)")
-    meshes = {getattr(p, "device_mesh", None) for p in stack.parameters().values()}
-    if stack.parts.scaler is not None and len(meshes) > 1:
+    meshes = {getattr(p, "device_mesh", None) for p in state.parameters().values()}
+    if state.parts.scaler is not None and len(meshes) > 1:
         raise Refused(
             "scaler= looks for overflows on one mesh, but the parameters are on several: apply fully_shard() to all of them, or use "
             "bfloat16, which needs no scaler"
         )
-    for optimizer in stack.parts.optimizers.values():
+    for optimizer in state.parts.optimizers.values():
         for group in optimizer.param_groups:
             if group.get("fused") and any(p.device.type == "cpu" and sharded.box_of(p) is not None for p in group["params"]):
                 raise Refused("fused=True of an optimizer on the CPU rounds shards and whole tensors differently: remove it")
 
 
-def max_shards(stack: TrainingState) -> int:
+def max_shards(state: TrainingState) -> int:
     """Return the most ranks that any module is sharded over by FSDP2, or 1."""
-    return max((fsdp.num_shards(module) for _, module in sharded.named_fsdp_modules(stack.parts.models)), default=1)
+    return max((fsdp.num_shards(module) for _, module in sharded.named_fsdp_modules(state.parts.models)), default=1)
 
 
 def added_device_bytes(modules: Iterable[Iterable[torch.Tensor]], schedule: Schedule) -> int:
@@ -100,7 +100,7 @@ class ShardedUpdate(Update):
 
     def __init__(
         self,
-        stack: TrainingState,
+        state: TrainingState,
         num_units: int,
         exchange: Exchange,
         full_weight: int = 0,
@@ -113,19 +113,19 @@ class ShardedUpdate(Update):
         self._outlives_replicas = outlives_replicas
         self._private: dict[Stage, PrivateGroup] = {}
         self._connected: set[Any] = set()
-        sharded.reshard(stack.parts.models)
+        sharded.reshard(state.parts.models)
         self._roles, self._world = roles, exchange
         self._per_host = per_host
         self._sums: dict[int, list[ShardSums]] = {}  # by the number of shards
         self._round = fsdp.Round()
         self._shifts, self._weights = np.full(num_units, NO_SHIFT), np.zeros(num_units, np.int64)
-        named = fsdp.distinct_modules(stack.parts.models)
+        named = fsdp.distinct_modules(state.parts.models)
         self._modules = [module for _, module in named]
         self._sharded = {id(p): p for module in self._modules if fsdp.num_shards(module) > 1 for p in fsdp.own_parameters(module)}
         self._reducers: list[fsdp.OrderedReduceScatter] = []
         self._plan_rounds(regular_deal(num_units, roles.world_size, interleave).units)
         super().__init__(
-            stack, num_units, exchange.part(roles.members(exchange.rank)), full_weight, interleave=interleave, per_host=per_host
+            state, num_units, exchange.part(roles.members(exchange.rank)), full_weight, interleave=interleave, per_host=per_host
         )
         self.added_bytes = 0
         for shards in sorted({fsdp.num_shards(module) for module in self._modules}):
@@ -215,7 +215,7 @@ class ShardedUpdate(Update):
             current.is_running = False
         current.claim_gradients()
         if current.number and (uneven := before.keys() ^ current.gradients.keys()):
-            raise fsdp.uneven_gradients([name for name, p in self._stack.parameters().items() if id(p) in uneven])
+            raise fsdp.uneven_gradients([name for name, p in self._state.parameters().items() if id(p) in uneven])
         current.number += 1
 
     def _share_weights(self, shift: int, weight: int) -> None:
@@ -258,7 +258,7 @@ class ShardedUpdate(Update):
     @torch.no_grad()
     def _deliver(self, reduced: Reduced) -> None:
         super()._deliver(reduced)
-        sharded.reshard(self._stack.parts.models)  # parameters left unsharded by a forward pass would miss the update
+        sharded.reshard(self._state.parts.models)  # parameters left unsharded by a forward pass would miss the update
         for key, parameter in self._sharded.items():
             parameter.grad = gradient = self._round.gradients.pop(key, None)
             if gradient is not None and gradient.device.type != "cpu":  # it was allocated on FSDP2's reduce-scatter stream

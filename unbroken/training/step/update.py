@@ -83,7 +83,7 @@ class Update:
     next step, which saves a synchronization. Integer buffers that were written cost one synchronization per unit, and one more.
 
     Args:
-        stack: The training state.
+        state: The training state.
         num_units: The units in a step.
         exchange: The data-parallel ranks.
         full_weight: The samples in a full step. Defaults to one per unit.
@@ -94,7 +94,7 @@ class Update:
 
     def __init__(
         self,
-        stack: TrainingState,
+        state: TrainingState,
         num_units: int,
         exchange: Exchange,
         full_weight: int = 0,
@@ -103,7 +103,7 @@ class Update:
         interleave: int = 1,
         per_host: int = 0,
     ) -> None:
-        self._stack = stack
+        self._state = state
         self._num_units, self._interleave, self._per_host = num_units, interleave, per_host
         self._full_weight = full_weight or num_units
         self._exchange = exchange
@@ -112,23 +112,23 @@ class Update:
         self._mirrored: list[_Unit] = []
         self.finished: Finished | None = None
         """After a failed `reduce`: this rank's units, or those that it has mirrored, if they need not be computed again."""
-        self._parameters = list(stack.parameters().values())
-        self._buffers = LiveBuffers(stack.models)
-        self._merge = BufferMerge(stack.models, self._buffers, warns=exchange.rank == 0)
-        self._lazy = LazyModules(stack, self._buffers)
+        self._parameters = list(state.parameters().values())
+        self._buffers = LiveBuffers(state.models)
+        self._merge = BufferMerge(state.models, self._buffers, warns=exchange.rank == 0)
+        self._lazy = LazyModules(state, self._buffers)
         self._deferred: list[Callable[[], None]] = []
         self._layout: list[Any] | None = None
         self._is_layout_checked = False
         self._reduced: list[nn.Parameter] = []
         self._turn = 0
         self.collected: list[_Unit] = []
-        self.optimizers = Optimizers(stack, reads_norm=exchange.device.type == "cpu")
+        self.optimizers = Optimizers(state, reads_norm=exchange.device.type == "cpu")
         self._undone: list[Callable[[], None]] = []
         self._epochs: list[Any] | None = None
         self._refresh_layout()
         if silence and self._reduced:  # otherwise DDP or FSDP2 reduces all gradients
             exchange.prepare_stages(self.reduction.shares.stages)
-        for model in stack.parts.models.values():
+        for model in state.parts.models.values():
             if silence and isinstance(model, DistributedDataParallel):
                 self._silence(model)
 
@@ -138,8 +138,8 @@ class Update:
 
     def _refresh_layout(self) -> None:
         """Rebuild the reduction if a tensor was added, replaced or resized. Call before the first unit of a pass is added."""
-        if not self._stack.is_sharded:  # FSDP2 swaps a module's parameters as it runs
-            self._parameters = self.optimizers.parameters = list(self._stack.parameters().values())
+        if not self._state.is_sharded:  # FSDP2 swaps a module's parameters as it runs
+            self._parameters = self.optimizers.parameters = list(self._state.parameters().values())
         reduced, sparse = self._to_reduce(self._parameters), self.optimizers.sparse_parameters()
         layout = [[(t.shape, t.dtype) for t in tensors] for tensors in (reduced, self._buffers.floats, sparse)]
         is_same = layout == self._layout and all(map(operator.is_, reduced, self._reduced))
@@ -164,7 +164,7 @@ class Update:
                 per_host=self._per_host if reduced else 0,  # a few buffers are not worth more process groups
             )
         self._early: EarlyStart = EarlyStart(reduced, self.reduction)
-        if sparse or self._stack.is_sharded:
+        if sparse or self._state.is_sharded:
             self._early.close()
 
     def redeal(self, deal: Deal) -> None:
@@ -246,7 +246,7 @@ class Update:
         they are computed.
         """
         share = self._share(weight, samples)
-        loss = scaled(self._stack.parts.scaler, loss if share == 1.0 else loss * share)
+        loss = scaled(self._state.parts.scaler, loss if share == 1.0 else loss * share)
         if last_unit is None or self._lazy.pending:
             loss.backward()  # type: ignore[no-untyped-call]
             return
@@ -323,8 +323,10 @@ class Update:
     ) -> None:
         """Record a unit's metadata for the collective phase, without reading from the device."""
         samples = weight if samples is None else samples
-        told = None if loss is None else loss.detach().to(torch.float64, copy=True)
-        (self.collected if self._is_own(unit) else self._mirrored).append(_Unit(unit, digest, weight, samples, told, changed, integers))
+        loss_copy = None if loss is None else loss.detach().to(torch.float64, copy=True)
+        (self.collected if self._is_own(unit) else self._mirrored).append(
+            _Unit(unit, digest, weight, samples, loss_copy, changed, integers)
+        )
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
         """Run the collectives. If they raise ExchangeFailed, the state is still that of the step's start.
@@ -332,7 +334,7 @@ class Update:
         `waiting` is called once this rank's own work, including the device's, is done and it only waits for others.
         """
         replaced = self._buffers.undo()
-        can_keep = not (replaced or self._lazy.pending or self._turn or self._stack.is_sharded)
+        can_keep = not (replaced or self._lazy.pending or self._turn or self._state.is_sharded)
         if self._lazy.pending:
             waiting()
             self._add_deferred()
@@ -379,9 +381,9 @@ class Update:
 
     def _read_facts(self) -> list[tuple[float | None, list[bool]]]:
         """Return each unit's loss and the buffers that it wrote. One copy from the device, which waits for the step's forward passes."""
-        told = [[*(() if u.loss is None else [u.loss.reshape(())]), *u.changed] for u in self.collected]
+        by_unit = [[*(() if u.loss is None else [u.loss.reshape(())]), *u.changed] for u in self.collected]
         unread = self.optimizers.unread
-        flat = [value for unit in told for value in unit] + ([] if unread is None else [unread])
+        flat = [value for unit in by_unit for value in unit] + ([] if unread is None else [unread])
         read = iter(torch.stack([value.to(flat[0].device, torch.float64) for value in flat]).tolist() if flat else ())
         facts: list[tuple[float | None, list[bool]]] = []
         for u in self.collected:
@@ -410,16 +412,16 @@ class Update:
         if not skip:
             self._deliver(reduced)
             if lost_share:
-                extrapolate(self._stack.parts.optimizers.values(), lost_share, self._stack.parts.scaler)
+                extrapolate(self._state.parts.optimizers.values(), lost_share, self._state.parts.scaler)
             failpoint("step.optimizer")
             applied, reason = self.optimizers.run(clip_grad_norm, check_norm=check_norm, careful=careful)
-        elif self._stack.parts.scaler is not None and reduced.loss is not None and not math.isfinite(reduced.loss):
+        elif self._state.parts.scaler is not None and reduced.loss is not None and not math.isfinite(reduced.loss):
             self._deliver(reduced)
             self.optimizers.show_scaler()
         if reason:
             self._buffers.undo()
         if applied:
-            for scheduler in self._stack.parts.schedulers_per("step"):
+            for scheduler in self._state.parts.schedulers_per("step"):
                 scheduler.step()
         return self.finish(reduced, applied, reason)
 
@@ -442,7 +444,7 @@ class Update:
         return _applied(reduced.facts, "applied" if applied else "skipped", reason)
 
     def _scheduler_epochs(self) -> list[Any]:
-        return [getattr(scheduler, "last_epoch", None) for scheduler in self._stack.parts.schedulers_per("step")]
+        return [getattr(scheduler, "last_epoch", None) for scheduler in self._state.parts.schedulers_per("step")]
 
     def _clear_gradients(self) -> None:
         for parameter in self._with_pending():
@@ -450,7 +452,7 @@ class Update:
 
     def _with_pending(self) -> list[nn.Parameter]:
         """Return all parameters, including those that a lazy module has initialized in this step."""
-        return list(self._stack.parameters().values()) if self._lazy.pending else self._parameters
+        return list(self._state.parameters().values()) if self._lazy.pending else self._parameters
 
     @torch.no_grad()
     def _deliver(self, reduced: Reduced) -> None:

@@ -78,7 +78,7 @@ def test_creation_options_are_the_arguments_or_good_defaults() -> None:
 def test_a_resumed_run_keeps_what_it_was_created_with() -> None:
     made = startup()
     adopt_options(made, born(units=8, seed=77, threads=2))
-    assert (made.num_units, made.stack.streams.seed, torch.get_num_threads()) == (8, 77, 2)
+    assert (made.num_units, made.state.streams.seed, torch.get_num_threads()) == (8, 77, 2)
 
 
 @pytest.mark.parametrize(
@@ -92,11 +92,11 @@ def test_a_resumed_run_keeps_what_it_was_created_with() -> None:
 )
 def test_an_argument_that_contradicts_the_creation_options_is_refused_by_name(given: dict[str, Any], words: str) -> None:
     made = startup(**given)
-    seed = made.stack.streams.seed
+    seed = made.state.streams.seed
     with pytest.raises(LayoutMismatch, match=words) as caught:
         adopt_options(made, born(units=8, seed=77, threads=2))
     assert any(words in text for text in caught.value.mismatched)
-    assert (made.num_units, made.stack.streams.seed) == (0, seed), "nothing may have been taken over"
+    assert (made.num_units, made.state.streams.seed) == (0, seed), "nothing may have been taken over"
 
 
 def test_all_contradictions_are_listed_at_once() -> None:

@@ -183,7 +183,7 @@ def update() -> Iterator[ShardedUpdate]:
 
 
 def run_unit(update: ShardedUpdate, unit: int, *, weight: int = 1, both: bool = True) -> None:
-    (model,) = update._stack.parts.models.values()
+    (model,) = update._state.parts.models.values()
     update.start_unit()
     update.backward(model(torch.ones(2, 5), both).sum(), weight)
     update.finish_unit(unit, "", weight, None)
@@ -230,21 +230,21 @@ def test_a_parameter_that_no_unit_uses_has_no_gradient(update: ShardedUpdate) ->
 def test_gradients_of_the_loops_own_backward_are_refused(update: ShardedUpdate) -> None:
     with pytest.raises(RuntimeError, match=r"micro.backward\(None\) with a sharded model is not supported"):
         update.take_over(1, 1)
-    (model,) = update._stack.parts.models.values()
+    (model,) = update._state.parts.models.values()
     with pytest.raises(RuntimeError, match=r"outside of micro.backward\(loss\)"):
         model(torch.ones(2, 5)).sum().backward()
 
 
 def test_an_optimizer_that_steps_in_backward_is_refused(update: ShardedUpdate) -> None:
-    (optimizer,) = update._stack.parts.optimizers.values()
-    for parameter in update._stack.parameters().values():
+    (optimizer,) = update._state.parts.optimizers.values()
+    for parameter in update._state.parameters().values():
         parameter.register_post_accumulate_grad_hook(lambda _: optimizer.step())
     with pytest.raises(RuntimeError, match=r"optimizer.step\(\) was called by the loop: call run.step\(\) instead"):
         run_unit(update, 0)
 
 
 def test_a_module_that_is_used_twice_in_a_unit_is_reduced_once(update: ShardedUpdate) -> None:
-    (model,) = update._stack.parts.models.values()
+    (model,) = update._state.parts.models.values()
     update.start_unit()
     update.backward((model(torch.ones(2, 5)) + model(model(torch.ones(2, 5)))).sum(), 1)
     update.finish_unit(0, "", 1, None)
@@ -252,7 +252,7 @@ def test_a_module_that_is_used_twice_in_a_unit_is_reduced_once(update: ShardedUp
 
 
 def test_after_the_run_fsdp_reduces_as_ever(update: ShardedUpdate) -> None:
-    (model,) = update._stack.parts.models.values()
+    (model,) = update._state.parts.models.values()
     group = model._get_fsdp_state()._fsdp_param_groups
     assert not group or group[0].gradient_divide_factor == 1.0
     update.close()

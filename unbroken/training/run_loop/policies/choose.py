@@ -26,8 +26,8 @@ def choose_policy(session: Session) -> Policy:
         parked.report(f"at Run, and holds no state under --policy {context.policy.name}")
         parked.is_promoted.wait()
         context.moments["process"] = context.clock.monotonic()
-    options, shards = context.policy, max_shards(context.stack)
-    if reason := _obstacle(context) or (_sharded_obstacle(context, shards) if context.stack.is_sharded else ""):
+    options, shards = context.policy, max_shards(context.state)
+    if reason := _obstacle(context) or (_sharded_obstacle(context, shards) if context.state.is_sharded else ""):
         raise Refused(f"--policy {options.name} {reason}")
     return (Shadow if options.name == "shadow" else Async)(session, shards)
 
@@ -44,15 +44,15 @@ def _obstacle(context: RunContext) -> str:
         return f"keeps the global batch while ranks are absent: remove batch_scaling={config.batch_scaling!r}, or use --policy barrier"
     if options.shadows and config.verify:
         return "verifies gradients by itself: remove verify=, or use --policy async"
-    if options.compensate == "extrapolate" and not all(map(has_momentum, context.stack.parts.optimizers.values())):
+    if options.compensate == "extrapolate" and not all(map(has_momentum, context.state.parts.optimizers.values())):
         return "with --compensate extrapolate needs an optimizer with momentum, such as AdamW: use --compensate reweight or replay"
     return ""
 
 
 def _sharded_obstacle(context: RunContext, shards: int) -> str:
-    stack, world_size = context.stack, int(environment("WORLD_SIZE"))
-    owned = {id(p) for _, module in sharded.named_fsdp_modules(stack.parts.models) for p in module.parameters()}
-    meshes = [p.device_mesh for p in stack.parameters().values() if sharded.is_distributed(p)]  # type: ignore[attr-defined]
+    state, world_size = context.state, int(environment("WORLD_SIZE"))
+    owned = {id(p) for _, module in sharded.named_fsdp_modules(state.parts.models) for p in module.parameters()}
+    meshes = [p.device_mesh for p in state.parameters().values() if sharded.is_distributed(p)]  # type: ignore[attr-defined]
     if shards == world_size:
         return "needs at least 2 replicas of the model, and FSDP has 1: shard over a (replicas, shards) mesh, or use --policy barrier"
     if not owned or any(tuple(mesh.shape) != (world_size // shards, shards) for mesh in meshes):

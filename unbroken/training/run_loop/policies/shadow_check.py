@@ -30,7 +30,7 @@ class ShadowCheck:
 
     def __init__(self, context: RunContext, monitor: IntegrityMonitor, update: Update) -> None:
         self._context, self._monitor = context, monitor
-        self._tap = GradientTap(context.stack, update)
+        self._tap = GradientTap(context.state, update)
         self._owners: dict[int, int] = {}  # by shadow
         self._weight = self._digest = 0
         self._is_enabled = True
