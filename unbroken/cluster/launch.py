@@ -46,6 +46,7 @@ from unbroken.core.ports import SystemClock, environment
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.launches import LaunchRecorder
+from unbroken.worker.attach.plugins import export_plugins
 from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE, Launching, tell
 
 FAILURES_FILE = "failures.json"
@@ -253,6 +254,7 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     os.environ.update(command.policy.environment())
     if command.attachment is not None:
         os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
+        export_plugins()
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
     attached = "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
     target = command.health.notify if command.health else None

@@ -119,6 +119,14 @@ class FrameworkLoader(PositionedLoader):
         self._skips_all = self._is_end(skip)
         super().enter(number, streams, saved, position)
 
+    @property
+    def length(self) -> int | None:
+        """The number of batches in an epoch, or None for a stream."""
+        try:
+            return len(self._whole)
+        except (TypeError, NotImplementedError):
+            return None
+
     def iterate(self) -> Iterator[Any]:
         """Return the batches that follow the position."""
         batches = islice(self._whole, self.unskipped, None)

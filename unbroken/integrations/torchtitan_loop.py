@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
-from unbroken.integrations.opening import try_to_open
-from unbroken.state.stages import undo_shape_inference, unpack_stages
-from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.own_loops.batch_digest import digest_later
-from unbroken.training.own_loops.held.walk import Roots
-from unbroken.training.own_loops.identity.job import Job
-from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
+from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 
 
 class _Step:
@@ -27,124 +22,126 @@ class _Step:
         self._trainer.step = state["step"]
 
 
-class TitanLoop:
-    """Connects one `Trainer.train()` call to an `OwnLoop`, by wrapping methods of that trainer."""
+class TitanLoop(Adapter):
+    """Connects one `Trainer.train()` call to a run. torchtitan's loaders save their own position."""
 
-    def __init__(self, trainer: Any, directory: str) -> None:
-        self._trainer, self._directory = trainer, directory
-        self._loop: OwnLoop | None = None
-        self._wrapped = {
-            "load": (trainer.checkpointer, self._load),
-            "should_continue_training": (trainer, self._should_continue),
-            "train_step": (trainer, self._train_step),
-            "forward_backward_step": (trainer, self._forward_backward),
-        }
-        self._theirs = {name: getattr(owner, name) for name, (owner, _) in self._wrapped.items()}
+    package = "torchtitan"
+    untested = (0, 4)
 
-    def run(self, train: Callable[[], None]) -> None:
-        """Call `train`, which resumes the run if there is one."""
-        for name, (owner, ours) in self._wrapped.items():
-            setattr(owner, name, ours)
-        try:
-            train()
-        except Exception as error:  # raised again: the others must not wait for this rank
-            if self._loop is not None:
-                self._loop.leave(error)
-            raise
-        finally:
-            self._give_back()
-        if self._loop is not None:
-            self._loop.close()
+    _requested_step = -1
 
-    def _give_back(self) -> None:
-        for name, (owner, _) in self._wrapped.items():
-            vars(owner).pop(name, None)
+    def install(self) -> None:
+        trainer = self.trainer
+        self.wrap(trainer.checkpointer, load=self._load)
+        self.wrap(trainer.metrics_processor.logger, log=self._log)
+        self.wrap(
+            trainer,
+            should_continue_training=self._should_continue,
+            train_step=self._train_step,
+            forward_backward_step=self._forward_backward,
+        )
+
+    def describe(self) -> TrainingSetup:
+        trainer = self.trainer
+        config = trainer.config
+        return TrainingSetup(
+            model=_stages(trainer) or trainer.model_parts,
+            optimizer=list(trainer.optimizers),
+            scheduler=list(trainer.lr_schedulers),
+            extras={"trainer": _Step(trainer)},
+            settings=_settings(trainer),
+            batches_per_step=trainer.gradient_accumulation_steps * trainer.parallel_dims.world_size,
+            dataset=getattr(trainer.dataloader, "dataset", None),
+            data_name=str(getattr(config.dataloader, "dataset", "") or ""),
+            max_steps=config.training.steps,
+            origin=_origin(trainer.checkpointer, self._requested_step),
+            seed=config.debug.seed or 0,
+            has_start_hooks=False,
+        )
+
+    def holds(self) -> Mapping[str, Any]:
+        return {"trainer": self.trainer, "loss": self.trainer.loss_fn}
+
+    def rank_state(self) -> dict[str, Any]:
+        if not self.is_open:  # the loader's state would change the random state that is being restored
+            return {}
+        loader = self.trainer.dataloader
+        return {"tokens": self.trainer.ntokens_seen, "loader": _stateful_class(loader).state_dict(loader)}
+
+    def load_rank_state(self, saved: Mapping[str, Any]) -> None:
+        loader = self.trainer.dataloader
+        self.trainer.ntokens_seen = saved["tokens"]
+        _stateful_class(loader).load_state_dict(loader, saved["loader"])
+        # Asking for the state creates the iterator, which draws a seed. The first process drew it before its first snapshot.
+        self.rank_state()
+
+    # -- in place of torchtitan's own -------------------------------------------------------------------------------------------
 
     def _load(self, step: int = -1) -> bool:
         """Restore the run. Only a new run starts from what torchtitan would load."""
-        if not try_to_open(self._directory, self._open):
-            self._give_back()
-            return bool(self._theirs["load"](step=step))
-        loop = self._loop
-        assert loop is not None
-        is_loaded = loop.is_resumed or bool(self._theirs["load"](step=step))
-        if loop.is_resumed:
-            self._restore(loop)
-        if loop.completed:
-            for stage in _stages(self._trainer):
-                undo_shape_inference(stage, loop.streams)
-        loop.enter()
+        self._requested_step = step
+        self.open()
+        is_loaded = self.is_resumed or bool(self.original["load"](step=step))
+        self.start_epoch()
         return is_loaded
-
-    def _open(self) -> None:
-        trainer = self._trainer
-        stages = _stages(trainer)
-        models, pipeline = unpack_stages(keyed_parts(stages or trainer.model_parts, "model"))
-        parts = Parts(
-            models=models,
-            optimizers=keyed_parts(list(trainer.optimizers), "optimizer"),
-            schedulers=keyed_parts(list(trainer.lr_schedulers), "scheduler"),
-            extras={"trainer": _Step(trainer)},
-            stages=pipeline,
-        )
-        facts = _facts(trainer)
-        data = OwnLoopData(facts, facts["accumulation"] * facts["world_size"], self._rank_state)
-        data.max_steps = trainer.config.training.steps
-        roots = Roots({"trainer": trainer, "loss": trainer.loss_fn})
-        job = Job(getattr(trainer.dataloader, "dataset", None), data_name=str(getattr(trainer.config.dataloader, "dataset", "") or ""))
-        seed = trainer.config.debug.seed or 0
-        self._loop = OwnLoop(self._directory, parts=parts, data=data, holds=lambda: roots, job=job, seed=seed)
-
-    def _rank_state(self) -> dict[str, Any]:
-        if self._loop is None:  # the run is being opened, and the loader's state would change the random state
-            return {}
-        loader = self._trainer.dataloader
-        return {"tokens": self._trainer.ntokens_seen, "loader": _stateful_class(loader).state_dict(loader)}
-
-    def _restore(self, loop: OwnLoop) -> None:
-        loader, streams = self._trainer.dataloader, loop.streams.read()
-        self._trainer.ntokens_seen = loop.rank_state["tokens"]
-        _stateful_class(loader).load_state_dict(loader, loop.rank_state["loader"])
-        # Asking for the state creates the iterator, which draws a seed. The first process drew it before its first snapshot.
-        self._rank_state()
-        loop.streams.write(streams)
 
     def _should_continue(self) -> bool:
         """End the previous step, including torchtitan's checkpoint and validation."""
-        assert self._loop is not None, "the trainer loads before it trains"
-        continues = bool(self._theirs["should_continue_training"]())
-        self._loop.boundary(last=not continues)
+        continues = bool(self.original["should_continue_training"]())
+        self.boundary(last=not continues)
         return continues
 
-    def _train_step(self, *args: Any, **kwargs: Any) -> Any:
-        assert self._loop is not None
-        self._loop.begin()
+    def _train_step(self, data_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+        self.before_fetch()
+        result = None
         try:
-            result = (self._skip_step if self._loop.skips_step else self._theirs["train_step"])(*args, **kwargs)
+            if self.skips_step:
+                self.drop([next(data_iterator) for _ in range(_fetches_per_step(self.trainer))])
+            else:
+                result = self.original["train_step"](data_iterator, *args, **kwargs)
         except Exception as error:
             if type(error).__name__ == "DataloaderExhaustedError":  # torchtitan ends the training without an error
-                self._loop.abandon()
+                self.abandon()
             raise
-        self._loop.step()
+        self.end_step()
         return result
 
-    def _skip_step(self, data_iterator: Iterator[Any]) -> None:
-        """Use up the batches of one step."""
-        assert self._loop is not None
-        count = self._trainer.gradient_accumulation_steps * getattr(self._trainer, "num_pipeline_parallel_microbatches", 1)
-        self._loop.drop([next(data_iterator) for _ in range(count)])
-
     def _forward_backward(self, *, input_dict: Any, labels: Any, **kwargs: Any) -> Any:
-        assert self._loop is not None
-        trainer, dims = self._trainer, self._trainer.parallel_dims
-        digest = self._loop.safeguard.call(lambda: digest_later([input_dict, labels])) or ""
+        dims = self.trainer.parallel_dims
         samples = sum(map(len, labels)) if dims.pp_enabled else len(labels)
-        self._loop.computing()
-        loss = self._theirs["forward_backward_step"](input_dict=input_dict, labels=labels, **kwargs)
-        has_loss = not dims.pp_enabled or trainer.pp_has_last_stage
-        # torchtitan adds the ranks' losses, and the journal takes their mean.
-        self._loop.unit(digest, samples, loss.detach() * (dims.dp_replicate * dims.dp_shard * dims.cp) if has_loss else None)
+        self.begin_batch([input_dict, labels], samples)
+        loss = self.original["forward_backward_step"](input_dict=input_dict, labels=labels, **kwargs)
+        if dims.pp_enabled and not self.trainer.pp_has_last_stage:
+            self.end_batch()
+        else:
+            # torchtitan adds the ranks' losses, and the journal takes their mean.
+            self.end_batch(loss.detach() * (dims.dp_replicate * dims.dp_shard * dims.cp))
         return loss
+
+    def _log(self, metrics: Mapping[str, Any], step: int) -> None:
+        self.original["log"](metrics, step)
+        dims = self.trainer.parallel_dims
+        if dims.pp_enabled and not self.trainer.pp_has_last_stage:  # such a rank logs a placeholder for the loss
+            metrics = {name: value for name, value in metrics.items() if "loss" not in name}
+        self.log(metrics)
+
+
+def _origin(manager: Any, step: int) -> Origin | None:
+    """Return the `step-N` folder or the initial checkpoint that torchtitan would load."""
+    if not manager.enable:
+        return None
+    if step == -1:
+        with suppress(AttributeError, OSError):  # another kind of manager, or no folder yet
+            step = manager._find_load_step()
+    if step != -1:
+        return Origin(f"step-{step}", "torchtitan", step, is_loaded=False)
+    if path := getattr(manager, "initial_load_path", None):
+        return Origin(str(path), "torchtitan", 0, is_loaded=False)
+    return None
+
+
+def _fetches_per_step(trainer: Any) -> int:
+    return int(trainer.gradient_accumulation_steps * getattr(trainer, "num_pipeline_parallel_microbatches", 1))
 
 
 def _stages(trainer: Any) -> list[Any]:
@@ -159,9 +156,10 @@ def _stateful_class(loader: Any) -> Any:
     return next((kind for kind in type(loader).__mro__ if kind.__name__ == "StatefulDataLoader"), type(loader))
 
 
-def _facts(trainer: Any) -> dict[str, Any]:
+def _settings(trainer: Any) -> dict[str, Any]:
     """Return the settings that determine the samples of each step. torchtitan's loaders cannot be split anew."""
-    dims, training = trainer.parallel_dims, trainer.config.training
+    dims = trainer.parallel_dims
+    training = trainer.config.training
     return {
         "loader": "torchtitan",
         "local_batch_size": training.local_batch_size,

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 from unbroken.core.errors import MissingExtra, Refused
 from unbroken.core.floors import FLOORS, installed, numbers, require_floor
 
+Version = tuple[int, ...]
 
-def require(package: str, below: tuple[int, ...], extra: str) -> str:
+_warned: set[tuple[str, str]] = set()
+
+
+def require(package: str, below: Version, extra: str) -> str:
     """Return the installed version of `package`. Warns if it is `below` or newer, and so untested.
 
     Raises:
@@ -21,17 +26,45 @@ def require(package: str, below: tuple[int, ...], extra: str) -> str:
         raise MissingExtra(package, extra)
     require_floor(package, version)
     if numbers(version) >= below:
-        tested = _range(package, below)
-        advice = "Run `unbroken check` on your script to see whether it resumes exactly."
-        warnings.warn(f"{package} {version} is newer than the versions that unbroken is tested with ({tested}). {advice}", stacklevel=2)
+        _warn_of_untested(package, version, _range(package, (), below))
     return version
 
 
-def require_hooks(owner: str, missing: Sequence[str], package: str, below: tuple[int, ...]) -> None:
+def check_version(package: str, lowest: Version, below: Version) -> None:
+    """Like `require`, for a package that is imported already. A checkout without metadata passes, and a warning is given once."""
+    version = installed(package)
+    if version is None:
+        return
+    supported = _range(package, lowest, below)
+    if package in FLOORS:
+        require_floor(package, version)
+    if numbers(version) < lowest:
+        raise Refused(f"{package} {version} is installed, but its adapter supports {supported}. Upgrade it, or run without --attach")
+    is_untested = bool(below) and numbers(version) >= below
+    if is_untested and (package, version) not in _warned:
+        _warn_of_untested(package, version, supported)
+
+
+def require_hooks(owner: str, missing: Sequence[str], package: str, below: Version, lowest: Version = ()) -> None:
     """Raise Refused if `owner`, a part of the framework, lacks something that the integration relies on."""
-    if missing:
-        raise Refused(f"{owner} has no {', '.join(missing)}: unbroken supports {_range(package, below)}")
+    if not missing:
+        return
+    remedy = f": unbroken supports {_range(package, lowest, below)}" if package else ""
+    raise Refused(f"{owner} has no {', '.join(missing)}{remedy}")
 
 
-def _range(package: str, below: tuple[int, ...]) -> str:
-    return f"{package}>={'.'.join(map(str, FLOORS[package]))},<{'.'.join(map(str, below))}"
+def require_attributes(owner: Any, names: Iterable[str], package: str, lowest: Version, below: Version) -> None:
+    """Raise Refused if an object of the framework lacks one of these attributes."""
+    missing = [name for name in names if not hasattr(owner, name)]
+    require_hooks(f"this {type(owner).__name__}", missing, package, below, lowest)
+
+
+def _warn_of_untested(package: str, version: str, tested: str) -> None:
+    _warned.add((package, version))
+    advice = "Run `unbroken check` on your script to see whether it resumes exactly."
+    warnings.warn(f"{package} {version} is newer than the versions that unbroken is tested with ({tested}). {advice}", stacklevel=3)
+
+
+def _range(package: str, lowest: Version, below: Version) -> str:
+    limits = {">=": lowest or FLOORS.get(package), "<": below}
+    return package + ",".join(sign + ".".join(map(str, limit)) for sign, limit in limits.items() if limit)

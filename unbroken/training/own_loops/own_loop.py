@@ -100,7 +100,8 @@ class OwnLoop:
         parts: The live objects.
         data: The description of the loop's data.
         wrapped: The modules that reduce gradients, if different from those in `parts`.
-        origin: The source of the initial state, if the loop loaded one itself.
+        origin: The source of the initial state, if the loop loads one itself.
+        has_loaded: The loop has loaded it already.
         goes_on: The loop also takes over the data position of `start_from`.
         holds: Returns the objects in which a trainer keeps further state.
         job: What tells this job from another one.
@@ -116,6 +117,7 @@ class OwnLoop:
         lose_at_most: str | None = None,
         resume: str | None = None,
         origin: Mapping[str, Any] | None = None,
+        has_loaded: bool = True,
         goes_on: bool = False,
         holds: Callable[[], Roots] | None = None,
         job: Job | None = None,
@@ -131,8 +133,9 @@ class OwnLoop:
         self._held = parts.held = data.held = None if holds is None else HeldState(parts, holds, device, self._clock)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         if job is not None:
+            has_loaded = has_loaded and bool(origin)
             continues = self._config.if_changed == "continue" or self._config.trial is not None
-            data.job = JobCheck(job, directory, self._stack.models.tensor_items, self._clock, continues=continues, has_loaded=bool(origin))
+            data.job = JobCheck(job, directory, self._stack.models.tensor_items, self._clock, continues=continues, has_loaded=has_loaded)
         self._is_inside = self._boundary_open = self._gave_up = False
         self._has_data = False
         self._units: list[tuple[str | PendingDigest, int, Any]] = []
@@ -213,6 +216,11 @@ class OwnLoop:
     def is_sharded(self) -> bool:
         """Whether the state is divided among the ranks."""
         return self._stack.is_sharded
+
+    @property
+    def has_stages(self) -> bool:
+        """Whether the model is a pipeline."""
+        return self._stack.parts.stages is not None
 
     @property
     def completed(self) -> int:

@@ -7,43 +7,49 @@ have unbroken. A patch changes nothing by itself: it looks for the attachment ea
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import CodeType, ModuleType
 
 PATCHES = {
-    "torch.distributed.run": "launchers:patch_torchrun",
-    "deepspeed.launcher.launch": "launchers:patch_deepspeed",
-    "deepspeed.launcher.runner": "launchers:patch_deepspeed_runner",
-    "transformers.trainer": "trainers:patch_transformers",
-    "lightning.pytorch.trainer.trainer": "trainers:patch_lightning",
-    "pytorch_lightning.trainer.trainer": "trainers:patch_lightning",
-    "torchtitan.trainer": "trainers:patch_torchtitan",
-    "torch.optim.optimizer": "trainers:patch_optimizer",
-    "llamafactory.train.callbacks": "outputs:patch_llamafactory",
-    "swift.utils.utils": "outputs:patch_swift",
-    "keras.src.optimizers.base_optimizer": "trainers:patch_keras",
-    "torch.serialization": "own_checkpoints:patch_torch_save",
-    "safetensors.torch": "own_checkpoints:patch_safetensors",
-    "transformers.modeling_utils": "outputs:patch_pretrained",
-    "transformers.integrations.integration_utils": "log_files:patch_trainer_folder",
-    "lightning.fabric.loggers.csv_logs": "log_files:patch_lightning_logger",
-    "lightning.fabric.loggers.tensorboard": "log_files:patch_lightning_logger",
-    "lightning.pytorch.loggers.tensorboard": "log_files:patch_lightning_logger",
-    "lightning_fabric.loggers.csv_logs": "log_files:patch_lightning_logger",
-    "lightning_fabric.loggers.tensorboard": "log_files:patch_lightning_logger",
-    "pytorch_lightning.loggers.tensorboard": "log_files:patch_lightning_logger",
-    "torch.utils.tensorboard.writer": "log_files:patch_tensorboard",
-    "tensorboardX.writer": "log_files:patch_tensorboard",
-    "wandb": "trackers:patch_wandb",
-    "mlflow.tracking.client": "trackers:patch_mlflow",
+    "torch.distributed.run": "unbroken.cluster.inner_launchers:patch_torchrun",
+    "deepspeed.launcher.launch": "unbroken.cluster.inner_launchers:patch_deepspeed",
+    "deepspeed.launcher.runner": "unbroken.cluster.inner_launchers:patch_deepspeed_runner",
+    "transformers.trainer": "unbroken.integrations.attaching:patch_transformers",
+    "lightning.pytorch.trainer.trainer": "unbroken.integrations.attaching:patch_lightning",
+    "pytorch_lightning.trainer.trainer": "unbroken.integrations.attaching:patch_lightning",
+    "torchtitan.trainer": "unbroken.integrations.attaching:patch_torchtitan",
+    "torch.optim.optimizer": ".without_trainer:patch_optimizer",
+    "llamafactory.train.callbacks": ".outputs:patch_llamafactory",
+    "swift.utils.utils": ".outputs:patch_swift",
+    "keras.src.optimizers.base_optimizer": ".without_trainer:patch_keras",
+    "torch.serialization": ".own_checkpoints:patch_torch_save",
+    "safetensors.torch": ".own_checkpoints:patch_safetensors",
+    "transformers.modeling_utils": ".outputs:patch_pretrained",
+    "transformers.integrations.integration_utils": ".log_files:patch_trainer_folder",
+    "lightning.fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",
+    "lightning.fabric.loggers.tensorboard": ".log_files:patch_lightning_logger",
+    "lightning.pytorch.loggers.tensorboard": ".log_files:patch_lightning_logger",
+    "lightning_fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",
+    "lightning_fabric.loggers.tensorboard": ".log_files:patch_lightning_logger",
+    "pytorch_lightning.loggers.tensorboard": ".log_files:patch_lightning_logger",
+    "torch.utils.tensorboard.writer": ".log_files:patch_tensorboard",
+    "tensorboardX.writer": ".log_files:patch_tensorboard",
+    "wandb": ".trackers:patch_wandb",
+    "mlflow.tracking.client": ".trackers:patch_mlflow",
 }
-"""For each module, the function in this package that gets it after its import."""
+"""For each module, the function that gets it after its import, written like an entry point. A leading dot means this package."""
+
+PLUGINS = "UNBROKEN_ATTACH_PLUGINS"
+"""More such entries, as "module=package:function,...". The launcher reads them from the entry points, which is too slow for here."""
 
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
 
 _NEEDED = (".trainer", ".run", ".launch", ".runner")
+
+_plugins: dict[str, list[str]] = {}
 
 
 class PatchingFinder:
@@ -52,7 +58,7 @@ class PatchingFinder:
     is_unbroken = True
 
     def find_spec(self, name: str, path: list[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in PATCHES:
+        if name not in PATCHES and name not in _plugins:
             return None
         # Only the later finders are asked. An earlier one has declined, or is a hook like this one that is asking us.
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # type: ignore[arg-type]
@@ -70,7 +76,11 @@ def install() -> None:
     if any(getattr(finder, "is_unbroken", False) for finder in sys.meta_path):
         return
     sys.meta_path.insert(0, PatchingFinder())  # type: ignore[arg-type]
-    for name in [name for name in PATCHES if name in sys.modules]:
+    for entry in filter(None, os.environ.get(PLUGINS, "").split(",")):
+        name, _, function = entry.partition("=")
+        _plugins.setdefault(name, []).append(function)
+    loaded = [name for name in {**PATCHES, **_plugins} if name in sys.modules]
+    for name in loaded:
         _patch(name, sys.modules[name])
 
 
@@ -92,12 +102,21 @@ def _patch_on_load(name: str, loader: SourceFileLoader) -> None:
 
 
 def _patch(name: str, module: ModuleType) -> None:
-    where, _, function = PATCHES[name].partition(":")
+    if name in PATCHES:
+        # A tool of the command may import most of these modules without training, and without having unbroken.
+        _apply(PATCHES[name], name, module, is_needed=name.endswith(_NEEDED))
+    for target in _plugins.get(name, ()):
+        _apply(target, name, module, is_needed=True)
+
+
+def _apply(target: str, name: str, module: ModuleType, *, is_needed: bool) -> None:
+    where, _, function = target.partition(":")
     try:
-        patches = importlib.import_module(f"unbroken.worker.attach.{where}")
-    except (ImportError, SystemExit) as error:  # the latter in a Python that is too old
-        if name.endswith(_NEEDED):  # a tool of the command may import the others without training
-            print(f"unbroken: WARNING: not attached to {name} ({error}). Install unbroken for {sys.executable}", file=sys.stderr)
+        patches = importlib.import_module("unbroken.worker.attach" + where if where.startswith(".") else where)
+    except (Exception, SystemExit) as error:  # noqa: BLE001  a broken plug-in, or a Python that is too old
+        if is_needed:
+            package = where.partition(".")[0] or "unbroken"
+            print(f"unbroken: WARNING: not attached to {name} ({error}). Install {package} for {sys.executable}", file=sys.stderr)
         return
     try:
         getattr(patches, function)(module)

@@ -13,10 +13,10 @@ import pytest
 import torch.distributed.launch
 import torch.distributed.run
 
+from unbroken.cluster import inner_launchers as launchers
 from unbroken.cluster.flags.command import parse
 from unbroken.cluster.launch import Outcome
 from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
-from unbroken.worker.attach import launchers
 
 
 @pytest.fixture

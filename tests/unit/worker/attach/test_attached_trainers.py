@@ -9,7 +9,8 @@ import torch
 
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused
-from unbroken.worker.attach import outputs, trainers, trainings
+from unbroken.integrations import attaching
+from unbroken.worker.attach import outputs, trainings
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(atta
         def train(self, resume_from_checkpoint=None, trial=None):
             return [os.path.basename(callback._directory) for callback in self.callback_handler.callbacks]
 
-    trainers.patch_transformers(SimpleNamespace(Trainer=Trainer, TrainerCallback=TrainerCallback))
+    attaching.patch_transformers(SimpleNamespace(Trainer=Trainer, TrainerCallback=TrainerCallback))
     assert Trainer().train() == []
     attach(is_rank=True)
     trainer = Trainer()

@@ -1,41 +1,57 @@
-"""Attach to the trainers of Hugging Face, Lightning and torchtitan, and tell a loop without a trainer what it lacks."""
+"""Put an adapter around a trainer's training method, for `unbroken run --attach`. The import hooks call the `patch_` functions.
+
+Each process that imports a trainer also imports this file, so the adapters are imported only when a training starts.
+"""
 
 from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from types import ModuleType
 from typing import Any
 
+import torch.distributed as dist
+
 from unbroken.core.attachment import attachment_in_force
-from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
 from unbroken.worker.attach.outputs import forget_later_steps, give_way_to
-from unbroken.worker.attach.own_checkpoints import stepped_unprotected
-from unbroken.worker.attach.trainings import has_trained, is_continued, training
-from unbroken.worker.link import Ask, tell
-
-NOT_ATTACHED = """\
-WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure reports, but no snapshots: a restart begins \
-at the script's first line, and is stopped if it does not load the checkpoints that the script has saved. Five lines protect it:
-    import unbroken
-    run = unbroken.follow({directory!r}, model=model, optimizer=optimizer, loader=loader)
-    for epoch in run.epochs(num_epochs):  # was: range(num_epochs)
-        for batch in run.batches():       # was: loader
-            run.step(loss)                # after optimizer.step()"""
-
-KERAS = """\
-WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \
-the script's first line. Add keras.callbacks.BackupAndRestore, so that it resumes by itself."""
+from unbroken.worker.attach.trainings import is_continued, training
+from unbroken.worker.attach.without_trainer import skip_training
 
 _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
-_has_skipped = False
-_noticing = OptionalPart("the check for a loop without a trainer")
 _cutting = OptionalPart("the removal of repeated steps from the logs")
+
+
+def attach(trainer_class: type[Any], method: str, adapter: Callable[[Any, str], AbstractContextManager[Any]]) -> None:
+    """Make a method run inside an adapter whenever the job has `--attach`. Otherwise the method behaves as before.
+
+    Args:
+        trainer_class: The stack's class.
+        method: The name of the method that does one whole training.
+        adapter: A subclass of `Adapter`. Each call of the method creates one, from the trainer and that training's run folder.
+    """
+    train = getattr(trainer_class, method)
+
+    @functools.wraps(train)
+    def attached_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if attachment_in_force() is None:
+            return train(trainer, *args, **kwargs)
+        with training(_name(trainer), process_rank()) as directory, adapter(trainer, directory):
+            return train(trainer, *args, **kwargs)
+
+    setattr(trainer_class, method, attached_train)
+
+
+def process_rank() -> int:
+    """Return this process's global rank, also before there is a process group."""
+    if dist.is_initialized():
+        return int(dist.get_rank())
+    return int(environment("RANK", "0"))
 
 
 def patch_transformers(module: ModuleType) -> None:
@@ -49,7 +65,7 @@ def patch_transformers(module: ModuleType) -> None:
         rank = trainer.args.process_index
         given = dict(zip(_TRAIN_PARAMETERS, args, strict=False)) | kwargs
         if given.get("trial") is not None:
-            _skip("a trial of a hyperparameter search", rank)
+            skip_training("a trial of a hyperparameter search", rank)
             return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
         with training(_name(trainer), rank, own_directory=own) as directory:
@@ -93,7 +109,7 @@ def patch_lightning(module: ModuleType) -> None:
             return fit(trainer, *args, **kwargs)
         rank = int(environment("RANK") or environment("LOCAL_RANK") or trainer.global_rank)  # Lightning sets its own later
         if trainer.fast_dev_run or any(_classes(callback) & _LIGHTNING_SEARCHES for callback in trainer.callbacks):
-            _skip("a fit with fast_dev_run or with a search for the learning rate or the batch size", rank)
+            skip_training("a fit with fast_dev_run or with a search for the learning rate or the batch size", rank)
             return fit(trainer, *args, **kwargs)
         own = _own_directory(trainer.callbacks)
         with training("Lightning's Trainer", rank, own_directory=own) as directory:
@@ -117,66 +133,25 @@ def patch_torchtitan(module: ModuleType) -> None:
     train = module.Trainer.train
 
     @functools.wraps(train)
-    def attached_train(trainer: Any) -> None:
+    def attached_train(trainer: Any) -> Any:
         if attachment_in_force() is None:
-            train(trainer)
-            return
-        manager = trainer.checkpointer
-        is_ours = manager.enable and any(kind.__module__.startswith("unbroken.") for kind in type(manager).__mro__)
-        with training(_name(trainer), int(environment("RANK", "0")), own_directory=manager.folder if is_ours else "") as directory:
-            if is_ours:
-                train(trainer)
-                return
+            return train(trainer)
+        own = _managers_directory(trainer.checkpointer)
+        with training(_name(trainer), process_rank(), own_directory=own) as directory:
+            if own:
+                return train(trainer)
             from unbroken.integrations.torchtitan_loop import TitanLoop
 
-            TitanLoop(trainer, directory).run(functools.partial(train, trainer))
+            with TitanLoop(trainer, directory):
+                return train(trainer)
 
     module.Trainer.train = attached_train
 
 
-def patch_optimizer(module: ModuleType) -> None:
-    """Look at the first optimizer step, through the empty method that torch calls after each. A global step hook could not be removed."""
-    after_step = getattr(module.Optimizer, "_optimizer_step_code", None)
-
-    def after_first_step(optimizer: Any) -> None:
-        module.Optimizer._optimizer_step_code = after_step
-        _noticing.call(_warn_if_unprotected)
-
-    if after_step is not None:
-        module.Optimizer._optimizer_step_code = after_first_step
-
-
-def patch_keras(module: ModuleType) -> None:
-    """Look at the first step of a Keras optimizer, which is none of torch's."""
-    apply = module.BaseOptimizer.apply
-
-    @functools.wraps(apply)
-    def apply_first(*args: Any, **kwargs: Any) -> Any:
-        module.BaseOptimizer.apply = apply
-        _noticing.call(lambda: _warn_if_unprotected(KERAS))
-        return apply(*args, **kwargs)
-
-    module.BaseOptimizer.apply = apply_first
-
-
-def _warn_if_unprotected(warning: str = NOT_ATTACHED) -> None:
-    attachment = attachment_in_force()
-    if attachment is None or has_trained() or _has_skipped:
-        return
-    is_first = environment("RANK", "0") == "0" and environment("LOCAL_RANK", "0") == "0"
-    launch = tell(Ask())
-    if launch is not None and launch.runs:  # opened by `follow`, `Run` or `dcp_memory`
-        return
-    if is_first:
-        logger.warning(warning.format(directory=attachment.directory))
-    stepped_unprotected()
-
-
-def _skip(what: str, rank: int) -> None:
-    global _has_skipped
-    _has_skipped = True
-    if rank == 0:
-        logger.warning(f"WARNING: not attached to {what}. A restart repeats it.")
+def _managers_directory(manager: Any) -> str:
+    """Return the folder of torchtitan's checkpoint manager if that is ours, or ""."""
+    is_ours = any(kind.__module__.startswith("unbroken.") for kind in type(manager).__mro__)
+    return str(manager.folder) if is_ours and manager.enable else ""
 
 
 def _own_directory(callbacks: Iterable[Any]) -> str:
