@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
+import torch.distributed as dist
 from typing_extensions import Self
 
 from unbroken.data.evaluation import EvaluationLoaders
@@ -37,7 +38,6 @@ from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.attaching import attach, process_rank
 from unbroken.integrations.hooks import replaced
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.versions import check_version, require_attributes
@@ -48,6 +48,7 @@ from unbroken.training.own_loops.held.walk import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind
+from unbroken.worker.attach.wrapping import attach
 
 __all__ = ["Adapter", "Origin", "TrainingSetup", "attach"]
 
@@ -513,7 +514,8 @@ class Adapter:
         if previous is not None:
             previous.remove()
         seed = self._options.get("seed") or 0
-        self._loader = FrameworkLoader(loader, seed, process_rank(), previous, digest_of=content_digest)
+        rank = dist.get_rank() if dist.is_initialized() else 0
+        self._loader = FrameworkLoader(loader, seed, rank, previous, digest_of=content_digest)
         self._tolerate_errors()
         return self._loader
 

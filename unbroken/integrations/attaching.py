@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
-
-import torch.distributed as dist
 
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.optional_part import OptionalPart
@@ -20,38 +17,12 @@ from unbroken.core.ports import environment
 from unbroken.worker.attach.outputs import forget_later_steps, give_way_to
 from unbroken.worker.attach.trainings import is_continued, training
 from unbroken.worker.attach.without_trainer import skip_training
+from unbroken.worker.attach.wrapping import process_rank, trainer_name
 
 _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
 _cutting = OptionalPart("the removal of repeated steps from the logs")
-
-
-def attach(trainer_class: type[Any], method: str, adapter: Callable[[Any, str], AbstractContextManager[Any]]) -> None:
-    """Make a method run inside an adapter whenever the job has `--attach`. Otherwise the method behaves as before.
-
-    Args:
-        trainer_class: The stack's class.
-        method: The name of the method that does one whole training.
-        adapter: A subclass of `Adapter`. Each call of the method creates one, from the trainer and that training's run folder.
-    """
-    train = getattr(trainer_class, method)
-
-    @functools.wraps(train)
-    def attached_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if attachment_in_force() is None:
-            return train(trainer, *args, **kwargs)
-        with training(_name(trainer), process_rank()) as directory, adapter(trainer, directory):
-            return train(trainer, *args, **kwargs)
-
-    setattr(trainer_class, method, attached_train)
-
-
-def process_rank() -> int:
-    """Return this process's global rank, also before there is a process group."""
-    if dist.is_initialized():
-        return int(dist.get_rank())
-    return int(environment("RANK", "0"))
 
 
 def patch_transformers(module: ModuleType) -> None:
@@ -68,7 +39,7 @@ def patch_transformers(module: ModuleType) -> None:
             skip_training("a trial of a hyperparameter search", rank)
             return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
-        with training(_name(trainer), rank, own_directory=own) as directory:
+        with training(trainer_name(trainer), rank, own_directory=own) as directory:
             return train(trainer, **given) if own else train_with_callback(trainer, directory, given)
 
     def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
@@ -137,7 +108,7 @@ def patch_torchtitan(module: ModuleType) -> None:
         if attachment_in_force() is None:
             return train(trainer)
         own = _managers_directory(trainer.checkpointer)
-        with training(_name(trainer), process_rank(), own_directory=own) as directory:
+        with training(trainer_name(trainer), process_rank(), own_directory=own) as directory:
             if own:
                 return train(trainer)
             from unbroken.integrations.torchtitan_loop import TitanLoop
@@ -161,8 +132,3 @@ def _own_directory(callbacks: Iterable[Any]) -> str:
 
 def _classes(value: Any) -> set[str]:
     return {kind.__name__ for kind in type(value).__mro__}
-
-
-def _name(trainer: Any) -> str:
-    package = type(trainer).__module__.partition(".")[0]
-    return type(trainer).__name__ if package == "__main__" else f"{type(trainer).__name__} of {package}"
