@@ -108,7 +108,7 @@ class Copies:
         if self._is_settled:
             return
         if not self._place.is_ours:  # what is in the folder then is its newest
-            found = self._in_turn(lambda: bring_back(self._place, self.url, self._news), TASK_TIMEOUT_S)
+            found = self._in_turn(lambda: bring_back(self._place, self.url, logger.warning, reports_wait=False), TASK_TIMEOUT_S)
             self.notes += found.notes
         self._is_settled = True
 
@@ -240,11 +240,6 @@ class Copies:
             finally:
                 self._place.release()
             time.sleep(_POLL_S)
-
-    def _news(self, text: str) -> None:
-        """Report restore progress, except for the wait for the copy's first response."""
-        if not text.startswith("waiting"):
-            logger.warning(text)
 
 
 def copies_of(tier: Tier, lineage: str, copy_to: str | os.PathLike[str] | None, cadence: Cadence, *, keep: int) -> Copies | None:

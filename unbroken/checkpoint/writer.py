@@ -26,7 +26,7 @@ from unbroken.core.records import (
 from unbroken.core.trial import trial_in_force
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
-from unbroken.store.logs.lease import WriterLease, own_writer
+from unbroken.store.logs.lease import OWN_LEASE, WriterLease, own_writer
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.packs.parts import AnyPart
 from unbroken.store.repository import Part, Repository
@@ -107,7 +107,7 @@ class CheckpointWriter:
         self._nonces = nonces
         self._journal: LiveJournal | None = None
         self._fenced: Fenced | None = None
-        if lease is not None and lease.took_over is not None and "of this process" not in lease.took_over:
+        if lease is not None and lease.took_over not in (None, OWN_LEASE):
             self.notes.append(f"{repository.facts.run_id}: took the folder over from {lease.took_over}")
 
     @classmethod

@@ -142,7 +142,8 @@ def _cost(repository: Repository, price: Money, budget: Money | None, total_step
 def _print_cost(cost: Cost) -> None:
     from unbroken.planner.summaries import cost_lines
 
-    console().print("", *(styled(line, "bold red") if line.startswith("Warning") else line for line in cost_lines(cost)), sep="\n")
+    *lines, last = cost_lines(cost)
+    console().print("", *lines, styled(last, "bold red") if cost.warning else last, sep="\n")
 
 
 def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:

@@ -44,7 +44,7 @@ def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
     health, risks = read_health(directory, lineage, now_s), []
     for verdict in [verdict for verdict in health.nodes if verdict.node in health.links] if health else ():
         daily = max(DAILY_RISK[verdict.state], verdict.model_risk or 0)
-        is_corrupt = verdict.state == "failing" and any(one.severity == "failing" and "ECC" in one.reason for one in verdict.reasons)
+        is_corrupt = verdict.state == "failing" and any(one.severity == "failing" and one.is_ecc for one in verdict.reasons)
         if daily > DAILY_RISK["healthy"]:
             risks.append(Risk(verdict.node, daily, verdict.since_s if is_corrupt else None))
     return tuple(risks)

@@ -13,6 +13,9 @@ from unbroken.core.records import EventRecord
 FOUND, TRACED, IRREPRODUCIBLE = "corruption", "corruption_traced", "irreproducible"
 """Event names. TRACED completes a FOUND event whose rank was named later, by a replay."""
 
+SILENT_CORRUPTION = "silent data corruption"
+"""Begins the text of every error about one. The launcher sees only that text, and must not take it for the loss of a peer."""
+
 
 class Corruption(Struct, frozen=True, kw_only=True):
     """One detected corruption.
@@ -41,7 +44,7 @@ class Corruption(Struct, frozen=True, kw_only=True):
         pairs = zip(self.ranks, self.devices, strict=False)
         named = ", ".join(f"rank {rank} ({device.removesuffix(f' of rank {rank}')})" for rank, device in pairs)
         fault = f"{'persistent fault' if self.persistent else 'fault'} on {named}, by {self.evidence}" if named else "rank not identified"
-        return f"silent data corruption at step {self.step}: {self.reason}; {fault}"
+        return f"{SILENT_CORRUPTION} at step {self.step}: {self.reason}; {fault}"
 
     def event(self, name: str = FOUND) -> EventRecord:
         """Return the journal record."""

@@ -65,15 +65,17 @@ class Damaged(CheckFailed):
     Attributes:
         path: The damaged file or object.
         reason: What is wrong with it.
+        needs_remedy: False if the reason has the remedy, or restoring the file would not be one.
     """
 
-    def __init__(self, path: str, reason: str) -> None:
+    def __init__(self, path: str, reason: str, needs_remedy: bool = True) -> None:
         super().__init__(f"{path}: {reason}")
         self.path = path
         self.reason = reason
+        self.needs_remedy = needs_remedy
 
-    def __reduce__(self) -> tuple[type[Damaged], tuple[str, str]]:
-        return type(self), (self.path, self.reason)  # other libraries send errors from rank to rank
+    def __reduce__(self) -> tuple[type[Damaged], tuple[str, str, bool]]:
+        return type(self), (self.path, self.reason, self.needs_remedy)  # other libraries send errors from rank to rank
 
 
 class Unreadable(Damaged):

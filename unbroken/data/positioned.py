@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from unbroken.core.errors import EnvironmentChanged
+from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.epoch_order import Dealer, Record
 from unbroken.data.failed import tolerant_iterator
@@ -171,7 +172,7 @@ class PositionedBatches(BatchSampler):
             names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
             self.mismatch = f"the sampler ({names}) did not repeat its order"
             warnings.warn(
-                f"inexact resume: {self.mismatch}, so this epoch may repeat or omit samples. "
+                f"{INEXACT_RESUME}: {self.mismatch}, so this epoch may repeat or omit samples. "
                 "Keep its state in attributes, or derive the order from set_epoch().",
                 EnvironmentChanged,
                 stacklevel=2,
@@ -347,7 +348,7 @@ def warn_of_other_samples(loader: Any) -> str:
     """Warn that a dataset that was read again has not repeated its samples, and return the reason for the certificate."""
     reason = f"the dataset ({type(getattr(loader, 'dataset', loader)).__name__}) did not repeat its samples"
     warnings.warn(
-        f"inexact resume: {reason}, so this epoch may repeat or omit some. "
+        f"{INEXACT_RESUME}: {reason}, so this epoch may repeat or omit some. "
         "Shuffle with a generator of its own, or give it state_dict() and load_state_dict().",
         EnvironmentChanged,
         stacklevel=5,

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from unbroken.core.inexact import INEXACT_RESUME
+
 _LABELS = {
     "batch": "batch size",
     "accumulation": "accumulation",
@@ -61,7 +63,7 @@ class SplitChange:
         before, now = self.before.get, self.now.get
         changes = ", ".join(f"{label} {before(name, 1)} -> {now(name, 1)}" for name, label in _LABELS.items() if before(name) != now(name))
         data = "the current epoch may repeat or omit samples" if self.converted is None else "the data continues at the first unused sample"
-        return f"inexact resume with another batch split ({changes}): {data}"
+        return f"{INEXACT_RESUME} with another batch split ({changes}): {data}"
 
 
 def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:

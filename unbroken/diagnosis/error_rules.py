@@ -6,6 +6,7 @@ import errno
 import re
 from typing import NamedTuple
 
+from unbroken.core.corruption import SILENT_CORRUPTION
 from unbroken.core.failures import CauseKind, Part
 
 
@@ -56,7 +57,7 @@ _COLLECTIVES = (
     Rule("mismatch", r"op\.preamble\.length <= op\.nbytes"),
     Rule("timeout", r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in monitoredBarrier|\bEI0002\b"),
     Rule("timeout", r"DistStoreError: (wait timeout|Socket Timeout)"),
-    Rule("peer", r"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: silent data)"),
+    Rule("peer", rf"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: {SILENT_CORRUPTION})"),
     Rule("network", r"NET/(IB|OFI|UCX)\b|ibv_\w+ failed|socket\w*Connect.*(failed|returned)|fi_cq_readerr", context=_FABRIC),
     Rule("network", r"HCCL OP RETRY FAILED|(HCCS|UB) LINK ERROR|\bEI0006\b"),
     Rule("peer", r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|communicator was aborted"),

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from statistics import median, median_high
 
+from msgspec import UNSET
+
 from unbroken.health.indicators import ACCELERATOR_KINDS, INDICATORS
 from unbroken.health.records import Device, Event, Finding, Sample, Verdict
 from unbroken.health.remedies import CABLE, COOLING, DIAGNOSE, DIMM, FABRIC, REPLACE, REPLACE_DRIVE, RESEAT, RESET, RESET_LATER
@@ -132,7 +134,7 @@ class Predictor:
 def _from_events(events: Sequence[Event]) -> Iterator[Finding]:
     for event in events:
         if event.severity != "healthy":
-            yield Finding(event.device, event.severity, event.kind, event.summary, event.remedy)
+            yield Finding(event.device, event.severity, event.kind, event.summary, event.remedy, event.is_ecc)
         elif event.kind in STORMS and event.corrected >= STORMS[event.kind]:
             yield Finding(event.device, "suspect", f"storm:{event.kind}", f"{event.summary}: {event.corrected} in the log", event.remedy)
 
@@ -149,7 +151,8 @@ def _limits(device: Device) -> Iterator[Finding]:
         if values.get(name, 0) >= limit:
             value, (unit, _, description) = values.pop(name), INDICATORS[device.kind][name]
             amount = f"{value:g} {unit}" if unit in ("C", "%") else f"{value:g}"
-            yield Finding(device.id, severity, name, description if unit == "flag" else f"{description}: {amount}", remedy)
+            reason = description if unit == "flag" else f"{description}: {amount}"
+            yield Finding(device.id, severity, name, reason, remedy, is_ecc=name == "ecc_uncorrected" or UNSET)
     if values.get("link_required") and values.get("link_up") == 0:
         yield Finding(
             device.id, "suspect", "peer:link_up", "the link is down", f"{CABLE} If the port is unused, leave it out of NCCL_IB_HCA."

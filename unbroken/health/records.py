@@ -94,6 +94,7 @@ class Event(msgspec.Struct):
     """A reported error. `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it.
 
     `corrected` is the number of corrected errors that the lines report. They are harmless unless there are many.
+    `is_ecc` is set for an ECC error that may have changed the contents of a device's memory.
     """
 
     kind: str
@@ -107,6 +108,7 @@ class Event(msgspec.Struct):
     message: str | None = None
     count: int = 1
     corrected: int = 0
+    is_ecc: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -191,13 +193,14 @@ def _join(preferred: dict[str, float], other: dict[str, float]) -> dict[str, flo
 
 
 class Finding(msgspec.Struct):
-    """One reason for a verdict."""
+    """One reason for a verdict. `is_ecc` is as in `Event`."""
 
     device: str
     severity: Verdict
     rule: str
     reason: str
     remedy: str
+    is_ecc: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def worst(findings: Iterable[Finding]) -> Verdict:

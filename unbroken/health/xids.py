@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+from msgspec import UNSET
+
 from unbroken.health.records import VERDICTS, Event, Verdict
 from unbroken.health.remedies import COOLING, DEBUG, DIAGNOSE, RESET, RESET_LATER
 
@@ -34,6 +36,7 @@ FAILING = {
     172: "uncorrectable ECC memory error",
     173: "fatal error of the link to the CPU",
 }
+UNCORRECTED_ECC = {48, 95, 140, 171, 172}
 SUSPECT = {
     63: "memory row marked for remapping",
     92: "high rate of corrected ECC memory errors",
@@ -70,12 +73,14 @@ SUSPECT_SXIDS = {
 def xid_event(device: str, code: int, detail: str = "") -> Event:
     """Classify an Xid. `detail` is the rest of the log line, which decides the severity of some codes."""
     severity, meaning, remedy = _triage(code, detail)
+    origin = code
     # The line of the first Xid may be gone from the log, or may have been left out of an excerpt.
     if earlier := re.search(r"previous Xid (\d{1,6})", detail):
         cause = _triage(int(earlier[1]), "")
         if VERDICTS.index(cause[0]) > VERDICTS.index(severity):
             severity, meaning, remedy = cause[0], f"follows Xid {earlier[1]}, {cause[1]}", cause[2]
-    return Event("xid", device, severity, f"Xid {code}: {meaning}", remedy, xid=code)
+            origin = int(earlier[1])
+    return Event("xid", device, severity, f"Xid {code}: {meaning}", remedy, xid=code, is_ecc=origin in UNCORRECTED_ECC or UNSET)
 
 
 def sxid_event(device: str, code: int, detail: str) -> Event:

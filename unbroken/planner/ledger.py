@@ -14,7 +14,7 @@ import numpy as np
 from msgspec import Struct, structs
 from numpy.typing import ArrayLike, NDArray
 
-from unbroken.core.corruption import Corruption, collect
+from unbroken.core.corruption import FOUND, Corruption, collect
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
@@ -76,6 +76,8 @@ class Incident(Struct, frozen=True, kw_only=True):
     ranks: int = 0
     stop_cause: str = ""
     evicted: str = ""
+    is_corruption: bool = False
+    """Whether it is the rollback after a silent data corruption."""
 
     @property
     def text(self) -> str:
@@ -195,6 +197,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
                 rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
                 cause=_cause_of(before, attempt) if kind in ("failure", "hang") else None,
                 evicted=_recovery_fact(attempt, "evicted"),
+                is_corruption=kind == "rollback" and _ended_in_corruption(before),
                 ranks=before.generation.world_size,
                 stop_cause=str(before.events["stopped"].facts.get("cause", "")) if "stopped" in before.events else "",
             )
@@ -377,6 +380,12 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if before.number("start", "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", _NO_CAUSE
+
+
+def _ended_in_corruption(attempt: Attempt) -> bool:
+    """A corruption is journalled just before its rollback, at the same step."""
+    found = attempt.events.get(FOUND)
+    return found is not None and found.step == attempt.events["rollback"].step
 
 
 def _surrender_of(attempt: Attempt) -> Surrender | None:

@@ -34,7 +34,7 @@ def incident_rows(ledger: Ledger) -> Rows:
 
 
 def cost_lines(cost: Cost) -> list[str]:
-    """Describe the spending and the forecast."""
+    """Describe the spending and the forecast. A warning comes last."""
     lines = [f"Spent {Money(cost.spent, cost.currency)}, of which {Money(sum(cost.lost.values()), cost.currency)} on lost time."]
     if cost.forecast is not None:
         lines.append(f"Forecast for the whole run: {Money(cost.forecast, cost.currency)}.")

@@ -70,8 +70,7 @@ def naming(root: str, lacking: str = "") -> Iterator[None]:
     except Damaged as error:
         if error.path != paths.RUN:  # an object's own name is enough: it stands in what `verify` and `repair` print
             raise
-        is_told = "from a copy" in error.reason or error.reason.startswith("cannot be read")
-        remedy = "" if is_told else f": {_RESTORE_FACTS}"
+        remedy = f": {_RESTORE_FACTS}" if error.needs_remedy else ""
         raise type(error)(f"{root}/{error.path}", error.reason + remedy) from error
     except (NoCheckpoint, ForeignFolder) as error:
         more = f" ({lacking})" if lacking and isinstance(error, NoCheckpoint) else ""
@@ -116,7 +115,7 @@ class Repository:
         if paths.RUN in found:
             return True
         if any(map(paths.is_ours, found)):
-            raise Damaged(paths.RUN, "missing, though the folder contains checkpoints: restore it from a copy")
+            raise Damaged(paths.RUN, "missing, though the folder contains checkpoints: restore it from a copy", needs_remedy=False)
         others = [path for path in found if path != paths.WRITER and not path.endswith(".log")]
         if others and (native := [path for path in others if path.endswith(".distcp")]):
             raise ForeignFolder(

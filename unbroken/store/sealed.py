@@ -147,7 +147,7 @@ def unreadable(path: str, error: Permanent) -> Damaged:
     """Classify a read error: Unreadable if the system or device refused, otherwise Damaged."""
     cause = error.__cause__
     kind = Unreadable if isinstance(cause, OSError) and cause.errno in _REFUSALS else Damaged
-    return kind(path, f"cannot be read ({error})")
+    return kind(path, f"cannot be read ({error})", needs_remedy=False)
 
 
 def _checksum(magic: str, number: int, min_reader: int, body: bytes) -> str:

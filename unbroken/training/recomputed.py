@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.messages import Plan
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.ports import Tier
@@ -34,4 +35,4 @@ class RecomputedSteps:
         self._before.clear()
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
-        return f"inexact resume: step {step} was recomputed with a different {'loss' if is_same_batch else 'batch'}"
+        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {'loss' if is_same_batch else 'batch'}"

@@ -179,7 +179,7 @@ def _about_failures(view: View, ledger: Ledger) -> Iterator[Concern]:
 
 
 def _about_corruption(view: View, ledger: Ledger, nodes: Sequence[Node]) -> Iterator[Concern]:
-    rollbacks = [one for one in ledger.failures if one.kind == "rollback" and one.detail.startswith("silent data")]
+    rollbacks = [one for one in ledger.failures if one.is_corruption]
     if not (rollbacks and ledger.corruptions):
         return
     # An hour of training without a relapse clears the concern. An hour without training proves nothing.

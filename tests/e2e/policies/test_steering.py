@@ -49,7 +49,7 @@ def test_memory_errors_cause_a_rollback_and_more_verification(tmp_path):
 
     def is_done(checks):
         if len(checks) == 20:
-            reasons = (Finding("cuda:0", "failing", "xid", "Xid 48: double-bit ECC memory error", ""),)
+            reasons = (Finding("cuda:0", "failing", "xid", "Xid 48: double-bit ECC memory error", "", is_ecc=True),)
             nodes = [NodeVerdict("n0", "failing", time.time(), reasons), NodeVerdict("gone", "failing", time.time(), reasons)]
             job_directory(str(folder), "main").mkdir(parents=True, exist_ok=True)
             write_json(job_directory(str(folder), "main") / SUMMARY_FILE, JobHealth(time.time(), nodes, links={"n0": []}))

@@ -25,6 +25,7 @@ from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core import progress
 from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
+from unbroken.core.inexact import INEXACT_RESUME, is_inexact
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
 from unbroken.core.records import BranchEntry, Change, CommitEntry, CondemnEntry, LogState, Loss
@@ -186,11 +187,11 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
     grade: Grade = "none" if not sequence else "tolerance" if lossy else "exact" if certified and against is not None else "sequence"
     differences = _differences(history, repository.facts.options)
     if superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
-        differences.append("inexact resume: a step was recomputed with a different loss")
+        differences.append(f"{INEXACT_RESUME}: a step was recomputed with a different loss")
     approximations = [one for part in history.chain() for one in part.approximations]
     if approximations and sequence:
         grade = "approximate"
-    if grade == "sequence" and any("inexact resume" in text for text in differences):
+    if grade == "sequence" and is_inexact(differences):
         grade = "inexact"
     events = last_events(tier, lineage, repository.log.state.generations)
     records_end = "start" in events and "attempt" in events["start"].facts
@@ -364,7 +365,7 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
     found += [
         f"generation {attempt.generation.number}: {attempt.diverged}"
         for attempt in history.attempts
-        if attempt.diverged and not (attempt.begin and any("inexact resume" in text for text in attempt.begin.differences))
+        if attempt.diverged and not (attempt.begin and is_inexact(attempt.begin.differences))
     ]
     found += [f"generation {attempt.generation.number}: {attempt.irreproducible}" for attempt in history.attempts if attempt.irreproducible]
     for one in history.chain():

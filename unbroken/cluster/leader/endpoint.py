@@ -12,7 +12,7 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 from torch.distributed.launcher.api import LaunchConfig
 
 import unbroken
-from unbroken.cluster.leader.job_state import NodeState
+from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
 from unbroken.cluster.leader.membership import Rules
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import TLS_VARIABLE, Timeouts, node_name, require_job_size, require_open_files
@@ -98,7 +98,7 @@ def endpoint_of(
     same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
         same |= {"script": os.path.basename(program[0]), "torch version": str(torch.__version__)}
-        same |= {f"script argument {number}": text_digest(ascii(word))[:8] for number, word in enumerate(program[1:], 1)}
+        same |= {f"{SCRIPT_ARGUMENT} {number}": text_digest(ascii(word))[:8] for number, word in enumerate(program[1:], 1)}
     join_s = conf.get_as_int("join_timeout") or (conf.get_as_int("timeout") if is_static else None) or JOIN_TIMEOUT_S
     last_call_s = min(conf.get_as_int("last_call_timeout", LAST_CALL_S) or 0, join_s / 2)
     node = structs.replace(_node(config), address=config.local_addr or "", index=index, config=same)

@@ -16,6 +16,9 @@ from unbroken.core.pace import Pace
 NODE_TEST_S = 60.0
 """A launcher ends its part in a node test after this long."""
 
+SCRIPT_ARGUMENT = "script argument"
+"""Begins the keys of `NodeState.config` whose values are digests."""
+
 
 class Leader(Struct, frozen=True, kw_only=True):
     """The launcher that decides, and the address of its store. `id` is empty until it has answered.

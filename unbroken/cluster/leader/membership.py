@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.blame import root_cause
-from unbroken.cluster.leader.job_state import JobState, NodeState, members_of
+from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, JobState, NodeState, members_of
 from unbroken.cluster.leader.node_tests import NodeTests, has_unknown_place
 from unbroken.cluster.leader.placement import excluded_nodes, moved, nearest_first, room_for, with_workers
 from unbroken.cluster.leader.slow_parts import SlowParts
@@ -550,7 +550,7 @@ def _difference(state: NodeState, own: NodeState) -> str:
         found, expected = state.config.get(key, "none"), own.config.get(key, "none")
         if found == expected:
             continue
-        if key.startswith("script argument"):  # only digests are published
+        if key.startswith(SCRIPT_ARGUMENT):  # only digests are published
             return (
                 f"{state} and {own} differ in {key}. Give all nodes the same arguments and run folder; if they must "
                 "differ, pass --rdzv-conf check_args=false on all nodes"

@@ -86,7 +86,10 @@ def read_check(command: Sequence[str], timeout_s: float) -> Sample:
     if code == 0:
         return Sample()
     summary = f"{check_name(command)} exited with code {code}: {output.strip()[:MAX_MESSAGE_CHARS] or 'no output'}"
-    return Sample(events=[Event("check", "host", "failing" if code == 2 else "suspect", summary, "Fix what the check reports.")])
+    event = Event("check", "host", "failing" if code == 2 else "suspect", summary, "Fix what the check reports.")
+    if "ECC" in summary:  # the check's own words are all that is known
+        event.is_ecc = True
+    return Sample(events=[event])
 
 
 def exporter_url(text: str) -> SplitResult:

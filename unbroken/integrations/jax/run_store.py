@@ -21,6 +21,7 @@ from unbroken.core import unprotected
 from unbroken.core.codec import metrics
 from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import EnvironmentChanged, GaveUp, NoCheckpoint, Refused, SaveWarning, UnbrokenError
+from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.once import OnceKeys
@@ -198,7 +199,7 @@ class RunStore(Store):
         now = environment(jax.tree_util.tree_leaves(state))
         before = now if base is None else bytes(reader.open_checked(saving.repository, base).get(MARKER)).decode()
         if before != now:
-            reason = f"inexact resume: step {step} was computed with {before}, and continues with {now}"
+            reason = f"{INEXACT_RESUME}: step {step} was computed with {before}, and continues with {now}"
             warnings.warn(reason, EnvironmentChanged, stacklevel=2)
             self.record(EventRecord(name="diverged", step=step, facts={"reason": reason}))
 

@@ -58,14 +58,15 @@ class _Local:
     newest: CommitEntry | None
 
 
-def bring_back(folder: Folder, url: str, say: Callable[[str], None]) -> Found:
+def bring_back(folder: Folder, url: str, say: Callable[[str], None], *, reports_wait: bool = True) -> Found:
     """Restore the copy's newest intact checkpoint if the folder is behind. Takes the lease only then; `say` reports progress.
 
     Raises Refused if the copy belongs to another run. An unusable copy raises NoCheckpoint only if the folder has no checkpoint either,
     because starting fresh could lose the run.
     """
     local = _look(folder)
-    say(f"waiting for an answer from the copy in {url}")
+    if reports_wait:
+        say(f"waiting for an answer from the copy in {url}")
     try:
         if local.newest is not None:
             _require_answer(url)

@@ -70,6 +70,10 @@ def own_writer(clock: Clock) -> Writer:
     return Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since=clock.utc())
 
 
+OWN_LEASE = "an earlier lease of this process"
+"""The value of `took_over` if a process has replaced its own lease."""
+
+
 class WriterLease:
     """A lease, renewed by a background thread from `acquire` until `release` or the end of the process.
 
@@ -108,7 +112,7 @@ class WriterLease:
         with suppress(FileExistsError):  # a file in the folder's place fails below
             os.makedirs(os.path.dirname(path), exist_ok=True)
         earlier = _held.pop(path, None)
-        took_over = "an earlier lease of this process" if earlier is not None and earlier.is_held else None
+        took_over = OWN_LEASE if earlier is not None and earlier.is_held else None
         if earlier is not None:
             earlier.release()
         while True:

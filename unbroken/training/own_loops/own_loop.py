@@ -28,7 +28,9 @@ from typing_extensions import Unpack
 from unbroken.agent.heartbeat import Phase
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.codec.losses import NO_LOSS, loss_bits
+from unbroken.core.corruption import SILENT_CORRUPTION
 from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, failpoint, position
@@ -466,7 +468,7 @@ class OwnLoop:
         of_held = "" if self._held is None else self._held.mismatch
         if plan is not None and (reason := max(exchange.share(self._data.mismatch() or of_held, str))):
             journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
-            journal.event("diverged", step - 1, reason=f"inexact resume: {reason}")
+            journal.event("diverged", step - 1, reason=f"{INEXACT_RESUME}: {reason}")
 
     def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
         """Return this rank's report, and its losses if they can stay on the device."""
@@ -632,7 +634,7 @@ class OwnLoop:
         self._stop_saving()
         self._session.leave_corruption()
         step = self._session.generation.plan.step
-        raise StepLost(f"silent data corruption was detected. A restart resumes from the verified step {step}")
+        raise StepLost(f"{SILENT_CORRUPTION} was detected. A restart resumes from the verified step {step}")
 
     def _turn_off(self) -> None:
         self._bad_steps.computing = 0

@@ -18,6 +18,7 @@ import torch
 from unbroken.agent.client import AgentClient
 from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.inexact import is_inexact
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, REMOVAL_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Status, StatusReply
@@ -112,7 +113,7 @@ class Checkpointer:
             None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step, generation.differences)
         )
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not context.config.allow_lossy
-        recomputes = recomputes and not any("inexact resume" in text for text in generation.differences)  # another split must differ
+        recomputes = recomputes and not is_inexact(generation.differences)  # another split must differ
         self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, plan) if recomputes else None
         self._memory_step = self._milestone_step = -1
         self._wanted: SaveRequest | None = None

@@ -47,6 +47,7 @@ class Offence(Struct, frozen=True):
 
     stack: list[str]
     reason: str = ""
+    has_raised: bool = False
 
 
 class _Seen(NamedTuple):
@@ -89,7 +90,7 @@ def repeat_safe(entries: Sequence[Import], on_offence: Callable[[Offence], NoRet
         _skipped.update(name for name in offence.stack if name not in sys.modules)
         _skipped.add(failed)
         # Out of its context, a module may raise an error that the worker would never see.
-        if offence.reason and (failed in outermost or not offence.reason.startswith("raised")):
+        if offence.reason and (failed in outermost or not offence.has_raised):
             reasons[offence.stack[-1]] = offence.reason
         rest = [*_dependencies(failed), *names[num_safe + 1 :]] if failed in outermost else names[num_safe + 1 :]
         waiting = [name for name in rest if name in outermost or not _is_skipped(name)]
@@ -196,8 +197,8 @@ def _import(names: Sequence[str], on_offence: Callable[[Offence], NoReturn], on_
         for name in names:
             try:
                 importlib.import_module(name)
-            except BaseException as error:  # noqa: BLE001  (a module may also call sys.exit)
-                on_offence(Offence([name], f"raised {type(error).__name__}: {error}"[:300]))
+            except BaseException:  # noqa: BLE001  (a module may also call sys.exit)
+                on_offence(Offence([name], _raised(), has_raised=True))
             on_safe()
         stop_checking()
 
@@ -225,7 +226,7 @@ class _Checker:
             is_complete = True
         finally:
             if reason := self._difference(before, seen, is_complete=is_complete) or unsafe():
-                self._on_offence(Offence(self._stack, reason))
+                self._on_offence(Offence(self._stack, reason, has_raised=not is_complete and reason == _raised()))
             self._stack.pop()
             self._read.clear()
             self._read.update(read_by_importer)

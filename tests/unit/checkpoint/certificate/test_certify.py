@@ -14,6 +14,7 @@ from unbroken.checkpoint.certificate.certify import Certificate, certify
 from unbroken.core.errors import ForeignFolder, NoCheckpoint
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord
+from unbroken.data.split import SplitChange
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.memory import MemoryTier
 
@@ -313,6 +314,25 @@ def test_a_reference_that_differs_is_not_equal(reference: Callable[[Tier], Synth
     assert_refused(certificate, said)
     assert certificate.grade == "sequence"
     assert (certificate.losses_equal, certificate.state_root_equal) == (losses, roots)
+
+
+@pytest.mark.parametrize(
+    ("differences", "diverged", "grade"),
+    [
+        ((str(SplitChange({"world_size": 3}, {"world_size": 2})),), "", "inexact"),
+        (("inexact resume, as a release has stored it",), "", "inexact"),
+        ((), "inexact resume, as a release has stored it", "inexact"),
+        (("torch 2.6 -> 2.7",), "", "sequence"),
+    ],
+)
+def test_the_stored_phrase_lowers_the_grade(differences: tuple[str, ...], diverged: str, grade: str) -> None:
+    run = begun()
+    run.begin(3, differences=differences)
+    if diverged:
+        run.journal.add(EventRecord(name="diverged", step=3, facts={"reason": diverged}))
+    run.train(2)
+    run.save()
+    assert certify(run.repository.tier).grade == grade
 
 
 def test_a_superseded_attempt_with_other_bits_lowers_the_grade() -> None:
