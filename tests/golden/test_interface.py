@@ -29,6 +29,7 @@ from tests.scripts import plain_loops
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
+from unbroken.core import events as journal_events
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.training.config import RUN
@@ -91,6 +92,10 @@ def test_flags(pinned):
     launcher = [f"{flag} {choice}".strip() for action in ours for flag in action.option_strings for choice in ("", *(action.choices or ()))]
     pinned.check("flags", [*flags("unbroken", typer.main.get_command(app)), *(f"unbroken run {flag}" for flag in launcher)])
     assert set(get_args_parser()._option_string_actions) <= set(parser()._option_string_actions), "all of torchrun's flags are taken"
+
+
+def test_event_names(pinned):
+    pinned.check("events", (kind.name for kind in vars(journal_events).values() if isinstance(kind, journal_events.EventType)))
 
 
 def test_options(pinned):

@@ -7,8 +7,8 @@ from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.retry_votes import Decision, RetryVotes
 from unbroken.agent.server import Server
 from unbroken.core import messages as m
+from unbroken.core.events import REFUSED, Refusal
 from unbroken.core.ports import Clock
-from unbroken.core.records import EventRecord
 
 MAX_EVENTS_PER_ATTEMPT = 16
 """Each rank that votes after a denial gets a decision of its own. Only the first few are journaled."""
@@ -77,5 +77,5 @@ class RetryArbiter:
         self._num_events += 1
         if self._num_events > MAX_EVENTS_PER_ATTEMPT:
             return
-        facts = {"attempt": decision.attempt, "retry": verdict.retry, "why": verdict.reason, "reasons": decision.reasons}
-        self._registry.write_events([EventRecord(name="refused", step=decision.step, facts=facts)])
+        facts: Refusal = {"attempt": decision.attempt, "retry": verdict.retry, "why": verdict.reason, "reasons": decision.reasons}
+        self._registry.write_events([REFUSED.record(decision.step, facts)])

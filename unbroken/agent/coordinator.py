@@ -31,14 +31,13 @@ from unbroken.agent.service import SHORT_TICK_S, NodeAgent, only_workers, say
 from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
-from unbroken.core import unprotected
 from unbroken.core.errors import Fenced, UnbrokenError
+from unbroken.core.events import GAVE_UP, HEALTH, UNPROTECTED
 from unbroken.core.hosts import own_node_name, require_job_size
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.core.vector_clock import ClockEntry
-from unbroken.diagnosis.causes import GAVE_UP
 
 MAX_NOTES = 256
 """Events kept for the next generation's journal; the oldest go first."""
@@ -157,7 +156,7 @@ class Coordinator(NodeAgent):
 
     def _hear_events(self, events: list[EventRecord]) -> None:
         for event in events:
-            if event.name == unprotected.EVENT:
+            if event.name == UNPROTECTED.name:
                 self._registry.note_unprotected(event.facts)
             else:  # the follower's monotonic clock means nothing here
                 self._registry.write_events([structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))])
@@ -272,14 +271,14 @@ class Coordinator(NodeAgent):
         self._arbiter.refuse(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
-        if note.name == unprotected.EVENT:
+        if note.name == UNPROTECTED.name:
             self._registry.note_unprotected(note.facts)
             return
-        if note.name == GAVE_UP and self._registry.last_applied is not None:  # no generation follows, and `status` may be next
+        if note.name == GAVE_UP.name and self._registry.last_applied is not None:  # no generation follows, and `status` may be next
             self._registry.write_events([_event(one, self._registry.last_applied) for one in (*self._notes, note)], at_once=True)
             self._notes.clear()
             return
-        if note.name != "health" or self._server.worker(0) is None:
+        if note.name != HEALTH.name or self._server.worker(0) is None:
             self._notes.append(note)
             return
         self._registry.write_events([_event(note, self._registry.last_applied or 0)])

@@ -21,7 +21,7 @@ from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
-from unbroken.core import unprotected
+from unbroken.core.events import UNPROTECTED
 from unbroken.core.hosts import own_node_name
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
@@ -197,7 +197,7 @@ class Follower(NodeAgent):
         self._post(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
-        if note.name == unprotected.EVENT:  # the others are about restarts, which the launcher of node 0 journals
+        if note.name == UNPROTECTED.name:  # the others are about restarts, which the launcher of node 0 journals
             self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 
     def _status(self, client: Client, message: m.Status) -> None:

@@ -17,6 +17,7 @@ from unbroken.agent.peer_copy import copy_part
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.write_gate import WriteGate
 from unbroken.core.errors import Damaged, UnbrokenError, describe
+from unbroken.core.events import PEER_COPY_FAILED
 from unbroken.core.hosts import address_towards
 from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.os import hostname, yield_to_others
@@ -208,5 +209,5 @@ class NodeMemory:
             if found.own is not None and not found.own.is_intact():  # the ranks have overwritten it with a newer snapshot
                 return
             if not self._is_failing:
-                self._events.append(EventRecord(name="peer_copy_failed", step=order.id.step, facts={"reason": describe(error)}))
+                self._events.append(PEER_COPY_FAILED.record(order.id.step, {"reason": describe(error)}))
         self._is_failing = part not in found.copies

@@ -24,11 +24,11 @@ from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import CheckFailed, Fenced, SaveFailed, Transient, UnbrokenError, Unsound, describe
+from unbroken.core.events import COLLECT_FAILED, MEMORY_ALTERED, POISONED, SAVE_FAILED, EventType, Reason
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import yield_to_others
 from unbroken.core.ownership import disagreements
 from unbroken.core.ports import failpoint
-from unbroken.core.records import EventRecord
 from unbroken.snapshot.memory_source import Diverged, first_few
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.packs.deltas import FullEvery
@@ -140,7 +140,7 @@ class Persister:
                 traceback.print_exc()
             text, is_poisoned = describe(error), isinstance(error, Poisoned)
             if is_poisoned or job.memory.gate.cancelled != SnapshotId.of(job.cut):
-                _note(job, "poisoned" if is_poisoned else "save_failed", text)
+                _note(job, POISONED if is_poisoned else SAVE_FAILED, text)
             try_sync(job.journal)
             return Outcome(
                 job.cut,
@@ -182,7 +182,7 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
                 raise
     failpoint("drain.committed")
     for text in (report.altered for report in written if report.altered):
-        _note(job, "memory_altered", text)
+        _note(job, MEMORY_ALTERED, text)
         print(f"memory altered: {text}", flush=True)
     try:
         folder.withdraw(job.repository)  # before the next ticket, so that no node reuses chunks that are about to be deleted (I2)
@@ -200,10 +200,10 @@ def try_sync(journal: LiveJournal) -> None:
         print(f"journal of generation {journal.generation.number} could not be synced: {describe(error)}", flush=True)
 
 
-def _note(job: PersistJob, name: str, reason: str) -> None:
+def _note(job: PersistJob, kind: EventType[Reason], reason: str) -> None:
     # Safe to ignore: workers also get a message, and a failed journal has already reported its own error.
     with contextlib.suppress(UnbrokenError):
-        job.journal.add([EventRecord(name=name, step=job.cut.step, facts={"reason": reason})])
+        job.journal.add([kind.record(job.cut.step, {"reason": reason})])
 
 
 def _ask_all(job: PersistJob, request: Prepare | Write, writer: NodeWriter, committer: Committer) -> list[Report]:
@@ -253,5 +253,5 @@ def _compare_replicas(job: PersistJob, reports: Sequence[Report]) -> None:
 
 def _collect_failed(job: PersistJob, error: Exception) -> None:
     """The checkpoint itself is committed, and a later collection removes what is left."""
-    _note(job, "collect_failed", describe(error))
+    _note(job, COLLECT_FAILED, describe(error))
     print(f"old checkpoints could not be removed: {describe(error)}", flush=True)

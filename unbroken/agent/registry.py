@@ -22,6 +22,7 @@ from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import unprotected
 from unbroken.core.errors import StoreError, describe
+from unbroken.core.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.rank_ranges import name_ranks
@@ -171,9 +172,9 @@ class SnapshotRegistry:
             self._tell(Failed(step=self._current.last_applied, generation=self.generation, text=f"journal: {describe(error)}"))
         self._unsynced += len(records)
         events = {record.name for record in records if isinstance(record, EventRecord)}
-        self._has_closed |= "closed" in events
+        self._has_closed |= CLOSED.name in events
         # without "continued" on disk, the steps that it takes over from the previous journal would count as lost
-        is_urgent = bool(events & {"closed", "continued"})
+        is_urgent = bool(events & {CLOSED.name, CONTINUED.name})
         if self._unsynced >= SYNC_LINES or is_urgent:
             self._unsynced = 0
             self.persister.sync(self._current)
@@ -196,7 +197,7 @@ class SnapshotRegistry:
         if since > problem.step or self._last_committed == problem.step:
             return
         self._unprotected, self._unprotected_in = structs.replace(problem, since=since), self.generation
-        self.write_events([EventRecord(name=unprotected.EVENT, step=problem.step, facts=structs.asdict(self._unprotected))], at_once=True)
+        self.write_events([UNPROTECTED.record(problem.step, structs.asdict(self._unprotected))], at_once=True)
 
     def sync_if_due(self) -> None:
         """Sync the journal if a line has waited for `SYNC_INTERVAL_S`. Call at every turn of the event loop."""
@@ -270,7 +271,7 @@ class SnapshotRegistry:
             "draining": self._draining.step if self._draining is not None else None,
             "removing": self._folder.remover.is_busy,
             "slots_bytes": self.table.total_bytes + self.table.memory.copy_bytes,
-        } | ({} if self._unprotected is None else {unprotected.EVENT: structs.asdict(self._unprotected)})
+        } | ({} if self._unprotected is None else {unprotected.STATUS_KEY: structs.asdict(self._unprotected)})
 
     def _review_unprotected(self, step: int, generation: int) -> None:
         """Update the report after a commit. An older snapshot may still have been on its way when a newer one was rejected."""
@@ -365,7 +366,7 @@ class SnapshotRegistry:
                 missing = self.table.missing(generation, step, self.world_size)
                 why = f"ranks [{name_ranks(missing)}] have none of it" if missing else "writing is slower than the interval"
                 text = f"superseded by step {newest[0]} before it was durable: {why}"
-                self.write_events([EventRecord(name="memory_only", step=step, facts={"reason": text})])
+                self.write_events([MEMORY_ONLY.record(step, {"reason": text})])
                 self._set_fate(stamp, "superseded")
                 self._announced.discard(stamp)
                 self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text, superseded=True))

@@ -13,6 +13,7 @@ from typing import Any
 
 from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import Refused, UnbrokenError, describe
+from unbroken.core.events import COPIED, COPY_COLLECT_FAILED, COPY_FAILED, COPY_LOWER_LEVEL, COPY_REFUSED, Copied, CopyProblem, EventType
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, EventRecord
@@ -150,17 +151,17 @@ class Copier:
             self._ends = Ends(folder.directory, repository, url, writer=folder.writer, clock=folder.clock)
             if self._ends.note and url not in self._warned:
                 self._warned.add(url)
-                self._tell("copy_lower_level", self._ends.note)
+                self._tell(COPY_LOWER_LEVEL, self._ends.note)
         return self._ends
 
     def _copied(self, ends: Ends, commit: CommitEntry, sent_bytes: int, seconds: float) -> None:
-        facts: dict[str, Any] = {"to": ends.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
+        facts: Copied = {"to": ends.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
         if self._error:
             facts["failed_for_s"] = round(self._clock.monotonic() - self._failing_since_s, 1)
         self._last = commit
-        self._events.append(EventRecord(name="copied", step=commit.step, facts=facts))
+        self._events.append(COPIED.record(commit.step, facts))
         if failure := ends.thin(self._folder.rules.copy_keep):
-            self._tell("copy_collect_failed", failure)
+            self._tell(COPY_COLLECT_FAILED, failure)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, (OSError, UnbrokenError)):
@@ -169,16 +170,16 @@ class Copier:
         self._ends = None  # the cached state of the destination may have caused the error
         if isinstance(error, Refused):
             self._is_refused, self._error = True, text
-            self._tell("copy_refused", text)
+            self._tell(COPY_REFUSED, text)
             return
         if not self._error:
             self._failing_since_s = self._clock.monotonic()
-            self._tell("copy_failed", text)
+            self._tell(COPY_FAILED, text)
         else:
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
         self._error = text
 
-    def _tell(self, name: str, reason: str) -> None:
+    def _tell(self, kind: EventType[CopyProblem], reason: str) -> None:
         step, url = self._copying or 0, self._folder.rules.copy_to
-        print(f"{self._folder.clock.utc()} {name} to {url}: {reason}", flush=True)
-        self._events.append(EventRecord(name=name, step=step, facts={"to": url, "reason": reason}))
+        print(f"{self._folder.clock.utc()} {kind.name} to {url}: {reason}", flush=True)
+        self._events.append(kind.record(step, {"to": url, "reason": reason}))

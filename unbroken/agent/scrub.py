@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError, describe
+from unbroken.core.events import DAMAGED
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.core.records import CommitEntry, EventRecord
@@ -50,7 +51,7 @@ class Finding:
 
     def event(self, at_step: int) -> EventRecord:
         """Return the finding as a journal event."""
-        return EventRecord(name="damaged", step=at_step, facts={"path": self.path, "reason": self.reason, "steps": list(self.steps[:64])})
+        return DAMAGED.record(at_step, {"path": self.path, "reason": self.reason, "steps": list(self.steps[:64])})
 
 
 class Scrub:

@@ -21,6 +21,7 @@ from unbroken.agent.hang import Alarm, Stall, late_after, limit
 from unbroken.agent.server import Client
 from unbroken.agent.watched_rank import WatchedRank
 from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.events import HANG
 from unbroken.core.limits import DUMP_WAIT_S, END_WAIT_S, HEARTBEAT_S, LOOK_GAP, MAX_DESCRIPTION_CHARS, MIN_HANG_TIMEOUT_S
 from unbroken.core.messages import Watch, Watched
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks, descendants, process_facts, say_for
@@ -237,7 +238,7 @@ class Watchdog:
         late = Late.of(diagnosis, alarm.seconds)
         self.facts = {"rank": late.rank, "text": text, "generation": generation, "late": asdict(late)}
         facts = asdict(late) | {"ranks": list(diagnosis.ranks), "reason": text[:MAX_DESCRIPTION_CHARS]}
-        self._journal.write_events([EventRecord(name="hang", step=alarm.step, at={"alarm": self._clock.monotonic()}, facts=facts)])
+        self._journal.write_events([HANG.record(alarm.step, facts, at={"alarm": self._clock.monotonic()})])
         print(f"{self._clock.utc()} {text}\n{dump}", flush=True)
         return text
 

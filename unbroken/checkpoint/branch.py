@@ -16,8 +16,9 @@ from unbroken.checkpoint import reader
 from unbroken.checkpoint.committer import root_record
 from unbroken.checkpoint.hyperparameters import Changed, change_settings, is_setting
 from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.events import BRANCHED, Branched
 from unbroken.core.ports import Clock, Nonces, Tier, failpoint
-from unbroken.core.records import BeginRecord, BranchEntry, Change, CommitEntry, EventRecord, Generation, Manifest, Writer
+from unbroken.core.records import BeginRecord, BranchEntry, Change, CommitEntry, Generation, Manifest, Writer
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_lineage, require_unmarked
 from unbroken.store.logs.journal import JournalWriter
@@ -217,9 +218,14 @@ def _journal(
         world_size=generation.world_size,
         time_s=clock.monotonic(),
     )
-    facts = {"parent": branch.parent, "step": base.step, "generation": base.generation, "changes": [told(c) for c in changed.told]}
+    facts: Branched = {
+        "parent": branch.parent,
+        "step": base.step,
+        "generation": base.generation,
+        "changes": [told(c) for c in changed.told],
+    }
     journal.add(begin)
-    journal.add(EventRecord(name="branched", step=base.step, facts=facts))
+    journal.add(BRANCHED.record(base.step, facts))
     rank_roots = sorted(pair for manifest in manifests for pair in zip(manifest.ranks, manifest.rank_roots, strict=True))
     journal.add(root_record(base.step, check_cut(manifests), [root for _, root in rank_roots]))
     journal.sync()

@@ -12,6 +12,7 @@ from unbroken.checkpoint.placement import Placement, place, size_of
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.errors import SaveFailed, StoreError
+from unbroken.core.events import STAGED
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ownership import DIGEST_BYTES, Tiling, hash_spans, tensor_digest
 from unbroken.core.ports import Clock, Tier, failpoint
@@ -74,7 +75,7 @@ class LiveJournal:
                 except StoreError as error:
                     self._failure = error
                     raise
-                if isinstance(record, StepRecord) or (isinstance(record, EventRecord) and record.name == "staged"):
+                if isinstance(record, StepRecord) or (isinstance(record, EventRecord) and record.name == STAGED.name):
                     self.last_applied = record.step
 
     def mark(self, record: RootRecord) -> tuple[str, int]:

@@ -15,10 +15,10 @@ from unbroken.compat.python import add_note
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Fenced, Refused, SaveFailed
+from unbroken.core.events import METRICS
 from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.core.records import (
     CommitEntry,
-    EventRecord,
     Keep,
     RunFacts,
     Writer,
@@ -183,7 +183,7 @@ class CheckpointWriter:
             ticket = self.committer.plan(journal.generation, step, milestone=milestone, full_every=self.full_every)
             receipt = self.node.write(ticket, 0, NodeState(parts, {0: ()}), is_intact=stays)
             if logged:
-                journal.add([EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged))])
+                journal.add([METRICS.record(step, metrics.encode(logged))])
             self.commit(ticket, [receipt])
         except BaseException:  # the journal's content is now unknown, so the next save must not continue it
             self.give_up()

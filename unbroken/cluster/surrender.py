@@ -7,8 +7,9 @@ import msgspec
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.events import GAVE_UP
 from unbroken.core.ports import Clock
-from unbroken.diagnosis.causes import GAVE_UP, Surrender
+from unbroken.diagnosis.causes import Surrender
 from unbroken.health.job.alerts import Alert
 
 
@@ -20,4 +21,4 @@ def announce(gave_up: Surrender, exit_code: int, monitor: ProgressMonitor, targe
     if target:
         nodes = [gave_up.cause.node] if gave_up.cause and gave_up.cause.node else []
         alert = Alert(f"{gave_up.text} {gave_up.remedy}".strip(), "failing", nodes, snapshot=False)
-        notify(target, msgspec.to_builtins(alert) | {GAVE_UP: facts, "time": clock.utc(), "run": monitor.directory})
+        notify(target, msgspec.to_builtins(alert) | {"gave_up": facts, "time": clock.utc(), "run": monitor.directory})

@@ -8,10 +8,8 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.events import CORRUPTION, CORRUPTION_TRACED, EventType, Open
 from unbroken.core.records import EventRecord
-
-FOUND, TRACED, IRREPRODUCIBLE = "corruption", "corruption_traced", "irreproducible"
-"""Event names. TRACED completes a FOUND event whose rank was named later, by a replay."""
 
 SILENT_CORRUPTION = "silent data corruption"
 """Begins the text of every error about one. The launcher sees only that text, and must not take it for the loss of a peer."""
@@ -46,18 +44,18 @@ class Corruption(Struct, frozen=True, kw_only=True):
         fault = f"{'persistent fault' if self.persistent else 'fault'} on {named}, by {self.evidence}" if named else "rank not identified"
         return f"{SILENT_CORRUPTION} at step {self.step}: {self.reason}; {fault}"
 
-    def event(self, name: str = FOUND) -> EventRecord:
+    def event(self, kind: EventType[Open] = CORRUPTION) -> EventRecord:
         """Return the journal record."""
-        return EventRecord(name=name, step=self.step, facts=msgspec.to_builtins(self))
+        return kind.record(self.step, msgspec.to_builtins(self))
 
 
 def collect(found: list[Corruption], event: EventRecord) -> bool:
-    """Add a FOUND event to `found`, or apply a TRACED event to its entry. Returns True if an entry was added."""
-    if event.name not in (FOUND, TRACED):
+    """Add a corruption event to `found`, or apply a traced one to its entry. Returns True if an entry was added."""
+    if event.name not in (CORRUPTION.name, CORRUPTION_TRACED.name):
         return False
     with contextlib.suppress(msgspec.ValidationError):
         corruption = msgspec.convert(event.facts, Corruption)
-        if event.name == FOUND:
+        if event.name == CORRUPTION.name:
             found.append(corruption)
             return True
         if found and found[-1].step == corruption.step:

@@ -6,15 +6,10 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from unbroken.core.events import NOT_RESCUED, RESCUED
 from unbroken.core.records import EventRecord
 
-RESCUED = "rescued"
-"""A node has saved its part of this step after a failure. `stood_in_for` lists the ranks whose state came from a replica."""
-
-NOT_RESCUED = "not_rescued"
-"""A node could not save this step after a failure, for `reason`."""
-
-EVENTS = (RESCUED, NOT_RESCUED)
+EVENTS = (RESCUED.name, NOT_RESCUED.name)
 
 MAX_RANKS_NAMED = 8
 
@@ -51,7 +46,7 @@ def outcome_of(events: Sequence[EventRecord], resumed_step: int) -> RescueOutcom
     if step < resumed_step:
         return None
     events = [event for event in events if event.step == step]
-    reasons = [str(event.facts.get("reason")) for event in events if event.name == NOT_RESCUED]
+    reasons = [str(event.facts.get("reason")) for event in events if event.name == NOT_RESCUED.name]
     if step > resumed_step:
         reason = reasons[0] if reasons else "its snapshot was incomplete on another node, or the restart passed over it"
         return RescueOutcome(step=step, is_used=False, reason=reason)

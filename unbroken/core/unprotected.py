@@ -7,8 +7,8 @@ import contextlib
 import msgspec
 from msgspec import Struct
 
-EVENT = "unprotected"
-"""Names the journal event, and the entry in the agent's status."""
+STATUS_KEY = "unprotected"
+"""Names the entry in the agent's status."""
 
 STORAGE = "Check that the run folder exists, is writable on all nodes and has free space"
 """The remedy for a checkpoint that could not be written."""

@@ -12,9 +12,6 @@ from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.failures import HANGS, CauseKind, Failure
 from unbroken.diagnosis.error_rules import NO_SPACE, SHARED_MEMORY
 
-GAVE_UP = "gave_up"
-"""The journal's event for a launcher that has stopped restarting."""
-
 Record = TypeVar("Record")
 
 REMEDIES: dict[CauseKind, str] = {

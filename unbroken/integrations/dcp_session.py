@@ -23,11 +23,12 @@ from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.checkpoint.scratch import redirected
 from unbroken.checkpoint.writer import require_kind
 from unbroken.core.errors import CheckpointWarning, Damaged, Fenced, NoCheckpoint, SaveFailed, Unreadable
+from unbroken.core.events import STAGED
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, DRAIN_TIMEOUT_S, MAX_DESCRIPTION_CHARS
 from unbroken.core.log import logger
 from unbroken.core.messages import Bad, Begin, Journal, Opened, Plan, Release, Rules, Status, StatusReply
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import CommitEntry, EventRecord, Keep
+from unbroken.core.records import CommitEntry, Keep
 from unbroken.core.settings import find_file, gather, read_file
 from unbroken.integrations.dcp_location import Url
 from unbroken.integrations.dcp_snapshot import DcpSnapshot
@@ -242,7 +243,7 @@ class DcpSession:
         assert self._snapshots is not None
         if self._exchange.rank == 0:
             with contextlib.suppress(AgentLost):  # `take` reports it
-                self._link.send(Journal(generation=self._generation, records=(EventRecord(name="staged", step=step),)))
+                self._link.send(Journal(generation=self._generation, records=(STAGED.record(step, {}),)))
         if self._snapshots.take(items, step, milestone=milestone, wait_s=DRAIN_TIMEOUT_S) is None:
             raise SaveFailed(f"step {step} could not be staged in memory; see the warning. Older checkpoints are intact")
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.events import METRICS
 from unbroken.core.ports import Tier
 from unbroken.core.records import MAIN_LINEAGE, EventRecord, Generation, RootRecord, StepRecord
 from unbroken.store import paths
@@ -109,7 +110,7 @@ class _Reader:
             if isinstance(record, StepRecord):
                 yield from self._upto(min(end, record.step - 2))
                 self._steps[record.step] = {"loss": self._loss(record), "samples": record.num_samples}
-            elif isinstance(record, EventRecord) and record.name == metrics.EVENT and record.step > self.given:
+            elif isinstance(record, EventRecord) and record.name == METRICS.name and record.step > self.given:
                 self._metrics.setdefault(record.step, {}).update(metrics.decode(record.facts))
             elif isinstance(record, RootRecord):
                 yield from self._upto(min(end, record.step))

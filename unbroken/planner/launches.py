@@ -16,10 +16,11 @@ from msgspec import Meta, Struct
 
 from unbroken.core.board import Board
 from unbroken.core.errors import Damaged
+from unbroken.core.events import CLOSED, GAVE_UP, RECOVERY, START, STOPPED
 from unbroken.core.os import current_pid, process_age_s
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import EventRecord, Generation
-from unbroken.diagnosis.causes import GAVE_UP, Surrender
+from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.board import RENEW_S, advanced, current
 from unbroken.planner.ledger import Ledger, account
 from unbroken.planner.status import State, Status, with_board
@@ -159,11 +160,11 @@ def _attempts(launch: Launch) -> Iterator[Attempt]:
         attempt = Attempt(generation, one.started_s, steps=array("q", [0]), ends_s=array("d", [one.ended_s]))
         is_last = one is launch.rounds[-1]
         events: dict[str, dict[str, Any] | None] = {
-            "start": {"attempt": number, "nodes": one.nodes, "launched_s": launch.launched_s},
-            "recovery": one.recovery,
-            "stopped": {"signal": launch.signal} if is_last and launch.signal else None,
-            GAVE_UP: msgspec.to_builtins(launch.gave_up) if is_last else None,
-            "closed": {} if is_last and launch.exit_code == 0 else None,
+            START.name: {"attempt": number, "nodes": one.nodes, "launched_s": launch.launched_s},
+            RECOVERY.name: one.recovery,
+            STOPPED.name: {"signal": launch.signal} if is_last and launch.signal else None,
+            GAVE_UP.name: msgspec.to_builtins(launch.gave_up) if is_last else None,
+            CLOSED.name: {} if is_last and launch.exit_code == 0 else None,
         }
         attempt.events = {name: EventRecord(name=name, step=0, facts=facts) for name, facts in events.items() if facts is not None}
         yield attempt

@@ -14,13 +14,14 @@ import numpy as np
 from msgspec import Struct, structs
 from numpy.typing import ArrayLike, NDArray
 
-from unbroken.core.corruption import FOUND, Corruption, collect
+from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
+from unbroken.core.events import CLOSED, CORRUPTION, GAVE_UP, HANG, RECOVERY, ROLLBACK, START, STEERED, STOPPED
 from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.core.scheduler_job import stop_in_words
-from unbroken.diagnosis.causes import GAVE_UP, Cause, Surrender, parse
+from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.planner.timeline import Attempt, AttemptReader, entries_of, has_steps, to_unix, to_utc
@@ -151,7 +152,7 @@ def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
     reader = AttemptReader(repository, since_s)
     reader.read()
     first = next(iter(reader.attempts()), None) if since_s else None
-    if first and first.generation.number and (launched_s := first.moment("start", "launched_s")):
+    if first and first.generation.number and (launched_s := first.moment(START, "launched_s")):
         before = next(entries_of(repository, first.generation.number - 1), None)
         if before is not None and launched_s <= to_unix(before.time) < since_s:
             return read_ledger(repository, launched_s)
@@ -169,7 +170,7 @@ def ledger_from(repository: Repository, reader: AttemptReader) -> Ledger:
 def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step: bool = True) -> Ledger:
     """Build the ledger of consecutive generations. Without `per_step`, their steps are checkpoints at any distance."""
     first, last = attempts[0], attempts[-1]
-    start_s = first.moment("start", "launched_s") or first.moment("start", "process") or first.begin_s + first.offset_s
+    start_s = first.moment(START, "launched_s") or first.moment(START, "process") or first.begin_s + first.offset_s
     book, incidents = _Book(start_s, max(map(_end_s, attempts)), per_step), []
     later_bases = [attempt.generation.base_step for attempt in attempts[:0:-1]]
     surviving = list(itertools.accumulate(later_bases, min, initial=sys.maxsize))[::-1]
@@ -199,7 +200,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
                 evicted=_recovery_fact(attempt, "evicted"),
                 is_corruption=kind == "rollback" and _ended_in_corruption(before),
                 ranks=before.generation.world_size,
-                stop_cause=str(before.events["stopped"].facts.get("cause", "")) if "stopped" in before.events else "",
+                stop_cause=str(before.events[STOPPED.name].facts.get("cause", "")) if STOPPED.name in before.events else "",
             )
         )
     gave_up = _surrender_of(last)
@@ -219,14 +220,14 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         device_hours=book.device_hours,
         step=last.last_step,
         steps=last.last_step - min(attempt.generation.base_step for attempt in attempts),
-        total_steps=int(last.number("start", "total_steps") or 0) or None,
+        total_steps=int(last.number(START, "total_steps") or 0) or None,
         ranks=last.generation.world_size,
-        nodes=int(last.number("start", "nodes") or 1),
+        nodes=int(last.number(START, "nodes") or 1),
         snapshots=sum(len(attempt.stalls_s) for attempt in attempts),
         notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_skip_notes(attempts, surviving), *_steering_notes(attempts)],
         corruptions=corruptions,
         gave_up=gave_up,
-        finished=None if last.number("start", "attempt") is None else is_finished(last.events),
+        finished=None if last.number(START, "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
     )
 
@@ -250,7 +251,7 @@ class _Book:
     def start(self, attempt: Attempt, cause: str) -> None:
         """Book the time until a generation is ready for its first step."""
         self._ranks = attempt.generation.world_size
-        self._until(attempt.moment("start", "rendezvous"), cause)
+        self._until(attempt.moment(START, "rendezvous"), cause)
         is_restore = attempt.generation.parent is not None and self._per_step  # a checkpoint-only folder does not record its loads
         self._until(self._training_from_s(attempt), "restore" if is_restore else cause)
 
@@ -298,8 +299,8 @@ class _Book:
             self._add(cause, times_s, seconds)
         self.now_s = float(times_s[-1])
         self._until(self.now_s + attempt.stalls_s.get(attempt.last_step + 1, 0.0), "snapshot")
-        self._until(self.now_s + (attempt.number("closed", "evaluation_s") or 0.0), "evaluation")
-        self._until(attempt.moment("closed", "end"), "snapshot")
+        self._until(self.now_s + (attempt.number(CLOSED, "evaluation_s") or 0.0), "evaluation")
+        self._until(attempt.moment(CLOSED, "end"), "snapshot")
         self._discarded += zip(steps[is_discarded].tolist(), parts["recomputed"][is_discarded].tolist(), strict=True)
         return float(parts[warm_up_cause].sum())
 
@@ -328,9 +329,9 @@ class _Book:
 
     def interrupt(self, before: Attempt, after: Attempt, kind: Kind) -> str:
         """Book the time until the next generation's processes are started. Returns the cause for the rest of its start."""
-        process_s = after.moment("start", "process") or self._training_from_s(after)
-        launched_s = after.moment("start", "launched_s")
-        detected_s = before.moment("hang", "alarm") or after.moment("recovery", "detect")
+        process_s = after.moment(START, "process") or self._training_from_s(after)
+        launched_s = after.moment(START, "launched_s")
+        detected_s = before.moment(HANG, "alarm") or after.moment(RECOVERY, "detect")
         if detected_s is not None and detected_s > process_s:  # measured with another host's clock
             detected_s = None
         if kind != "stop":  # the moment of the failure is not recorded; up to one step was in progress
@@ -338,7 +339,7 @@ class _Book:
             self._until(detected_s, "detection")
         if kind == "failure" and (cause := _cause_of(before, after)) is not None and cause.kind in OUTAGES:
             self._until(process_s, "outage")
-        if kind == "rollback" or "recovery" in after.events or after.number("start", "attempt"):
+        if kind == "rollback" or RECOVERY.name in after.events or after.number(START, "attempt"):
             return "restart"
         self._until(launched_s or process_s, "queueing")
         return "startup"
@@ -357,15 +358,15 @@ class _Book:
 
 
 def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
-    if hang := before.events.get("hang"):
+    if hang := before.events.get(HANG.name):
         return "hang", str(hang.facts.get("text") or f"rank {hang.facts.get('rank')} made no progress")
-    if rollback := before.events.get("rollback"):
+    if rollback := before.events.get(ROLLBACK.name):
         return "rollback", str(rollback.facts.get("reason", ""))
-    if stopped := before.events.get("stopped"):
+    if stopped := before.events.get(STOPPED.name):
         return "failure" if "failure" in stopped.facts else "stop", str(stopped.facts.get("restart") or stopped.facts.get("signal", ""))
     if (gave_up := _surrender_of(before)) and gave_up.cause:
         return "failure", gave_up.cause.text
-    if recovery := after.events.get("recovery"):
+    if recovery := after.events.get(RECOVERY.name):
         rank = str(recovery.facts.get("rank"))
         if recovery.facts.get("node_lost"):
             return "failure", f"rank {rank}: its node was lost"
@@ -375,28 +376,28 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
         if cause := _cause_of(before, after):  # the rank that caused a timeout has no exit code of its own
             return "failure", cause.text
         return "failure", "nodes joined or left"
-    if "closed" in before.events and not after.number("start", "attempt"):
+    if CLOSED.name in before.events and not after.number(START, "attempt"):
         return "stop", "the script ended"
-    if before.number("start", "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
+    if before.number(START, "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", _NO_CAUSE
 
 
 def _ended_in_corruption(attempt: Attempt) -> bool:
     """A corruption is journalled just before its rollback, at the same step."""
-    found = attempt.events.get(FOUND)
-    return found is not None and found.step == attempt.events["rollback"].step
+    found = attempt.events.get(CORRUPTION.name)
+    return found is not None and found.step == attempt.events[ROLLBACK.name].step
 
 
 def _surrender_of(attempt: Attempt) -> Surrender | None:
-    event = attempt.events.get(GAVE_UP)
+    event = attempt.events.get(GAVE_UP.name)
     return parse(event.facts, Surrender) if event else None
 
 
 def _cause_of(before: Attempt, after: Attempt) -> Cause | None:
     if gave_up := _surrender_of(before):
         return gave_up.cause
-    recovery = after.events.get("recovery")
+    recovery = after.events.get(RECOVERY.name)
     return parse(recovery.facts.get("cause"), Cause) if recovery else None
 
 
@@ -417,7 +418,7 @@ def _final_incident(attempt: Attempt, cause: Cause, now_s: float, start_s: float
 
 
 def _recovery_fact(attempt: Attempt, name: str) -> str:
-    recovery = attempt.events.get("recovery")
+    recovery = attempt.events.get(RECOVERY.name)
     return str(recovery.facts.get(name, "")) if recovery else ""
 
 
@@ -427,12 +428,12 @@ def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[s
 
 
 def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
-    decisions = [attempt.events["steered"] for attempt in attempts if "steered" in attempt.events]
+    decisions = [attempt.events[STEERED.name] for attempt in attempts if STEERED.name in attempt.events]
     return [f"steered at step {event.step}: {event.facts.get('reason')}" for event in decisions[-1:]]
 
 
 def _ready_s(attempt: Attempt) -> float:
-    return attempt.moment("start", "align") or attempt.begin_s + attempt.offset_s
+    return attempt.moment(START, "align") or attempt.begin_s + attempt.offset_s
 
 
 def _checkpointed_step_s(attempt: Attempt) -> float:
@@ -442,7 +443,7 @@ def _checkpointed_step_s(attempt: Attempt) -> float:
 
 
 def _end_s(attempt: Attempt) -> float:
-    return attempt.moment("closed", "end") or (attempt.ends_s[-1] + attempt.offset_s if attempt.steps else _ready_s(attempt))
+    return attempt.moment(CLOSED, "end") or (attempt.ends_s[-1] + attempt.offset_s if attempt.steps else _ready_s(attempt))
 
 
 def _by_step(seconds: Mapping[int, float], steps: NDArray[np.int64]) -> NDArray[np.float64]:

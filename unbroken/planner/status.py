@@ -8,15 +8,15 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from unbroken.core import unprotected
 from unbroken.core.board import Board, Waiting
+from unbroken.core.events import CLOSED, COPIED, GAVE_UP, START, STOPPED, UNPROTECTED
 from unbroken.core.failures import Move
 from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
 from unbroken.core.scheduler_job import stop_in_words
 from unbroken.core.unprotected import Unprotected
-from unbroken.diagnosis.causes import GAVE_UP, Surrender, parse
+from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.planner.board import read_board
 from unbroken.planner.timeline import RECENT_STEPS, Attempt, entries_of, has_steps, journal_end_s, outline_of, to_unix
@@ -136,7 +136,9 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
     if attempt is None:
         attempt = outline_of(repository, generation)
     events = (
-        attempt.events if "start" in attempt.events else last_events(repository.tier, repository.lineage, repository.log.state.generations)
+        attempt.events
+        if START.name in attempt.events
+        else last_events(repository.tier, repository.lineage, repository.log.state.generations)
     )
     has_finished = is_finished(events, total_steps)
     progress = _progress(lease, generation.number)
@@ -144,21 +146,21 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
     step = max(attempt.last_step, progress.last_applied or 0, durable or 0)
     total_steps = total_steps or planned_steps(events)
 
-    ending = attempt.events.get(GAVE_UP)
+    ending = attempt.events.get(GAVE_UP.name)
     gave_up = parse(ending.facts, Surrender) if ending else None
     stepped_s = (is_live and progress.stepped_s) or _stepped_s(repository, generation, attempt)
 
     state: State
     if gave_up is not None:
         state, detail = "dead", "its launcher gave up"
-    elif (stopped := attempt.events.get("stopped")) and is_live and "restart" in stopped.facts:
+    elif (stopped := attempt.events.get(STOPPED.name)) and is_live and "restart" in stopped.facts:
         state, detail = "recovering", str(stopped.facts["restart"])
     elif stopped:
         state, detail = "stopped", f"stopped by {stopped.facts.get('signal')}"
-    elif "closed" in attempt.events:
+    elif CLOSED.name in attempt.events:
         state, detail = "stopped", "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
-        records_end = attempt.number("start", "attempt") is not None  # older versions and `Store` do not
+        records_end = attempt.number(START, "attempt") is not None  # older versions and `Store` do not
         is_orderly = lease is None and not records_end and step == durable
         state, detail = ("stopped", "no process is writing") if is_orderly else ("dead", "its processes ended without closing the run")
     elif progress.workers is not None and progress.workers < generation.world_size:
@@ -173,7 +175,7 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         opening = next(entries_of(repository, generation.number), None)
         seconds = to_unix(lease.renewed) - to_unix(opening.time) if opening else 0.0
         rate = (step - generation.base_step) / seconds if seconds > 0 else None
-    copied = attempt.events.get("copied")
+    copied = attempt.events.get(COPIED.name)
     memory = max(progress.last_ready, durable or 0) if is_live and progress.last_ready is not None else None
     newest = {"memory": memory, "disk": durable, "copy": copied.step if copied else None}
     return Status(
@@ -185,7 +187,7 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         eta_s=max(0, total_steps - step) / rate if rate and total_steps and state in ("running", "recovering") else None,
         generation=generation.number,
         ranks=generation.world_size,
-        nodes=progress.nodes or int(attempt.number("start", "nodes") or 1),
+        nodes=progress.nodes or int(attempt.number(START, "nodes") or 1),
         hosts=progress.hosts or ([lease.host] if lease else []),
         node_names=progress.node_names or progress.hosts,
         tiers={
@@ -198,8 +200,8 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         late=progress.late if state in ("running", "recovering") else None,
         gave_up=gave_up,
         finished=state == "stopped" and has_finished,
-        job=_job(events.get("start")),
-        stop_cause=str(events["stopped"].facts.get("cause", "")) if state == "stopped" and "stopped" in events else "",
+        job=_job(events.get(START.name)),
+        stop_cause=str(events[STOPPED.name].facts.get("cause", "")) if state == "stopped" and STOPPED.name in events else "",
     )
 
 
@@ -219,7 +221,7 @@ def _stepped_s(repository: Repository, generation: Generation, attempt: Attempt)
 
 def _unprotected(attempt: Attempt, progress: _Progress, durable: int | None) -> Unprotected | None:
     """Return why snapshots are being rejected. The lease also knows it if the journal cannot be written, or after a restart."""
-    event = attempt.events.get(unprotected.EVENT)
+    event = attempt.events.get(UNPROTECTED.name)
     problem = progress.unprotected or (Unprotected.parse(event.facts) if event else None)
     if problem is None or durable is None:
         return problem

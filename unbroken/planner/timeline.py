@@ -15,13 +15,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
+from typing import Any
 
 from msgspec import structs
 
 from unbroken.compat.python import parse_time
 from unbroken.core import rescues
-from unbroken.core.corruption import FOUND, TRACED
 from unbroken.core.errors import Damaged
+from unbroken.core.events import CAPTURED, CONTINUED, CORRUPTION, CORRUPTION_TRACED, EVALUATION, RECOVERY, REGROUPED, START, EventType
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail, read_outline
@@ -75,28 +76,28 @@ class Attempt:
         elif isinstance(record, BeginRecord):
             self.begin_s = record.time_s
         elif isinstance(record, EventRecord):
-            if record.name != "recovery" or (record.name not in self.events and not self.steps):
+            if record.name != RECOVERY.name or (record.name not in self.events and not self.steps):
                 self.events[record.name] = record
-            if record.name in (FOUND, TRACED):
+            if record.name in (CORRUPTION.name, CORRUPTION_TRACED.name):
                 self.corruption_events.append(record)
             elif record.name in rescues.EVENTS:
                 self.rescue_events.append(record)
-            elif record.name == "captured":
-                self.stalls_s[record.step + 1] += self.number("captured", "stall_s") or 0.0
-            elif record.name == "regrouped":
+            elif record.name == CAPTURED.name:
+                self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
+            elif record.name == REGROUPED.name:
                 self.regroups.setdefault(record.step, []).append(record)
-            elif record.name == "evaluation":
-                self.evaluations_s[record.step] += self.number("evaluation", "seconds") or 0.0
+            elif record.name == EVALUATION.name:
+                self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
 
-    def number(self, event: str, name: str) -> float | None:
+    def number(self, kind: EventType[Any], name: str) -> float | None:
         """Return a numeric field of an event, if it was recorded."""
-        record = self.events.get(event)
+        record = self.events.get(kind.name)
         value = None if record is None else record.at.get(name, record.facts.get(name))
         return value if isinstance(value, int | float) and 0 <= value < math.inf else None
 
-    def moment(self, event: str, name: str) -> float | None:
+    def moment(self, kind: EventType[Any], name: str) -> float | None:
         """Return a moment of an event as Unix time, if it was recorded."""
-        at_s = self.number(event, name)
+        at_s = self.number(kind, name)
         return None if at_s is None else at_s + self.offset_s
 
 
@@ -202,10 +203,10 @@ class AttemptReader:
             if not attempt.steps:
                 ends_s = array("d", (unix_s - attempt.offset_s for unix_s in journal.commits.values()))
                 attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
-            if "continued" in attempt.events and attempts:
+            if CONTINUED.name in attempt.events and attempts:
                 attempts[-1], is_copy = attempts[-1] if is_copy else _copy(attempts[-1]), True
                 _extend(attempts[-1], attempt)
-            elif attempt.steps or "start" in attempt.events or (number == newest and "recovery" in attempt.events):
+            elif attempt.steps or START.name in attempt.events or (number == newest and RECOVERY.name in attempt.events):
                 attempts.append(attempt)  # branching and maintenance also open generations
                 is_copy = False
         return attempts

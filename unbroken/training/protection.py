@@ -12,9 +12,10 @@ from msgspec.structs import asdict
 
 from unbroken.agent.client import AgentLost
 from unbroken.core.errors import GaveUp
+from unbroken.core.events import UNPROTECTED
 from unbroken.core.log import logger
 from unbroken.core.messages import Failed, Note
-from unbroken.core.unprotected import EVENT, STORAGE, Unprotected
+from unbroken.core.unprotected import STORAGE, Unprotected
 from unbroken.training.context import RunContext
 
 MAX_REASON_CHARS = 1000
@@ -49,7 +50,7 @@ class Protection:
             logger.warning(f"WARNING: {self._problem}")
         if link.lost is None:
             with contextlib.suppress(AgentLost):  # the log has it, and the next snapshot tries a new agent
-                link.send(Note(name=EVENT, at={}, facts=asdict(self._problem)))
+                link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self._problem)))
 
     def review(self, step: int, *, last: bool) -> None:
         """Take in the agent's news at the boundary of `step`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.events import ROLLBACK
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.messages import Plan
 from unbroken.core.order.ledger import fold_digests
@@ -21,7 +22,7 @@ class RecomputedSteps:
         self._before: dict[int, StepRecord] = {}
         with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
             _, records = read_ends(tier, lineage, plan.generation - 1)
-            if not any(isinstance(record, EventRecord) and record.name == "rollback" for record in records):  # that is meant to differ
+            if not any(isinstance(record, EventRecord) and record.name == ROLLBACK.name for record in records):  # that is meant to differ
                 self._before = {record.step: record for record in records if isinstance(record, StepRecord) and record.step > plan.step}
 
     def compare(self, step: int, applied: Applied) -> str:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.core.events import DAMAGED, DIVERGED, POISONED, SAVE_FAILED
 from unbroken.health.job.reports import DATA_REMEDY
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.ledger import Ledger
@@ -147,17 +148,17 @@ def _about_checkpoints(view: View) -> Iterator[Concern]:
         )
     for event in view.problems:
         reason = event.facts.get("reason", "no reason was recorded")
-        if event.name == "save_failed" and unprotected:
+        if event.name == SAVE_FAILED.name and unprotected:
             continue
-        if event.name == "save_failed":
+        if event.name == SAVE_FAILED.name:
             remedy = "Until the storage works again, a loss of the whole job goes back to the last checkpoint."
             yield Concern("save_failed", f"The checkpoint of step {event.step:,} failed: {reason}.", remedy)
-        elif event.name == "damaged":
+        elif event.name == DAMAGED.name:
             text = f"A stored file was found damaged at step {event.step:,}: {event.facts.get('path')}: {reason}."
             yield Concern("damaged", text, "See which checkpoints are affected:", shlex.join(["unbroken", "verify", view.directory]))
-        elif event.name == "poisoned":
+        elif event.name == POISONED.name:
             yield Concern("poisoned", f"The snapshot of step {event.step:,} was rejected: {reason}.")
-        elif event.name == "diverged":
+        elif event.name == DIVERGED.name:
             yield Concern("diverged", f"The run diverged at step {event.step:,}: {reason}.")
         else:
             yield Concern("copy_failed", f"The copy to {event.facts.get('to')} is failing: {reason}.")

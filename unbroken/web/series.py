@@ -12,6 +12,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec import metrics
+from unbroken.core.events import METRICS
 from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
 
 LOSS, STEP_TIME = "loss", "step time (s)"
@@ -89,7 +90,7 @@ class Metrics:
             self._num_pending += 2
         elif isinstance(record, BeginRecord):
             self._times_s[generation] = record.time_s
-        elif isinstance(record, EventRecord) and record.name == metrics.EVENT:
+        elif isinstance(record, EventRecord) and record.name == METRICS.name:
             for name, value in metrics.decode(record.facts).items():
                 if not isinstance(value, str) and (name in self._logged or len(self._logged) < MAX_SERIES):
                     series = self._logged.get(name) or self._logged.setdefault(name, Series())

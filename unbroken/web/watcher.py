@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.errors import NoCheckpoint, UnbrokenError
+from unbroken.core.events import CONTINUED, COPY_FAILED, COPY_REFUSED, DAMAGED, DIVERGED, POISONED, SAVE_FAILED
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
@@ -211,7 +212,7 @@ def _history(repository: Repository, reader: AttemptReader, metrics: Metrics, op
         _priced(ledger_from(repository, reader), options),
         series=metrics.points(),
         survives_to=reach(repository.log.state),
-        rolled_back=frozenset(number for (number, _), (_, after) in pairs if "continued" not in after.events),
+        rolled_back=frozenset(number for (number, _), (_, after) in pairs if CONTINUED.name not in after.events),
         offsets_s={number: attempt.offset_s for number, attempt in reader.journals().items()},
     )
 
@@ -222,6 +223,13 @@ def _priced(ledger: Ledger, options: Options) -> History:
 
 
 def _problems(events: Iterable[EventRecord], status: Status) -> list[EventRecord]:
-    tiers = {"save_failed": "disk", "poisoned": "disk", "copy_failed": "copy", "copy_refused": "copy", "damaged": "", "diverged": ""}
+    tiers = {
+        SAVE_FAILED.name: "disk",
+        POISONED.name: "disk",
+        COPY_FAILED.name: "copy",
+        COPY_REFUSED.name: "copy",
+        DAMAGED.name: "",
+        DIVERGED.name: "",
+    }
     saved = {name: tier.step for name, tier in status.tiers.items()}
     return [event for event in events if event.name in tiers and event.step > saved.get(tiers[event.name], -1)]

@@ -23,7 +23,7 @@ def steps(rows: list[Row]) -> list[int]:
 
 def log(run: SyntheticRun, step: int, **values: Any) -> None:
     """Metrics of a step, as the trainer journals them."""
-    run.journal.add(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values)))
+    run.journal.add(EventRecord(name="metrics", step=step, facts=metrics.encode(values)))
 
 
 def test_I8_each_committed_step_of_the_surviving_lineage_comes_once() -> None:

@@ -26,7 +26,7 @@ def step_of(step: int, loss: float) -> StepRecord:
 
 
 def log(trainer: Trainer, step: int, **values: metrics.Value) -> None:
-    trainer.journal.add(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values)))
+    trainer.journal.add(EventRecord(name="metrics", step=step, facts=metrics.encode(values)))
 
 
 def values_of(trainer: Trainer, metric: str = "m") -> dict[int, float | None]:

@@ -24,8 +24,8 @@ from unbroken.agent.rescue.donors import assign
 from unbroken.agent.rescue.record_file import RecordFile, StepPart
 from unbroken.agent.server import Client, Server
 from unbroken.agent.watchdog import EventSink
-from unbroken.core import rescues
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.events import NOT_RESCUED, RESCUED
 from unbroken.core.limits import RESCUE_ANSWER_S, RESCUE_S, WARD_SILENT_S
 from unbroken.core.messages import Message, NeedSlots, Slots
 from unbroken.core.ports import Clock
@@ -207,8 +207,8 @@ class NodeRescue:
     def _event(self, step: int, reasons: Sequence[str], stood_in_for: list[int], began_s: float) -> EventRecord:
         seconds = round(self._clock.monotonic() - began_s, 3)
         if reasons:
-            return EventRecord(name=rescues.NOT_RESCUED, step=step, facts={"reason": reasons[0], "seconds": seconds})
-        return EventRecord(name=rescues.RESCUED, step=step, facts={"stood_in_for": stood_in_for, "seconds": seconds})
+            return NOT_RESCUED.record(step, {"reason": reasons[0], "seconds": seconds})
+        return RESCUED.record(step, {"stood_in_for": stood_in_for, "seconds": seconds})
 
     def _read(self, files: Mapping[int, RecordFile]) -> dict[int, StepPart]:
         parts = {rank: record.step_part() for rank, file in files.items() if (record := file.read()) is not None}

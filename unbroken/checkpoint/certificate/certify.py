@@ -25,6 +25,7 @@ from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core import progress
 from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
+from unbroken.core.events import START
 from unbroken.core.inexact import INEXACT_RESUME, is_inexact
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
@@ -194,7 +195,7 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
     if grade == "sequence" and is_inexact(differences):
         grade = "inexact"
     events = last_events(tier, lineage, repository.log.state.generations)
-    records_end = "start" in events and "attempt" in events["start"].facts
+    records_end = START.name in events and "attempt" in events[START.name].facts
     return Certificate(
         certified=certified,
         grade=grade,

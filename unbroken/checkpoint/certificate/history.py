@@ -19,8 +19,9 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.samples import ExpectedUnits
 from unbroken.core import rescues
-from unbroken.core.corruption import IRREPRODUCIBLE, Corruption, collect
+from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
+from unbroken.core.events import APPROXIMATED, CONTINUED, DIVERGED, IRREPRODUCIBLE, ROLLBACK
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, EventRecord, Generation, JournalLine, Loss, RootRecord, StepRecord
 from unbroken.store import paths
@@ -244,17 +245,17 @@ class _Reader:
             self._take_root(number, record)
         elif isinstance(record, BeginRecord):
             self._take_begin(number, record)
-        elif record.name == "diverged":
+        elif record.name == DIVERGED.name:
             self._attempt.diverged = str(record.facts.get("reason"))
-        elif record.name == "approximated" and self._attempt.base < record.step <= self._attempt.end:
+        elif record.name == APPROXIMATED.name and self._attempt.base < record.step <= self._attempt.end:
             self._take_approximation(number, record)
         elif record.name in rescues.EVENTS:
             self._attempt.rescue_events.append(record)
-        elif record.name == "rollback":
+        elif record.name == ROLLBACK.name:
             self._history.num_rollbacks += 1
-        elif record.name == "continued" and isinstance(steps := record.facts.get("steps"), int):
+        elif record.name == CONTINUED.name and isinstance(steps := record.facts.get("steps"), int):
             self._attempt.num_continued = steps
-        elif record.name == IRREPRODUCIBLE:
+        elif record.name == IRREPRODUCIBLE.name:
             self._attempt.irreproducible = str(record.facts.get("reason"))
         elif collect(self._history.corruptions, record):
             self._attempt.verified_step = self._history.corruptions[-1].verified_step

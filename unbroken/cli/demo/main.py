@@ -17,6 +17,7 @@ from unbroken.cli.demo.report import PRICE, Pages, claims, render
 from unbroken.cli.demo.scenario import Scenario
 from unbroken.cli.demo.story import FaultCost, Recovery, Spread, costs, curves, read_accounts, spread
 from unbroken.core.corruption import Corruption
+from unbroken.core.events import CAPTURED
 from unbroken.planner.budget import Cost, cost_of
 from unbroken.planner.ledger import read_ledger
 from unbroken.planner.quantities import Money
@@ -121,8 +122,8 @@ def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
         episodes=scenario.episodes,
         faults=costs(scenario.episodes, ledger),
         recoveries=scenario.recoveries,
-        capture_s=spread(accounts, "captured", "capture_s"),
-        stall_s=spread(accounts, "captured", "stall_s"),
+        capture_s=spread(accounts, CAPTURED.name, "capture_s"),
+        stall_s=spread(accounts, CAPTURED.name, "stall_s"),
         certificate=certificate,
         history=History(ledger=ledger, cost=cost),
     )

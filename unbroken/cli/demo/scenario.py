@@ -13,6 +13,7 @@ from unbroken.cli.demo.narrator import Kind, Tell, Told
 from unbroken.cli.demo.plan import INTERVAL_STEPS, MOMENTS, Plan
 from unbroken.cli.demo.story import NODE, POWER, Account, Episode, Recovery, read_accounts, recovery_from
 from unbroken.core.corruption import Corruption, collect
+from unbroken.core.events import RECOVERY
 from unbroken.core.faults import Fault, Struck, record_strike
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.health.drains import read_drains, read_roster
@@ -69,7 +70,7 @@ class Scenario:
         struck = self._await_strike("stop")
         self._say("strike", f"Rank {struck.rank} freezes in {MOMENTS[struck.at]} of step {struck.step}, without any error.")
         after = self._await_generation(struck.generation)
-        diagnosis = next((event.facts["cause"]["error"] for event in after.events if event.name == "recovery"), "")
+        diagnosis = next((event.facts["cause"]["error"] for event in after.events if event.name == RECOVERY.name), "")
         self._say("good", f"The watchdog reports: {diagnosis}")
         self._say("good", f"The job resumes from step {after.base_step}.")
 

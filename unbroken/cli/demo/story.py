@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.history import History
 from unbroken.core.errors import Damaged
+from unbroken.core.events import RECOVERY, RESCUED, START
 from unbroken.core.faults import Struck
 from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
-from unbroken.core.rescues import RESCUED
 from unbroken.planner.ledger import Ledger
 from unbroken.planner.timeline import to_unix
 from unbroken.store.logs.journal import read_journal
@@ -183,14 +183,14 @@ def recovery_from(struck: Struck, accounts: Mapping[int, Account], kills: int = 
 
 
 def _was_rescued(failed: Account | None, step: int) -> bool:
-    return failed is not None and any(event.name == RESCUED and event.step == step for event in failed.events)
+    return failed is not None and any(event.name == RESCUED.name and event.step == step for event in failed.events)
 
 
 def _moments(account: Account, step: int, noticed_s: float | None) -> dict[str, float]:
     """Return when each recovery phase ended on the monotonic clock, from the launcher's and the trainer's events."""
     at = {} if noticed_s is None else {"detect": noticed_s}
     for event in account.events:
-        if event.name in ("recovery", "start"):
+        if event.name in (RECOVERY.name, START.name):
             at |= event.at
     if "process" in at:
         at["respawn"] = at["process"]

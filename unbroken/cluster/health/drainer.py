@@ -20,6 +20,7 @@ from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.preemption import NoticeReader
 from unbroken.cluster.health.schedulers import SCHEDULERS
 from unbroken.core.errors import describe
+from unbroken.core.events import HEALTH
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, unix_time
@@ -149,7 +150,7 @@ class Drainer:
                 continue
             facts = {"action": action, "text": text, "nodes": [node], "snapshot": action == "drain" and placement.run is not None}
             facts |= {"cause": drain.cause, "reason": drain.reason, "scheduler": drain.scheduler} if drain else {}
-            if placement.folder and ask_agent(placement.run, [Note(name="health", at={}, facts=facts)]) is None:
+            if placement.folder and ask_agent(placement.run, [Note(name=HEALTH.name, at={}, facts=facts)]) is None:
                 return  # the workers are starting
             done = {name: last for name, last in (done | {node: action}).items() if last != "undrain"}
             logger.warning("health: %s", text)

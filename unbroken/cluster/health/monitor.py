@@ -152,7 +152,7 @@ class NodeMonitor:
 
     def _review_protection(self, status: StatusReply | None) -> None:
         if status is not None and self._reviewer is not None and self._placement.index == 0:
-            self._reviewer.review_protection(Unprotected.parse(status.facts.get(unprotected.EVENT)))
+            self._reviewer.review_protection(Unprotected.parse(status.facts.get(unprotected.STATUS_KEY)))
 
     def _publish(self) -> None:
         self._nodes.mkdir(parents=True, exist_ok=True)

@@ -17,6 +17,7 @@ from unbroken.agent.client import ask_agent
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
+from unbroken.core.events import HEALTH
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, unix_time
@@ -216,7 +217,7 @@ class Reviewer:
     def _report(self, line: str, facts: dict[str, Any]) -> None:
         """Log, journal and notify."""
         logger.warning("%s", line)
-        self._undelivered.append(Note(name="health", at={"alert": self._clock.monotonic()}, facts=facts))
+        self._undelivered.append(Note(name=HEALTH.name, at={"alert": self._clock.monotonic()}, facts=facts))
         self._deliver()
         if self._options.notify:
             notify(self._options.notify, facts | {"time": self._clock.utc(), "run": self._placement.folder or None})

@@ -11,6 +11,7 @@ from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.core.board import Board, Waiting
+from unbroken.core.events import RECOVERY
 from unbroken.core.failures import Failure, Move, describe
 from unbroken.core.isolation import excluded
 from unbroken.core.ports import Clock, unix_time
@@ -76,9 +77,9 @@ class Announcer:
         self._launches.recovered(dict(facts))
         facts |= _changes(job, is_alone=is_alone)
         if has_coordinator and self._monitor.directory is not None:
-            self._monitor.note("recovery", at, facts)
+            self._monitor.note(RECOVERY, at, facts)
         elif node.index == 0 and (job.run or self._monitor.directory):
-            self._monitor.note_for_next_agent("recovery", at, facts)
+            self._monitor.note_for_next_agent(RECOVERY, at, facts)
         if self.num_restarts == 1 and self._monitor.directory is None and not job.run and job.waiting is None:
             self._say(NO_RUN_WARNING)
         who = f"rank {', '.join(map(str, job.lost))}" if job.lost else "workers"
@@ -89,7 +90,7 @@ class Announcer:
         """Record the failure in whose place this spare has got rank 0. No other launcher can reach the journal."""
         if job.failure is not None and job.run and node.index == 0:
             facts = {"attempt": job.round} | _facts_of(job.failure, node.host) | _changes(job, is_alone=False)
-            self._monitor.note_for_next_agent("recovery", {"respawn": self._clock.monotonic()}, facts)
+            self._monitor.note_for_next_agent(RECOVERY, {"respawn": self._clock.monotonic()}, facts)
 
 
 def _facts_of(failure: Failure | None, own_node: str) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from msgspec import Struct
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core import unprotected
+from unbroken.core.events import EventType, Open
 from unbroken.core.limits import REPLY_TIMEOUT_S, RESCUE_S
 from unbroken.core.messages import Dismiss, Hello, Note, Status, StatusReply
 from unbroken.core.os import pidfd, wait_any
@@ -114,15 +115,15 @@ class ProgressMonitor:
 
         self._with_agent(ask)
 
-    def note(self, name: str, at: dict[str, float], facts: dict[str, Any]) -> None:
+    def note(self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]) -> None:
         """Leave an event with the agent, which journals it with the next generation."""
-        self._with_agent(lambda agent: agent.send(Note(name=name, at=at, facts=facts)))
+        self._with_agent(lambda agent: agent.send(Note(name=kind.name, at=at, facts=facts)))
 
-    def note_for_next_agent(self, name: str, at: dict[str, float], facts: dict[str, Any]) -> None:
+    def note_for_next_agent(self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]) -> None:
         """Leave an event with rank 0, whose agent does not exist yet. A script that opens no run never fetches it."""
         notes = self._links.launch.notes
         if len(notes) < MAX_NOTES:
-            notes.append(Note(name=name, at=at, facts=facts))
+            notes.append(Note(name=kind.name, at=at, facts=facts))
 
     def release(self, *, wait: bool = False) -> None:
         """Let the agent exit and free its memory, because this node has no ranks any more. It first makes its snapshots durable.
@@ -181,5 +182,5 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
         late=parse(hang.get("late") or facts.get("late") or facts.get("was_late"), Late),
-        unprotected=Unprotected.parse(facts.get(unprotected.EVENT)),
+        unprotected=Unprotected.parse(facts.get(unprotected.STATUS_KEY)),
     )

@@ -14,9 +14,6 @@ from typing import Any
 
 from unbroken.core.limits import MAX_METRIC_NAME_CHARS, MAX_METRIC_TEXT_CHARS, MAX_METRICS_BYTES
 
-EVENT = "metrics"
-"""The name of the journal event that holds metrics."""
-
 Value = float | int | bool | str
 
 NUMBERS = ("loss", "samples")

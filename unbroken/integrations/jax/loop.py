@@ -23,12 +23,12 @@ from jax import numpy as jnp
 from unbroken.checkpoint.store import Store
 from unbroken.core.codec import metrics as metric_values
 from unbroken.core.errors import Refused, SaveWarning
+from unbroken.core.events import CAPTURED, STOPPED
 from unbroken.core.frames import is_break
 from unbroken.core.intervals import parse_interval
 from unbroken.core.log import logger
 from unbroken.core.once import check_key
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import EventRecord
 from unbroken.core.replay import replay_in_force
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.core.settings import find_file, gather, read_file
@@ -235,7 +235,7 @@ class FollowedRun:
             self._stop.obeyed()
             self._journal_step()
             facts = with_stop_cause(self._stop.facts) if self._store.pytrees.is_leader else self._stop.facts
-            self._store.record(EventRecord(name="stopped", step=self.completed, facts=facts))
+            self._store.record(STOPPED.record(self.completed, facts))
             self.close()
             self._stop.exit(logger.info if self._store.pytrees.is_leader else None, self.completed)
         if is_due or self._is_wanted or (self._interval.steps is not None and self.completed % self._interval.steps == 0):
@@ -268,7 +268,7 @@ class FollowedRun:
         if must_wait:
             self._store.wait_for(self.completed)
         self._saved_s = self._clock.monotonic()
-        self._store.record(EventRecord(name="captured", step=self.completed, facts={"stall_s": self._saved_s - began_s}))
+        self._store.record(CAPTURED.record(self.completed, {"stall_s": self._saved_s - began_s}))
 
     def _journal_step(self) -> None:
         step, self._unjournalled = self._unjournalled, None

@@ -17,9 +17,10 @@ from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import CheckpointWarning, Damaged, Refused
+from unbroken.core.events import METRICS
 from unbroken.core.ownership import Region
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry, EventRecord, ManifestRef
+from unbroken.core.records import CommitEntry, ManifestRef
 from unbroken.integrations.jax.flatten import Item, flatten, spell, write_item
 from unbroken.integrations.jax.processes import Processes
 from unbroken.integrations.jax.restore import restore, sharding_of
@@ -107,7 +108,7 @@ class Pytrees:
             assert saving is not None
             self._before_save(saving, step)
             journal = saving.prepare(step, base, loaded_root, processes.count)
-            journal.add([EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged))] if logged else [])
+            journal.add([METRICS.record(step, metrics.encode(logged))] if logged else [])
             return saving.committer.plan(journal.generation, step, holdings, milestone=milestone, full_every=saving.full_every)
 
         def commit(receipts: list[Receipt]) -> None:

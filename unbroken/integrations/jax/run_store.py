@@ -21,6 +21,7 @@ from unbroken.core import unprotected
 from unbroken.core.codec import metrics
 from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import EnvironmentChanged, GaveUp, NoCheckpoint, Refused, SaveWarning, UnbrokenError
+from unbroken.core.events import CLOSED, CONTINUED, DIVERGED, METRICS, ONCE, START, UNPROTECTED
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
@@ -36,8 +37,6 @@ from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import reach
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object
-
-_ONCE = "once"
 
 _FLUSH_S = 1.0
 """The journal in a folder is flushed this often, and before each commit. In a bucket, only before each commit."""
@@ -71,7 +70,7 @@ class _JournalledPytrees(Pytrees):
             self.waiting.extendleft(reversed(self._uncommitted))
             num_steps = sum(isinstance(record, StepRecord) for record in self._uncommitted)
             self.journal, self._uncommitted = journal, deque()
-            journal.add([EventRecord(name="continued", step=covered, facts={"steps": num_steps})])
+            journal.add([CONTINUED.record(covered, {"steps": num_steps})])
         self._append(journal)
 
     def _append(self, journal: LiveJournal) -> None:
@@ -109,7 +108,7 @@ class RunStore(Store):
         processes.together(lambda: self._begin(base, state))
         moments = {"process": began_s, "rendezvous": met_s, "align": self._clock.monotonic()}
         facts = {"source": "disk" if is_resumed else "fresh", "attempt": 0, **job_facts()}
-        self.record(EventRecord(name="start", step=step, at=moments, facts=facts))
+        self.record(START.record(step, facts, at=moments))
         if not is_resumed:
             self.save(0, state)  # a restart must not depend on the script drawing the same initial weights
         elif self.pytrees.is_leader:
@@ -129,7 +128,7 @@ class RunStore(Store):
         bits, units = loss_bits(loss), (digest,) if digest else ()
         self.record(StepRecord(step=step, units=units, num_samples=samples, loss=bits, clock=(), time_s=self._clock.monotonic()))
         if logged:
-            self.record(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(logged)))
+            self.record(METRICS.record(step, metrics.encode(logged)))
 
     def once(self, key: str, step: int) -> bool:
         """Return True on process 0 if the key is new. It counts as used from the checkpoint of `step` on."""
@@ -139,7 +138,7 @@ class RunStore(Store):
             self._once = OnceKeys(_used_keys(Repository.open(self._tier, self._lineage)))
         if not self._once.first(key):
             return False
-        self.record(EventRecord(name=_ONCE, step=step, facts={"key": key}))
+        self.record(ONCE.record(step, {"key": key}))
         return True
 
     def wait_for(self, step: int) -> None:
@@ -151,7 +150,7 @@ class RunStore(Store):
     def finish(self, step: int) -> None:
         """Wait for the checkpoint of `step` as `wait_for` does, and journal the end of the run."""
         self.wait_for(step)
-        self.record(EventRecord(name="closed", step=step, at={"end": self._clock.monotonic()}))
+        self.record(CLOSED.record(step, {}, at={"end": self._clock.monotonic()}))
 
     def close(self) -> None:
         """Flush the journal, wait for pending saves and release the folder."""
@@ -175,7 +174,7 @@ class RunStore(Store):
             since = last.step if last else -1
             if self._saving is not None and since < step:  # a later save may have succeeded already
                 problem = Unprotected(since=max(since, 0), step=step, reason=text, remedy=unprotected.STORAGE)
-                self.pytrees.waiting.append(EventRecord(name=unprotected.EVENT, step=step, facts=structs.asdict(problem)))
+                self.pytrees.waiting.append(UNPROTECTED.record(step, structs.asdict(problem)))
                 text = str(problem)
                 if self._if_unprotected == "stop":
                     raise GaveUp(text) from cause
@@ -201,7 +200,7 @@ class RunStore(Store):
         if before != now:
             reason = f"{INEXACT_RESUME}: step {step} was computed with {before}, and continues with {now}"
             warnings.warn(reason, EnvironmentChanged, stacklevel=2)
-            self.record(EventRecord(name="diverged", step=step, facts={"reason": reason}))
+            self.record(DIVERGED.record(step, {"reason": reason}))
 
 
 def _used_keys(repository: Repository) -> Iterator[str]:
@@ -211,5 +210,5 @@ def _used_keys(repository: Repository) -> Iterator[str]:
     for generation in state.generations:
         for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
             record = line.record
-            if isinstance(record, EventRecord) and record.name == _ONCE and record.step <= last_steps.get(generation.number, -1):
+            if isinstance(record, EventRecord) and record.name == ONCE.name and record.step <= last_steps.get(generation.number, -1):
                 yield str(record.facts["key"])

@@ -12,15 +12,13 @@ import msgspec
 
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.events import METRICS, RETENTION
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.ports import Tier
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, Keep, LogState, Record, RunFacts, StepRecord
 from unbroken.store.commits.retention import told
 from unbroken.store.logs.journal import JournalTail, read_journal
 from unbroken.store.logs.log import Key, key_of
-
-EVENT = "retention"
-"""Name of the journal event that holds the rules of a start, where they are not those of run creation."""
 
 _FIRST_LINES = 4
 
@@ -83,7 +81,7 @@ class _Reading:
         if isinstance(record, StepRecord) and self._metric == "loss":
             with suppress(ValueError, struct.error):  # safe: a line without a loss; `certify` names it
                 self.values[record.step] = struct.unpack(">d", bytes.fromhex(record.loss))[0]
-        elif isinstance(record, EventRecord) and record.name == metrics.EVENT:
+        elif isinstance(record, EventRecord) and record.name == METRICS.name:
             value = metrics.decode(record.facts).get(self._metric)
             if isinstance(value, float | int):
                 self.values[record.step] = _as_float(value)
@@ -100,7 +98,7 @@ def event_of(keep: Keep, step: int, facts: RunFacts) -> list[EventRecord]:
     """Return the journal event for these rules, or nothing if they match run.json."""
     if keep == born_with(facts):
         return []
-    return [EventRecord(name=EVENT, step=step, facts=msgspec.to_builtins(keep) | {"told": told(keep)})]
+    return [RETENTION.record(step, msgspec.to_builtins(keep) | {"told": told(keep)})]
 
 
 def born_with(facts: RunFacts) -> Keep:
@@ -118,7 +116,7 @@ def rules_in_force(tier: Tier, lineage: str, state: LogState, facts: RunFacts) -
             if not any(isinstance(record, BeginRecord) for record in records):
                 continue  # nothing was started: it was opened to remove something
             for record in records:
-                if isinstance(record, EventRecord) and record.name == EVENT:
+                if isinstance(record, EventRecord) and record.name == RETENTION.name:
                     return msgspec.convert({name: fact for name, fact in record.facts.items() if name != "told"}, Keep)
         except (Damaged, msgspec.ValidationError) as error:
             raise Refused(f"the run's own rules cannot be read ({error}): pass retention rules such as --keep") from error

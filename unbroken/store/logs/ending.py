@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from unbroken.core.events import CLOSED, START, STOPPED
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
 from unbroken.store.logs.journal import read_outline
@@ -15,26 +16,26 @@ def last_events(tier: Tier, lineage: str, generations: Sequence[Generation]) -> 
     for generation in reversed(generations):
         records = read_outline(tier, lineage, generation.number, 1)
         events = {record.name: record for record in records if isinstance(record, EventRecord)} | events
-        if "start" in events:
+        if START.name in events:
             break
     return events
 
 
 def planned_steps(events: Mapping[str, EventRecord]) -> int | None:
     """Return the length of the run, if its start has recorded one."""
-    steps = events["start"].facts.get("total_steps") if "start" in events else None
+    steps = events[START.name].facts.get("total_steps") if START.name in events else None
     return int(steps) if isinstance(steps, int | float) and 1 <= steps < 1 << 63 else None
 
 
 def is_finished(events: Mapping[str, EventRecord], total_steps: int | None = None) -> bool:
     """Return True if the script closed the run with no steps left. `total_steps` overrides the recorded length."""
-    if "closed" not in events:
+    if CLOSED.name not in events:
         return False
     length = total_steps or planned_steps(events)
-    if length is not None and events["closed"].step >= length:
+    if length is not None and events[CLOSED.name].step >= length:
         return True
-    if "stopped" in events:
+    if STOPPED.name in events:
         return False
     # A trainer's length is a limit: a callback may stop it early.
-    may_end_early = total_steps is None and "start" in events and bool(events["start"].facts.get("may_end_early"))
+    may_end_early = total_steps is None and START.name in events and bool(events[START.name].facts.get("may_end_early"))
     return length is None or may_end_early

@@ -13,8 +13,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.codec.digest import MODULUS
-from unbroken.core.corruption import IRREPRODUCIBLE, TRACED, Corruption
+from unbroken.core.corruption import Corruption
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.events import CORRUPTION_TRACED, IRREPRODUCIBLE, ROLLBACK, Rollback
 from unbroken.core.hosts import own_node_name
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -152,7 +153,7 @@ class IntegrityMonitor:
 
     def irreproducible(self, step: int, text: str) -> None:
         """Journal and log a mismatch for which no device is to blame."""
-        self._journal(EventRecord(name=IRREPRODUCIBLE, step=step, facts={"reason": text}))
+        self._journal(IRREPRODUCIBLE.record(step, {"reason": text}))
         if self._exchange.rank == 0:
             logger.warning(f"WARNING: step {step}: {text}")
 
@@ -174,8 +175,8 @@ class IntegrityMonitor:
         corruption, record = self.corruption, self.record
         assert corruption is not None
         self._journal(corruption.event())
-        facts = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
-        self._journal(EventRecord(name="rollback", step=corruption.step, facts=facts))
+        facts: Rollback = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
+        self._journal(ROLLBACK.record(corruption.step, facts))
         if corruption.persistent:
             self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
         self._store()
@@ -278,7 +279,7 @@ class IntegrityMonitor:
         self.record = replace(self.record, dispute=None)
         if rank is not None:
             traced = self._attribute(replace(last, ranks=(rank,), evidence="replay"), is_new=False)
-            self._journal(traced.event(TRACED))
+            self._journal(traced.event(CORRUPTION_TRACED))
             if self._exchange.rank == 0:
                 logger.warning(f"WARNING: {traced}")
         self._store()

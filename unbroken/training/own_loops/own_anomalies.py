@@ -16,6 +16,7 @@ import torch
 
 from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.events import ROLLBACK, SPIKE
 from unbroken.core.log import logger
 from unbroken.state.finite import first_poison
 from unbroken.training.recovery.collective import as_step_lost, on_rank_0, together
@@ -111,7 +112,7 @@ class OwnAnomalies:
         assert rules.spike is not None
         action, reason = judge(loss, watch.losses, rules)
         if action == "warn":
-            self._session.checkpointer.note("spike", step=step, reason=reason)
+            self._session.checkpointer.note(SPIKE.record(step, {"reason": reason}))
             if self._context.exchange.rank == 0:
                 logger.warning(f"step {step}: {reason}; it is applied")
         if action in ("apply", "warn"):
@@ -161,7 +162,7 @@ class OwnAnomalies:
         """Make the newest finite state up to step `at_most` the one that a restart resumes from. Returns its step."""
         session = self._session
         self._abandon()
-        session.checkpointer.note("rollback", step=seen, reason=reason, at_most=str(at_most))
+        session.checkpointer.note(ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)}))
         session.checkpointer.give_up_snapshots()
         try:
             while True:

@@ -30,6 +30,7 @@ from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.codec.losses import NO_LOSS, loss_bits
 from unbroken.core.corruption import SILENT_CORRUPTION
 from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.events import DIVERGED
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -468,7 +469,7 @@ class OwnLoop:
         of_held = "" if self._held is None else self._held.mismatch
         if plan is not None and (reason := max(exchange.share(self._data.mismatch() or of_held, str))):
             journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
-            journal.event("diverged", step - 1, reason=f"{INEXACT_RESUME}: {reason}")
+            journal.event(DIVERGED.record(step - 1, {"reason": f"{INEXACT_RESUME}: {reason}"}))
 
     def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
         """Return this rank's report, and its losses if they can stay on the device."""

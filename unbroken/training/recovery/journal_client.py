@@ -12,6 +12,7 @@ from unbroken.agent.client import AgentClient, AgentLost
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.events import CAPTURED, CAUGHT_UP, CONTINUED, METRICS, START, Captured
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_REASON_CHARS
 from unbroken.core.messages import Journal, Plan
 from unbroken.core.order.ledger import fold_digests
@@ -75,13 +76,13 @@ class JournalClient:
         journal._uncovered_metrics.extend(metrics)
         records: list[StepRecord | EventRecord] = [*clock, *metrics]
         in_order = sorted(records, key=lambda record: record.step)  # a step stays before its metrics
-        journal.write(EventRecord(name="continued", step=plan.step, facts={"steps": len(kept)}), *in_order)
+        journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
         return journal
 
     def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
         """Record the start-up phases. `moments` has the monotonic time at which each ended on the slowest rank."""
         self._aligned_s = self._compensated_s = moments["align"]
-        self.write(EventRecord(name="start", step=self._plan.step, at=moments, facts={"source": self._plan.source, **facts}))
+        self.write(START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments))
 
     def step(self, step: int, attempt: int, applied: Applied, now_s: float) -> None:
         """Record a step that all ranks applied. After a failure, also record when the lost step has been recomputed."""
@@ -106,7 +107,7 @@ class JournalClient:
 
     def metrics(self, step: int, values: Mapping[str, Value]) -> None:
         """Record the loop's metrics for a step. Call before that step's snapshot."""
-        self.record(EventRecord(name=metrics.EVENT, step=step, facts=metrics.encode(values)))
+        self.record(METRICS.record(step, metrics.encode(values)))
 
     def record(self, event: EventRecord) -> None:
         """Journal an event that belongs to its step, and is repeated with it in a `continued` journal."""
@@ -116,12 +117,13 @@ class JournalClient:
 
     def captured(self, taken: Taken) -> None:
         """Record a snapshot's copy time and the time that training stalled."""
-        numbers = {"capture_s": taken.capture_s, "stall_s": taken.stall_s, "size_bytes": taken.size_bytes}
-        self.write(EventRecord(name="captured", step=taken.step, facts=numbers))
+        numbers: Captured = {"capture_s": taken.capture_s, "stall_s": taken.stall_s, "size_bytes": taken.size_bytes}
+        self.write(CAPTURED.record(taken.step, numbers))
 
-    def event(self, name: str, step: int, **facts: str) -> None:
-        """Journal a named event."""
-        self.write(EventRecord(name=name, step=step, facts={key: text[:MAX_FACT_CHARS] for key, text in facts.items()}))
+    def event(self, event: EventRecord) -> None:
+        """Journal an event whose facts are texts. Long ones are cut."""
+        texts = {key: text[:MAX_FACT_CHARS] for key, text in event.facts.items()}
+        self.write(msgspec.structs.replace(event, facts=texts))
 
     def write(self, *records: Record) -> None:
         """Send records; without an agent, one warning."""
@@ -142,7 +144,7 @@ class JournalClient:
             self._compensated_s = now_s
             return []
         at = {"compensate": self._compensated_s, "first_step": now_s}
-        return [EventRecord(name="caught_up", step=step, at=at, facts={"lost_step": lost})]
+        return [CAUGHT_UP.record(step, {"lost_step": lost}, at=at)]
 
 
 def _parts(records: tuple[Record, ...]) -> Iterator[tuple[Record, ...]]:

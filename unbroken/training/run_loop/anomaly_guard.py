@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from unbroken.core.errors import AnomalyWarning, GaveUp, NoCheckpoint, StepLost
+from unbroken.core.events import ROLLBACK, SPIKE
 from unbroken.core.log import logger
 from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
@@ -116,7 +117,7 @@ class AnomalyGuard:
             window = window_of(step, rules.spike, watch.windows, f"step {step}: {reason}")
             self._plan_back(_Pending(step, window.first - 1, window.reason, window))
         elif action == "warn":
-            self._checkpointer.note("spike", step=step, reason=reason)
+            self._checkpointer.note(SPIKE.record(step, {"reason": reason}))
             self._say(f"step {step}: {reason}; it is applied", "spike")
         return action, reason
 
@@ -220,7 +221,7 @@ class AnomalyGuard:
                 self._give_up(back.reason)
             if self._num_back > self.rules.max_rollbacks:
                 self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
-            self._checkpointer.note("rollback", step=back.seen, reason=back.reason, at_most=str(back.at_most))
+            self._checkpointer.note(ROLLBACK.record(back.seen, {"reason": back.reason, "at_most": str(back.at_most)}))
             generation = self._session.recover(Rollback(max(back.at_most, 0)))
             while self.rules.nan != "ignore" and self._poison_anywhere(generation.counters):  # it may have been committed unchecked
                 generation = self._session.recover(Rollback(generation.plan.step - 1))
@@ -239,7 +240,7 @@ class AnomalyGuard:
     def _go_back_as_precaution(self) -> None:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
         step, at_most, self._distrusted = self._counters.step, self._distrusted - 1, 0
-        self._checkpointer.note("rollback", step=step, reason="steering: a device has reported memory errors", at_most=str(at_most))
+        self._checkpointer.note(ROLLBACK.record(step, {"reason": "steering: a device has reported memory errors", "at_most": str(at_most)}))
         with as_step_lost(f"the run could not roll back from step {step}"):
             try:
                 self._session.recover(Rollback(at_most))

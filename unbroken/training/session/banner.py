@@ -7,6 +7,7 @@ import warnings
 
 from unbroken.core import rescues
 from unbroken.core.errors import EnvironmentChanged, StoreError
+from unbroken.core.events import ROLLBACK
 from unbroken.core.hosts import own_node_name
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.log import logger
@@ -79,7 +80,7 @@ def _why_repeated(context: RunContext, plan: Plan) -> str:
     with contextlib.suppress(OSError, StoreError):  # a missing explanation must not stop the restart
         _, tail = read_ends(tier_at(context.directory, retry_s=0), context.config.lineage, plan.generation - 1)
         events = [record for record in tail if isinstance(record, EventRecord)]
-    if any(event.name == "rollback" for event in events):
+    if any(event.name == ROLLBACK.name for event in events):
         return "the run was rolled back"
     outcome = rescues.outcome_of([event for event in events if event.name in rescues.EVENTS], plan.step)
     if outcome is not None and not outcome.is_used:

@@ -18,6 +18,16 @@ import torch
 from unbroken.agent.client import AgentClient
 from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.events import (
+    CLOSED,
+    DIVERGED,
+    EVALUATION,
+    SAVE_FAILED,
+    SNAPSHOT_SKIPPED,
+    STARTED_FROM,
+    Closed,
+    StartedFrom,
+)
 from unbroken.core.inexact import is_inexact
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, LEAVE_WAIT_S, REMOVAL_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
@@ -167,8 +177,14 @@ class Checkpointer:
         origin = self._plan.options.get("started_from")
         self._journal.start(latest_moments(self._context), **start_facts(self._context, origin))
         if self._plan.source == "fresh" and origin:
-            facts = {"source": origin["source"], "format": origin["format"], "source_step": str(origin["step"]), "root": origin["root"]}
-            self.note("started_from", step=0, taken=", ".join(origin["taken"]), **facts)
+            facts: StartedFrom = {
+                "taken": ", ".join(origin["taken"]),
+                "source": origin["source"],
+                "format": origin["format"],
+                "source_step": str(origin["step"]),
+                "root": origin["root"],
+            }
+            self.note(STARTED_FROM.record(0, facts))
 
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
@@ -213,11 +229,11 @@ class Checkpointer:
     def _time_step(self, now_s: float) -> None:
         self._tuner.timings.ends_s.append(now_s)
         if seconds := self._timer.lap(now_s):
-            self._journal.write(EventRecord(name="evaluation", step=self._counters.step, facts={"seconds": seconds}))
+            self._journal.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
 
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is not None and (difference := self._recomputed.compare(self._counters.step, applied)):
-            self._journal.event("diverged", self._counters.step, reason=difference)
+            self._journal.event(DIVERGED.record(self._counters.step, {"reason": difference}))
             logger.warning(
                 f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels are nondeterministic. "
                 f"Check that all state is passed to the run, or try `unbroken check --steps {2 * max(1, self._plan.step)} SCRIPT`"
@@ -383,11 +399,11 @@ class Checkpointer:
         except (UnbrokenError, OSError) as error:  # training continues, because an older snapshot exists
             warnings.warn(f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4)
 
-    def note(self, name: str, *, step: int, is_last: bool = False, **facts: str) -> None:
+    def note(self, event: EventRecord, *, is_last: bool = False) -> None:
         """Journal an event. With `is_last`, all ranks exit at this boundary after making its snapshot durable."""
-        self._journal.event(name, step, **facts)
-        if is_last and self._replace_lost_agent(self._context.config.is_milestone(step), wait=True):
-            self._journal.event(name, step, **facts)  # repeat it in the new agent's journal
+        self._journal.event(event)
+        if is_last and self._replace_lost_agent(self._context.config.is_milestone(event.step), wait=True):
+            self._journal.event(event)  # repeat it in the new agent's journal
 
     def owed(self) -> Owed:
         """Return the snapshots that this rank does not know to be complete."""
@@ -503,10 +519,10 @@ class Checkpointer:
     def _journal_end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
         now_s = self._clock.monotonic()
-        facts = {"evaluation_s": self._timer.lap(now_s)}
+        facts: Closed = {"evaluation_s": self._timer.lap(now_s)}
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", SaveWarning)  # the loss of the agent no longer matters
-            self._journal.write(EventRecord(name="closed", step=self._counters.step, at={"end": now_s}, facts=facts))
+            self._journal.write(CLOSED.record(self._counters.step, facts, at={"end": now_s}))
 
     def _is_durable(self, wait_s: float = 0.0) -> bool:
         """Return True if the current step is on disk, waiting up to `wait_s`. `close` reports any failure."""
@@ -522,7 +538,7 @@ class Checkpointer:
     def _settle(self, *, wait: bool) -> None:
         """Forget the newest snapshot if its background copy has failed."""
         if not self._snapshots.settle(wait=wait):
-            self._journal.event("snapshot_skipped", self._saved_step)
+            self._journal.event(SNAPSHOT_SKIPPED.record(self._saved_step, {}))
             self._saved_step, self._unconfirmed = -1, None
 
     @without_collections()
@@ -548,14 +564,14 @@ class Checkpointer:
             if explicit:
                 raise
             warnings.warn(f"no snapshot at step {self._counters.step}, training continues: {error}", SaveWarning, stacklevel=4)
-            self._journal.event("save_failed", self._counters.step, reason=str(error))
+            self._journal.event(SAVE_FAILED.record(self._counters.step, {"reason": str(error)}))
             self.protection.reject(self._counters.step, str(error), UNSTORABLE)
             if self._saved_step < 0:  # a new agent does not have the earlier snapshot, so `close` must not wait for it
                 self._unconfirmed = None
             return False
         taken = self._snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
         if taken is None:
-            self._journal.event("snapshot_skipped", self._counters.step)
+            self._journal.event(SNAPSHOT_SKIPPED.record(self._counters.step, {}))
             if self._context.link.lost is None and self._snapshots.error:
                 self.protection.reject(self._counters.step, self._snapshots.error, NO_MEMORY)
             if self._context.link.lost is None and not self._snapshots.has_room():

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict, replace
 
+from unbroken.core.events import RETUNED, STEERED
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.log import logger
@@ -76,7 +77,7 @@ class IntervalTuner:
         self._schedule.interval = Interval(seconds=float(interval_s))
         reason = f"the storage takes about {duration(self.write_s)} for a checkpoint"
         change = Retuned(interval_s=interval_s, previous_s=current_s, forecast_loss=forecast_loss(interval_s, seen), reason=reason)
-        self._journal(EventRecord(name="retuned", step=self._counters.step, facts=asdict(change)))
+        self._journal(RETUNED.record(self._counters.step, asdict(change)))
         logger.info(
             f"Writing a checkpoint every {duration(interval_s)} from now on, because {reason}. "
             f"If the job loses its memory snapshots, up to {duration(interval_s + self.write_s)} of work is at risk."
@@ -90,7 +91,7 @@ class IntervalTuner:
         seen = self.timings.observed(step, generation) if self._is_tuning else None
         if seen is not None and (change := retune(self._schedule.interval.seconds or 1.0, seen)):
             self._schedule.interval = Interval(seconds=change.interval_s)
-            self._journal(EventRecord(name="retuned", step=step, facts=asdict(change)))
+            self._journal(RETUNED.record(step, asdict(change)))
             logger.info(f"a checkpoint every {duration(change.interval_s)} from step {step}: {change.reason}")
 
     def steer(self) -> bool:
@@ -101,7 +102,7 @@ class IntervalTuner:
         longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
         self._schedule.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
         if is_new:
-            self._journal(EventRecord(name="steered", step=self._counters.step, facts=asdict(decision)))
+            self._journal(STEERED.record(self._counters.step, asdict(decision)))
             if self._schedule.interval != before or decision.snapshot or decision.distrusted:
                 logger.info(f"steering at step {self._counters.step}: {decision.reason}")
         return is_new and decision.snapshot

@@ -17,6 +17,7 @@ from msgspec import Struct
 from unbroken.agent.client import AgentClient
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, NoCheckpoint, Unreadable
+from unbroken.core.events import RESTORED
 from unbroken.core.messages import Bad, Note, Plan
 from unbroken.core.records import OPAQUE, CommitEntry, Piece
 from unbroken.snapshot.slots import Hashes, checksum
@@ -248,7 +249,7 @@ class Restorer:
 
     def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
         if self.exchange.rank == 0:
-            link.send(Note(name="restored", at={}, facts={f"{origin}_bytes": size for origin, size in bytes_from.items()}))
+            link.send(Note(name=RESTORED.name, at={}, facts={f"{origin}_bytes": size for origin, size in bytes_from.items()}))
         if "peer" in bytes_from:
             self.notes += ("read " + ", ".join(f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items())),)
 

@@ -21,6 +21,7 @@ import torch
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import Fenced, Refused, StepLost, UnbrokenError
+from unbroken.core.events import STOPPED
 from unbroken.core.faults import arm_from_environment
 from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
 from unbroken.core.log import logger
@@ -232,7 +233,7 @@ class Session:
     def stop_and_exit(self) -> NoReturn:
         """Commit the current boundary and exit with code 0."""
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
-        self.checkpointer.note("stopped", step=self.counters.step, is_last=True, **facts)
+        self.checkpointer.note(STOPPED.record(self.counters.step, facts), is_last=True)
         self.stop.obeyed()
         self.close()
         step, committed = self.counters.step, self.context.link.committed

@@ -16,6 +16,7 @@ import unbroken
 from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, accept, address, listen
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor, _progress
+from unbroken.core.events import RECOVERY
 from unbroken.core.messages import Committed, Error, Hello, Message, Note, Status, StatusReply, Welcome
 from unbroken.core.os import wait_any
 from unbroken.training.recovery.attempts import tell_launcher
@@ -105,7 +106,7 @@ Serve = Callable[[Callable[[Message], list[Message]]], Agent]
 def test_progress_and_notes_reach_the_agent(serve: Serve, monitor: ProgressMonitor, tmp_path: Path) -> None:
     agent = serve(answers)
     assert monitor.progress() == Progress(run=f"{tmp_path}@main", generation=2, base=10, applied=17, committed=15)
-    monitor.note("recovery", {"detect": 1.0, "respawn": 1.5}, {"rank": 1})
+    monitor.note(RECOVERY, {"detect": 1.0, "respawn": 1.5}, {"rank": 1})
     wait_until(lambda: len(agent.heard) == 3, "the monitor and the agent have spoken")
     assert agent.heard[0] == Hello(role="launcher", pid=os.getpid())
     assert agent.heard[2] == Note(name="recovery", at={"detect": 1.0, "respawn": 1.5}, facts={"rank": 1})
@@ -127,7 +128,7 @@ def test_looking_connects_once_and_empties_the_line(serve: Serve, monitor: Progr
 def test_without_a_run_nothing_is_known(tmp_path: Path, monitor: ProgressMonitor) -> None:
     for one in (monitor, ProgressMonitor(NO_RUN)):
         one.look()
-        one.note("recovery", {}, {})
+        one.note(RECOVERY, {}, {})
         assert one.progress() == Progress()
 
 

@@ -13,6 +13,7 @@ from tests.rigs.agent_end import heard_on, line
 from unbroken.agent.channel import Channel, encode
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.events import SAVE_FAILED, STOPPED
 from unbroken.core.limits import MAX_MESSAGE_BYTES
 from unbroken.core.messages import Committed, Journal, Plan
 from unbroken.core.records import EventRecord, Record, StepRecord
@@ -89,7 +90,7 @@ def test_only_rank_0_writes(ends: Ends) -> None:
     journal.start({"align": 1.0})
     journal.step(1, 0, applied(1), 2.0)
     journal.captured(Taken(1, 0.1, 0.2, 3))
-    journal.event("stopped", 1, signal="SIGTERM")
+    journal.event(STOPPED.record(1, {"signal": "SIGTERM"}))
     assert heard_on(ends[1]) == []
 
 
@@ -97,7 +98,7 @@ def test_what_else_happened_is_told_as_events(ends: Ends) -> None:
     journal = JournalClient(ends[0], plan(), 0, 1)
     journal.start({"process": 0.5, "align": 1.0})
     journal.captured(Taken(3, 0.1, 0.2, 300))
-    journal.event("stopped", 4, signal="SIGTERM")
+    journal.event(STOPPED.record(4, {"signal": "SIGTERM"}))
     assert told(ends[1]) == [
         EventRecord(name="start", step=0, at={"process": 0.5, "align": 1.0}, facts={"source": "fresh"}),
         EventRecord(name="captured", step=3, facts={"capture_s": 0.1, "stall_s": 0.2, "size_bytes": 300}),
@@ -196,6 +197,6 @@ def test_I9_however_many_units_a_step_has_the_messages_stay_small_enough(ends: E
 
 def test_a_users_text_of_any_length_fits_into_a_message(ends: Ends) -> None:
     link, peer = ends
-    JournalClient(link, plan(), 0, 1).event("save_failed", 1, reason="\0" * 1_000_000)
+    JournalClient(link, plan(), 0, 1).event(SAVE_FAILED.record(1, {"reason": "\0" * 1_000_000}))
     (event,) = told(peer)
     assert isinstance(event, EventRecord) and event.facts["reason"].startswith("\0\0")

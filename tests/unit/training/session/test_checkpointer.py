@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
 from tests.rigs.step_rank import CPU, stack_of
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.events import STOPPED
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.messages import Committed, Failed, Journal, Message, Plan, Ready, Refuse, Status, StatusReply, Verdict
@@ -413,7 +414,7 @@ def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(make_rig: Cal
     one.step()
     assert one.checkpointer.boundary(STOP, last=False)
     one.agent.hang_up()
-    one.checkpointer.note("stopped", step=1, is_last=True, signal="SIGTERM")
+    one.checkpointer.note(STOPPED.record(1, {"signal": "SIGTERM"}), is_last=True)
     (ready,) = one.second.wait_for(Ready)
     assert ready.step == 1
     one.checkpointer.close()
@@ -491,7 +492,7 @@ def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(make_rig
     slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
     one.checkpointer.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
-    one.checkpointer.note("stopped", step=0, signal="SIGTERM")
+    one.checkpointer.note(STOPPED.record(0, {"signal": "SIGTERM"}))
     one.agent.link.send(Status())
     one.agent.wait_for(Status)
     one.agent.wait_for(Status, 2)

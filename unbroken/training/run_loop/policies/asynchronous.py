@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
+from unbroken.core.events import APPROXIMATED, REGROUPED, Approximated, Regrouped
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, recovery_deal
 from unbroken.core.ports import environment
-from unbroken.core.records import EventRecord
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
 from unbroken.training.session.causes import Regroup
 from unbroken.training.session.membership import Membership
@@ -60,8 +60,8 @@ class Async(Policy):
 
     def applied(self, step: int, deal: Deal) -> None:
         if deal.dropped:
-            facts = {"compensation": self.options.compensate, "units": list(deal.dropped)}
-            self._session.checkpointer.record(EventRecord(name="approximated", step=step, facts=facts))
+            facts: Approximated = {"compensation": self.options.compensate, "units": list(deal.dropped)}
+            self._session.checkpointer.record(APPROXIMATED.record(step, facts))
 
     def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
         """Try until a group has survived its own formation."""
@@ -100,8 +100,9 @@ class Async(Policy):
     def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
         ranks, world_size, step = self._membership.ranks, self._membership.world_size, self._session.counters.step + 1
         absent = sorted(set(range(world_size)) - set(ranks))
-        at, facts = {"begin": began_s, "end": self._context.clock.monotonic()}, {"absent": absent, "joined": joined, "kept_units": num_kept}
-        self._session.checkpointer.record(EventRecord(name="regrouped", step=step, at=at, facts=facts))
+        at = {"begin": began_s, "end": self._context.clock.monotonic()}
+        facts: Regrouped = {"absent": absent, "joined": joined, "kept_units": num_kept}
+        self._session.checkpointer.record(REGROUPED.record(step, facts, at=at))
         if self._context.exchange.rank == 0 and (absent or joined):
             which = f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
             logger.info(f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} of {world_size} ranks")
