@@ -112,6 +112,9 @@ class OptimizerState:
         }
         return {"boxes": self._boxes(), "state": states}
 
+    def check(self, pieces: Pieces) -> None:
+        """Raise LayoutMismatch for a difference that would make the comparison of the pieces misleading. Only an engine has any."""
+
     def misfit(self, pieces: Pieces) -> str:
         """Return why this rank cannot take state that was saved per rank, or ""."""
         boxes = f"{self._rank_pointer}/boxes"

@@ -32,8 +32,7 @@ from unbroken.core.records import Piece
 from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
-from unbroken.state.deepspeed.engine import Engine
-from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState, flat_shapes
+from unbroken.state.engine import Engine
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
 from unbroken.state.model_state import ModelState, Option, folded
@@ -76,8 +75,13 @@ class Parts:
     scheduler_interval: str = "step"
     stages: Stages | None = None
     engines: dict[str, Engine] = field(default_factory=dict)
-    """DeepSpeed engines, by the key of their optimizer. See `adopt_engines`."""
+    """The libraries that keep shards of their own, by the key of their optimizer."""
     held: Held | None = None
+
+    @property
+    def divider(self) -> Engine | None:
+        """The engine that divides the model among the ranks, if there is one. It holds the optimizers itself."""
+        return next((engine for engine in self.engines.values() if engine.divides_model), None)
 
     def schedulers_per(self, interval: str) -> list[Any]:
         """Return the schedulers that `Run` steps after each "step" or each "epoch"."""
@@ -140,7 +144,7 @@ class TrainingState:
 
     Attributes:
         notes: What the user should be told at start-up.
-        is_staged: The ranks hold different pieces, as with pipeline stages, ZeroRedundancyOptimizer or FSDP1. The state is their union.
+        is_staged: The ranks hold different pieces, as with pipelines, Megatron, ZeroRedundancyOptimizer or FSDP1. The state is their union.
         is_sharded: No single rank holds the whole state.
         vacant: Pointers of the extras that the last restore has left None, because they are objects that only the first rank has.
     """
@@ -151,13 +155,16 @@ class TrainingState:
         if parts.scaler is not None and not isinstance(parts.scaler, torch.amp.GradScaler):
             raise TypeError(f"scaler= got {parts.scaler!r:.100}: pass a torch.amp.GradScaler, or leave it out")
         self._flat = FlatShards(parts.models, (found for engine in parts.engines.values() for found in engine.ranges()))
-        self.models = ModelState(parts.models, streams.device)
+        self._divider = parts.divider
+        of_engine = None if self._divider is None else self._divider.model_state(streams.device)
+        self.models = of_engine or ModelState(parts.models, streams.device)
         self._check_optimizers()
         self._check_schedulers()
         self.notes = _unknown_schedule(parts)
         for optimizer in self.optimizer_views().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
-        self.is_staged = parts.stages is not None or any(optimizer.is_partitioned for optimizer in self.optimizer_views().values())
+        is_partitioned = any(optimizer.is_partitioned for optimizer in self.optimizer_views().values())
+        self.is_staged = parts.stages is not None or self._divider is not None or is_partitioned
         self.is_sharded = self.is_staged or sharded.is_sharded(parts.models) or bool(self._flat)
         self._elsewhere = self._held_elsewhere()
         self._aliases = AliasCheck()
@@ -235,11 +242,15 @@ class TrainingState:
 
     def as_stored(self, items: list[Item]) -> list[Item]:
         """Give items the pointers that they have in a checkpoint. Only pipeline stages rename any."""
+        if self._divider is not None:
+            return self._divider.to_stored(items)
         return items if self.parts.stages is None else self.parts.stages.to_stored(items)
 
     def wants(self, piece: Piece) -> bool:
         """Return False for a stored piece that only other ranks hold."""
         pointer, stages = piece.pointer, self.parts.stages
+        if self._divider is not None:
+            return self._divider.wants(pointer)
         if stages is not None:
             if not stages.wants(pointer):
                 return False
@@ -251,6 +262,8 @@ class TrainingState:
     @unchanging()
     def layout(self) -> dict[str, dict[str, Any]]:
         """Return the stored shape and the placement of each parameter."""
+        if self._divider is not None:  # the names differ between the ranks, and the engine records its own layout
+            return {}
         placement = (lambda _: self._flat.placement) if self._flat else sharded.placement
         return {name: {"shape": list(self._flat.shape(p)), "placement": placement(p)} for name, p in self.parameters().items()}
 
@@ -290,10 +303,23 @@ class TrainingState:
         strides = {pointer: stride for optimizer in optimizers.values() for pointer, stride in optimizer.strides().items()}
         shared = self.models.slots("buffers")
         transient = [name for name in names.transient_buffers(self.parts.models) if name in shared]
-        options, shapes = self.models.changed_options(), flat_shapes(self.parts.models, self.parts.engines.values())
+        options, shapes = self.models.changed_options(), self._flat_shapes()
         return msgspec.json.encode(
             _Naming(transient, order, self._origin, strides, options or msgspec.UNSET, shapes or msgspec.UNSET)
         ).decode()
+
+    def _flat_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shape of each parameter whose value or optimizer state an engine flattens, under each of its names."""
+        engines = self.parts.engines.values()
+        if not engines:  # this runs at every snapshot of every job
+            return {}
+        return {
+            f"{key}.{name}" if key else name: shape
+            for key, model in self.models.models.items()
+            for name, parameter in names.parameters(model).items()
+            for engine in engines
+            if (shape := engine.unflattened_shape(parameter)) is not None
+        }
 
     def mark_imported(self) -> None:
         """Run the models' own load code after `start_from` has copied weights into them."""
@@ -366,7 +392,9 @@ class TrainingState:
 
     def _to_local(self, pieces: Pieces) -> Pieces:
         """Return stored pieces as a checkpoint of only what this rank holds."""
-        pieces = pieces if self.parts.stages is None else self.parts.stages.to_local(pieces)
+        for division in (self.parts.stages, self._divider):
+            if division is not None:
+                pieces = division.to_local(pieces)
         empty = {pointer: (item.piece, view(item)) for pointer in self._elsewhere for item in flatten({}, pointer)}
         return self._flat.to_local(pieces, self._owners()) | empty
 
@@ -389,11 +417,10 @@ class TrainingState:
         sharded.reshard(self.parts.models)
         parameters: dict[str, Any] = {**names.parameters_once(self.parts.models), **self.outside_models}
         found: dict[str, OptimizerState] = {}
-        for key, optimizer in self.parts.optimizers.items():
-            if key in self.parts.engines and self.parts.engines[key].partitions:
-                found[key] = PartitionedOptimizerState(key, self.parts.engines[key], parameters)
-            else:
-                found[key] = OptimizerState(key, optimizer, parameters, is_flat=self._flat.placement == "FSDP1")
+        for key in {**self.parts.optimizers, **self.parts.engines}:
+            engine = self.parts.engines.get(key)
+            of_engine = None if engine is None else engine.optimizer_state(key, parameters)
+            found[key] = of_engine or OptimizerState(key, self.parts.optimizers[key], parameters, is_flat=self._flat.placement == "FSDP1")
         return found
 
     def _layouts(self) -> dict[str, str]:
@@ -445,7 +472,7 @@ class TrainingState:
                 )
 
     def _check_optimizers(self) -> None:
-        if not self.parts.optimizers:
+        if not self.parts.optimizers and self._divider is None:
             raise TypeError("optimizer= is empty: pass the torch.optim.Optimizer (or a list or dict of them) that trains the model")
         for optimizer in self.parts.optimizers.values():
             if not isinstance(optimizer, torch.optim.Optimizer):
@@ -455,8 +482,7 @@ class TrainingState:
     def _check(self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool) -> None:
         parts, fit = self.parts, Fit(pieces, unedited)
         for optimizer in self.optimizer_views().values():
-            if isinstance(optimizer, PartitionedOptimizerState):
-                optimizer.check(pieces)
+            optimizer.check(pieces)
         self.models.check(pieces, fit)
         fit.optimizers({key: optimizer.groups() for key, optimizer in self.optimizer_views().items()}, may_add_groups=not has_origin)
         fit.objects("/scheduler", parts.schedulers)

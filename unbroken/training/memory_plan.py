@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import torch
 from msgspec import Struct, structs
@@ -14,7 +14,7 @@ from unbroken.snapshot.capture.copying import Replicas, is_frozen, left_to_other
 from unbroken.snapshot.capture.device_copy import BLOCK_BYTES, WORK_BLOCKS
 from unbroken.snapshot.slots import HEADROOM, slot_bytes
 from unbroken.state import sharded, tensors
-from unbroken.state.deepspeed.engine import Engine
+from unbroken.state.engine import Engine
 from unbroken.state.flatten import Item
 
 AGENT_BYTES = 256 << 20
@@ -148,14 +148,13 @@ def remote_replicas(rank: int, layouts: Sequence[tuple[str, str]], node_ranks: S
     return Replicas(*(tuple(other for other in ranks if other not in node_ranks) for ranks in found))
 
 
-def future_moments(optimizers: Iterable[torch.optim.Optimizer], engines: Iterable[Engine] = ()) -> list[Item]:
+def future_moments(optimizers: Iterable[torch.optim.Optimizer], engines: Collection[Engine] = ()) -> list[Item]:
     """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
     found: list[Item] = []
-    partitions = {id(engine.optimizer): engine.partitions for engine in engines}
     for optimizer in optimizers:
         for number, group in enumerate(() if getattr(optimizer, "state", None) else optimizer.param_groups):
             num = int(bool(group["momentum"])) if isinstance(optimizer, torch.optim.SGD) else 2 + bool(group.get("amsgrad"))
-            masters = [partition.master for partition in partitions.get(id(optimizer), ()) if partition.group == number]
+            masters = [master for engine in engines for master in engine.masters(optimizer, number)]
             for parameter in (masters or [p for p in group["params"] if p.requires_grad and not is_lazy(p)]) * num:
                 item = tensor_item(f"/optimizer/state/{len(found)}", parameter, "optimizer_state")
                 if masters:  # a shard, which the other ranks of the node cannot stage

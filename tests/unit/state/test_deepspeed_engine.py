@@ -13,6 +13,7 @@ from unbroken.checkpoint.importing.into_deepspeed import _elements
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Refused
 from unbroken.state.deepspeed import parameters, partitions
+from unbroken.state.deepspeed.engine import DeepSpeedView
 from unbroken.state.training_state import Parts
 from unbroken.training.memory_plan import future_moments
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
@@ -88,7 +89,9 @@ def test_an_engine_brings_its_optimizer_and_scheduler_once():
 def test_the_memory_plan_expects_moments_for_the_partitions_of_zero_3():
     optimizer = torch.optim.AdamW([{"params": []}, {"params": []}])  # stage 3 leaves the groups empty between steps
     held = [partitions.Partition(torch.zeros(size), group, []) for size, group in [(5, 0), (7, 0), (11, 1)]]
-    future = future_moments([optimizer], [SimpleNamespace(optimizer=optimizer, partitions=held)])
+    engine = DeepSpeedView.__new__(DeepSpeedView)
+    engine.optimizer, engine.partitions = optimizer, held
+    future = future_moments([optimizer], [engine])
     assert sum(item.nbytes for item in future) == 2 * 4 * 23
     assert all(item.piece.offsets for item in future), "the other ranks of a node do not share them"
 

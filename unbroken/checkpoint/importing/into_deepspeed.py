@@ -13,13 +13,13 @@ from unbroken.checkpoint.importing.optimizers import Unfit, fitted
 from unbroken.checkpoint.importing.weights import Live, Pairing
 from unbroken.core.boxes import Box
 from unbroken.state.deepspeed import parameters as zero3
-from unbroken.state.deepspeed.engine import EXTRAS_KEY, Engine
-from unbroken.state.deepspeed.optimizer import MASTER
+from unbroken.state.deepspeed.engine import EXTRAS_KEY, DeepSpeedView
 from unbroken.state.deepspeed.partitions import Partition, Segment
+from unbroken.state.engine import MASTER
 
 
 @torch.no_grad()
-def put_weights(engines: Iterable[Engine], values: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
+def put_weights(engines: Iterable[DeepSpeedView], values: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copy each value into its live tensor and into that tensor's master, which would otherwise overwrite it at the first update."""
     masters: dict[int, tuple[Segment, torch.Tensor]] = {}
     for engine in engines:
@@ -47,7 +47,7 @@ def excuse_frozen(live: Live, found: Pairing) -> list[str]:
 
 
 def fitted_to_engine(
-    engine: Engine, names: Mapping[int, str], saved: Mapping[str, Any], listed: Sequence[str], notes: list[str]
+    engine: DeepSpeedView, names: Mapping[int, str], saved: Mapping[str, Any], listed: Sequence[str], notes: list[str]
 ) -> dict[str, Any]:
     """Like `fitted`, for the optimizer as the script built it, before DeepSpeed replaced its parameters."""
     assert engine.optimizer is not None
@@ -66,7 +66,7 @@ def fitted_to_engine(
 
 
 @torch.no_grad()
-def put_optimizer(engine: Engine, state: Mapping[str, Any]) -> None:
+def put_optimizer(engine: DeepSpeedView, state: Mapping[str, Any]) -> None:
     """Load the result of `fitted_to_engine`."""
     optimizer = engine.optimizer
     assert optimizer is not None
@@ -94,7 +94,7 @@ def common_extras(saved: dict[Any, Any], live: dict[Any, Any]) -> tuple[dict[Any
     return {key: value for key, value in saved.items() if key not in one_sided}, kept
 
 
-def _members(engine: Engine) -> list[list[torch.Tensor]]:
+def _members(engine: DeepSpeedView) -> list[list[torch.Tensor]]:
     assert engine.optimizer is not None
     groups: list[list[torch.Tensor]] = [[] for _ in engine.optimizer.param_groups]
     for partition in engine.partitions:

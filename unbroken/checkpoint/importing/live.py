@@ -25,11 +25,12 @@ from unbroken.checkpoint.importing.random_states import as_streams
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.checkpoint.importing.weights import Live, pair
 from unbroken.core.boxes import whole
-from unbroken.core.errors import Damaged, LayoutMismatch
+from unbroken.core.errors import Damaged, LayoutMismatch, Refused
 from unbroken.core.ownership import shard_piece
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state import local_shards, sharded
+from unbroken.state.deepspeed.engine import DeepSpeedView
 from unbroken.state.restore import differences, load_into, load_optimizer
 from unbroken.state.tensors import host_bytes
 from unbroken.state.training_state import TrainingState
@@ -110,6 +111,8 @@ def start_from(state: TrainingState, spec: StartFrom, rank: int, *, lazy: bool =
     Raises:
         LayoutMismatch: It names every mismatch, and the live objects are unchanged. See `open_source` for other errors.
     """
+    if state.parts.divider is not None:
+        raise Refused("start_from cannot fill a Megatron model. Start the new run with Megatron's --load or --pretrained-checkpoint")
     sharded.reshard(state.parts.models)
     foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=lazy, below=below)
     try:
@@ -166,7 +169,7 @@ def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
         plan.wrong.append("model: the source holds no recognizable weights (a dict of names and tensors)")
         return
     live = Live.of(state, parts.model.keys())
-    engines = state.parts.engines.values()
+    engines = list(_deepspeed_engines(state).values())
     found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
     plan.report["notes"] += into_deepspeed.excuse_frozen(live, found) if engines else []
     if spec.strict or not found.pairs:
@@ -213,7 +216,7 @@ def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
         label, notes = f"optimizer {key}".strip(), plan.report["notes"]
         saved, listed = parts.optimizers[key], parts.names.get(key, [])
         fit, put = partial(fitted, optimizer), partial(_put_optimizer, optimizer)
-        if (engine := training_state.parts.engines.get(key)) is not None and engine.partitions:
+        if (engine := _deepspeed_engines(training_state).get(key)) is not None and engine.partitions:
             fit, put = partial(into_deepspeed.fitted_to_engine, engine), partial(into_deepspeed.put_optimizer, engine)
         try:
             state = fit(training_state.names, saved, listed, notes)
@@ -224,6 +227,10 @@ def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
             notes.append(f"{label}: matched by the order of its parameters, since the source has no names; shapes agree")
         plan.report["taken"].append(f"{label} state ({len(state['state'])} of {sum(len(g['params']) for g in state['param_groups'])})")
         plan.acts.append(partial(put, state))
+
+
+def _deepspeed_engines(state: TrainingState) -> dict[str, DeepSpeedView]:
+    return {key: engine for key, engine in state.parts.engines.items() if isinstance(engine, DeepSpeedView)}
 
 
 def _put_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:

@@ -12,7 +12,9 @@ from torch.optim import Optimizer
 from unbroken.core.boxes import Box
 from unbroken.core.errors import Refused
 from unbroken.state.deepspeed import cpu_adam, parameters
-from unbroken.state.deepspeed.partitions import LAYOUTS, Partition
+from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState
+from unbroken.state.deepspeed.partitions import LAYOUTS, Partition, Partitioning
+from unbroken.state.engine import Engine
 
 EXTRAS_KEY = "deepspeed"
 """The name of an engine under /extras. With several models, a space and the key of its model follow."""
@@ -27,7 +29,7 @@ def is_engine(model: object) -> bool:
     return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
 
 
-class Engine:
+class DeepSpeedView(Engine):
     """A view of a live DeepSpeedEngine. Raises Refused for one whose state it cannot describe.
 
     Attributes:
@@ -75,6 +77,24 @@ class Engine:
     def backup_optimizer(self) -> Optimizer | None:
         """The second optimizer of a partial offload, which updates the partitions that stay on the accelerator."""
         return getattr(self._wrapper, "backup_optimizer", None)
+
+    @property
+    def has_whole_weights(self) -> bool:
+        return self.stage < 3
+
+    def optimizer_state(self, key: str, parameters: Mapping[str, torch.Tensor]) -> PartitionedOptimizerState | None:
+        if self.optimizer is None or not self.partitions:
+            return None
+        partitioning = Partitioning(self.optimizer, self.backup_optimizer, self.stage, self.partitions, self.templates)
+        return PartitionedOptimizerState(key, partitioning, parameters)
+
+    def masters(self, optimizer: Optimizer, group: int) -> list[torch.Tensor]:
+        return [partition.master for partition in self.partitions if optimizer is self.optimizer and partition.group == group]
+
+    def unflattened_shape(self, parameter: torch.Tensor) -> tuple[int, ...] | None:
+        if self.templates and (id(parameter) in self.templates or parameters.is_partitioned(parameter)):
+            return tuple(parameters.full_shape(parameter))
+        return None
 
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
         """Yield each template with its range, and the number of elements of its parameter."""

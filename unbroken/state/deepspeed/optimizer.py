@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
 from torch.optim import Optimizer
 
 from unbroken.core.errors import LayoutMismatch
-from unbroken.state import names, pointers, tensors
-from unbroken.state.deepspeed import parameters as zero3
-from unbroken.state.deepspeed.engine import Engine
-from unbroken.state.deepspeed.partitions import Partition
+from unbroken.state import pointers, tensors
+from unbroken.state.deepspeed.partitions import Partition, Partitioning
+from unbroken.state.engine import MASTER
 from unbroken.state.optimizer_state import OptimizerState, members
 from unbroken.state.rebuild import Builder, Pieces, rebuild
-
-MASTER = "master"
 
 
 class PartitionedOptimizerState(OptimizerState):
@@ -28,8 +24,7 @@ class PartitionedOptimizerState(OptimizerState):
     saves all its moments as its own state, and the run keeps its world size.
     """
 
-    def __init__(self, key: str, engine: Engine, parameters: Mapping[str, torch.Tensor]) -> None:
-        assert engine.optimizer is not None
+    def __init__(self, key: str, engine: Partitioning, parameters: Mapping[str, torch.Tensor]) -> None:
         super().__init__(key, engine.optimizer, parameters)
         self._engine = engine
 
@@ -176,19 +171,6 @@ class PartitionedOptimizerState(OptimizerState):
 
     def _state_pointer(self, parameter: torch.Tensor) -> str:
         return f"{self._pointer('', 'state')}/{pointers.token(self._names[id(parameter)])}"
-
-
-def flat_shapes(models: Mapping[str, nn.Module], engines: Iterable[Engine]) -> dict[str, tuple[int, ...]]:
-    """Return the shape of each parameter whose value or optimizer state is stored flattened, under each of its names."""
-    trained = {key for engine in engines for key in engine.templates}
-    if not trained:  # this runs at every snapshot of every job
-        return {}
-    return {
-        f"{key}.{name}" if key else name: tuple(zero3.full_shape(parameter))
-        for key, model in models.items()
-        for name, parameter in names.parameters(model).items()
-        if id(parameter) in trained or zero3.is_partitioned(parameter)
-    }
 
 
 def _is_moment(key: str, value: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim import Optimizer
 
 from unbroken.core.boxes import Box
 from unbroken.state.deepspeed import parameters
@@ -32,6 +33,16 @@ class Partition(NamedTuple):
     master: torch.Tensor
     group: int
     segments: list[Segment]
+
+
+class Partitioning(NamedTuple):
+    """What the optimizer's view needs of an engine. `DeepSpeedView` describes the fields."""
+
+    optimizer: Optimizer
+    backup_optimizer: Optimizer | None
+    stage: int
+    partitions: list[Partition]
+    templates: dict[int, torch.Tensor]
 
 
 def _cut(members: Sequence[nn.Parameter], offsets: Sequence[int], begin: int, length: int) -> list[Segment]:

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from unbroken.state import names
-from unbroken.state.deepspeed.engine import EXTRAS_KEY, Engine, is_engine
+from unbroken.state.deepspeed.engine import EXTRAS_KEY, DeepSpeedView, is_engine
 from unbroken.state.deepspeed.parameters import is_partitioned
 from unbroken.state.training_state import Parts
 
@@ -32,7 +32,7 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
         if not live or id(names.unwrap(module)) not in live:
             _require_no_engine(module)
             continue
-        engine = Engine(live[id(names.unwrap(module))])
+        engine = DeepSpeedView(live[id(names.unwrap(module))])
         parts.models[model_key] = module
         label = f"{EXTRAS_KEY} {model_key}".strip()
         parts.extras[label] = engine
@@ -55,7 +55,7 @@ def _require_no_engine(model: Any) -> None:
         raise TypeError("DeepSpeed trains this model: pass the engine from deepspeed.initialize() as model=, and leave optimizer= out")
 
 
-def _add_scheduler(parts: Parts, engine: Engine, key: str, label: str) -> None:
+def _add_scheduler(parts: Parts, engine: DeepSpeedView, key: str, label: str) -> None:
     scheduler = engine.scheduler
     if scheduler is None or any(_holds(given, "scheduler", scheduler) for given in parts.schedulers.values()):
         return

@@ -201,6 +201,8 @@ def config_of(lose_at_most: str | None, resume: str | None, options: Options, *,
 
 def ranks_per_batch(parts: Parts) -> int:
     """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
+    if parts.divider is not None:
+        return parts.divider.ranks_per_batch
     world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
     depth = 1 if parts.stages is None else parts.stages.num_ranks
     return depth * sharded.ranks_per_batch(parts.models, world_size // depth)

@@ -133,6 +133,8 @@ class OwnLoop:
         self._config = config_of(lose_at_most, resume, options, goes_on=goes_on)
         adopt_engines(parts, wrapped)
         device = device_of(parts.models)
+        if parts.divider is not None:  # its own description of the state is complete, and its wrappers hold whole gradient buffers
+            holds = None
         self._held = parts.held = data.held = None if holds is None else HeldState(parts, holds, device, self._clock)
         self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
         if job is not None:
@@ -488,7 +490,7 @@ class OwnLoop:
 
     def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
         """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
-        needed = 1 if is_uneven or self._stack.parts.stages is not None else self._session.exchange.world_size
+        needed = 1 if is_uneven or self.has_stages or self._stack.parts.divider is not None else self._session.exchange.world_size
         loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
         return Applied(
             loss=float("nan") if loss is None else loss,

@@ -22,7 +22,7 @@ class PretrainedWeights:
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
-        is_whole = not state.is_sharded or any(engine.stage < 3 for engine in state.parts.engines.values())  # ZeRO 2 shards no weights
+        is_whole = not state.is_sharded or any(engine.has_whole_weights for engine in state.parts.engines.values())
         self._live = {item.piece: item for item in state.models.tensor_items() if is_frozen(item)} if is_whole else {}
         self._kept: set[str] = set()
 

@@ -34,6 +34,8 @@ def pair_nodes(context: RunContext, address: Address | None) -> Pair | None:
 
 def _shards_of(state: TrainingState, rank: int) -> str:
     """Return a name that is equal on replicas."""
+    if state.parts.divider is not None:
+        return state.parts.divider.replica_name() or str(rank)
     stages = state.parts.stages
     if state.is_sharded and stages is None and not sharded.is_sharded(state.parts.models):  # ZeRO and FSDP1
         return str(rank)

@@ -178,7 +178,8 @@ class Stages:
 
         pieces = together(context.exchange, lambda: [*context.pieces(counters), *context.facts()])
         # Under a policy that continues, a replacement gets another rank's state, so no rank may have state of its own.
-        if context.exchange.world_size > 1 and not context.policy.continues:
+        # An engine that divides the model has said itself which ranks are replicas.
+        if context.exchange.world_size > 1 and not context.policy.continues and context.state.parts.divider is None:
             reducers = source.reducers if isinstance(source, ExternalSource) else None
             context.differences.begin(context.exchange, reducers, restorer.distrust)
             context.differences.compare_live(pieces)
