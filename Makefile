@@ -112,13 +112,13 @@ test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
 	$(REPORT)
 
-STACKS ?= trl llamafactory swift axolotl torchtitan sentence-transformers
+STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers
 stacks: $(STAMP)
 	$(INSTALL) -c constraints.txt uv
 	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(STACKS)
 
-test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl and torchtitan, installed from PyPI. Downloads a 270 MB model.
-	$(BIN)/python -m pytest tests/stacks/kills.py $(STACKS_ARGS)
+test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan and Megatron-LM, installed from PyPI. Downloads a 270 MB model.
+	$(BIN)/python -m pytest tests/stacks/kills.py tests/stacks/megatron_kills.py $(STACKS_ARGS)
 
 bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
 	$(call record,stacks)

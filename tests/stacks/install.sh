@@ -20,5 +20,10 @@ for stack in "$@"; do
     chmod +x "$env/bin/torchrun"
     # LLaMA-Factory imports torchaudio, which has no build for this torch. Text models never call it.
     test "$stack" != llamafactory || touch "$packages/torchaudio.py"
+    if [ "$stack" = megatron ]; then
+        # The wheel asks for Python 3.12, and runs `make` in a folder for which it has no Makefile.
+        uv pip install --quiet --python "$env/bin/python" --python-version 3.12 --no-deps "$(sed -n 's/^# wheel: //p' "$wanted")"
+        echo 'all:' >"$packages/megatron/core/datasets/Makefile"
+    fi
     cat "$wanted" pyproject.toml >"$env/installed"
 done

@@ -76,14 +76,17 @@ class Recipe:
 
     def final_weights(self, job):
         (path,) = job.folder.glob(self.weights)
-        if not path.is_dir():
-            return hashlib.sha256(path.read_bytes()).hexdigest()
-        reader, state = FileSystemReader(path), {}
-        for name, entry in reader.read_metadata().state_dict_metadata.items():
-            if isinstance(entry, TensorStorageMetadata):
-                state[name] = torch.empty(entry.size, dtype=entry.properties.dtype)
-        load(state, storage_reader=reader, no_dist=True)
-        return hashlib.sha256(safetensors.torch.save(state)).hexdigest()
+        return hashlib.sha256(safetensors.torch.save(tensors_in(path)) if path.is_dir() else path.read_bytes()).hexdigest()
+
+
+def tensors_in(folder):
+    """Return the tensors of a DCP checkpoint."""
+    reader, state = FileSystemReader(folder), {}
+    for name, entry in reader.read_metadata().state_dict_metadata.items():
+        if isinstance(entry, TensorStorageMetadata):
+            state[name] = torch.empty(entry.size, dtype=entry.properties.dtype)
+    load(state, storage_reader=reader, no_dist=True)
+    return state
 
 
 def _common(inputs, zero):
@@ -152,3 +155,21 @@ def torchtitan(inputs, *more):
     command = ["torchrun", "--nproc_per_node=2", "--rdzv_backend", "c10d", "--rdzv_endpoint=localhost:0", "-m", "torchtitan.train"]
     options = {"module": "titan_on_cpu", "config": "tiny", "hf_assets_path": inputs / "model", "dataloader.dataset_path": inputs / "text"}
     return Recipe("torchtitan", [*command, *_flags(options), *more], "outputs/checkpoint/step-12")
+
+
+MEGATRON_FLAGS = """
+    --num-layers 2 --hidden-size 64 --num-attention-heads 4 --seq-length 16 --max-position-embeddings 16 --micro-batch-size 1
+    --global-batch-size 8 --train-iters 9 --lr 1e-2 --lr-warmup-iters 2 --eval-interval 5 --eval-iters 1 --log-interval 1
+    --save out --load out --save-interval 4 --dist-ckpt-optim-fully-reshardable
+    --transformer-impl local --distributed-backend gloo --mock-data --tokenizer-type NullTokenizer --vocab-size 256 --num-workers 0
+    --no-masked-softmax-fusion --no-gradient-accumulation-fusion --no-persist-layer-norm --no-rope-fusion --no-one-logger
+"""
+
+
+def megatron(flags, ranks):
+    """Megatron-LM from its wheel, for 9 steps. With MEGATRON_LM, the `pretrain_gpt.py` and the code of that checkout run instead."""
+    checkout = os.environ.get("MEGATRON_LM")
+    script = Path(checkout, "pretrain_gpt.py") if checkout else UNMODIFIED / "pretrain_tokens.py"
+    launcher = ["torchrun", f"--nproc_per_node={ranks}", "--rdzv_backend", "c10d", "--rdzv_endpoint=localhost:0"]
+    env = {"SABOTAGE_CUDA_ON_CPU": "1", "TORCH_COMPILE_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+    return Recipe("megatron", [*launcher, script, *MEGATRON_FLAGS.split(), *flags.split()], "out/iter_0000009", env)

@@ -307,7 +307,8 @@ class Archive(Maintenance):
         Args:
             to: Path to create.
             step: Step to export. Default: the newest intact checkpoint.
-            format: "safetensors" for a folder of safetensors files and JSON, or "torch" for one file.
+            format: "safetensors" for a folder of safetensors files and JSON, "torch" for one file, or "megatron" for a folder that
+                Megatron-LM loads. The last is for the run of such a job, and holds one block in memory at a time.
             allow_lossy: Allow a quantised checkpoint.
 
         Returns:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections import ChainMap
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from msgspec import Struct
 
@@ -13,13 +15,13 @@ from unbroken.checkpoint import reader
 from unbroken.core import progress
 from unbroken.core.errors import Permanent, Refused
 from unbroken.core.os import publish, sync_directory
-from unbroken.core.ports import Nonces, failpoint
-from unbroken.core.records import CommitEntry, Loss
+from unbroken.core.ports import Buffer, Nonces, failpoint
+from unbroken.core.records import CommitEntry, Loss, Piece
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.log import is_exact
 from unbroken.store.repository import Repository
 
-Format = Literal["safetensors", "torch"]
+Format = Literal["safetensors", "torch", "megatron"]
 
 
 class Export(Struct, frozen=True, kw_only=True):
@@ -36,17 +38,29 @@ class Export(Struct, frozen=True, kw_only=True):
 def export(repository: Repository, root: str, step: int | None, target: str, format: str, *, lossy: bool = False, nonces: Nonces) -> Export:
     """Implement `Archive.export`: write under a temporary name, then publish as `target`."""
     if format not in get_args(Format):
-        raise ValueError(f"format={format!r}: give 'safetensors' or 'torch'")
+        raise ValueError(f"format={format!r}: give 'safetensors', 'torch' or 'megatron'")
     target = _checked_target(target, root)
     from unbroken.state import portable
+    from unbroken.state.megatron import export as megatron
 
-    def use(commit: CommitEntry) -> reader.Pieces:
+    def use(commit: CommitEntry) -> Mapping[str, tuple[Piece, Buffer]]:
         progress.begin(f"Reading step {commit.step}", commit.size_bytes, "bytes")
-        return reader.read_commit(repository, commit, portable.is_needed)
+        if format != "megatron":
+            return reader.read_commit(repository, commit, lambda stored: portable.is_needed(stored) or megatron.is_record(stored))
+        # Such a model may not fit into memory, so its blocks are read as they are written.
+        return ChainMap(reader.read_commit(repository, commit, megatron.is_record), reader.on_demand(repository, commit))  # type: ignore[arg-type]
 
     found = reader.find(repository, step, use, lossy=lossy)
     progress.begin(f"Writing {os.path.basename(target)}")
-    parts, notes = portable.state_dicts(found.value)
+    parts: dict[str, Any] = {}
+    if format == "megatron":
+        if not megatron.is_of_megatron(found.value):
+            raise Refused("the format 'megatron' is for the run of an attached Megatron-LM job: choose 'safetensors' or 'torch'")
+        notes = [megatron.NO_RANK_STATE]
+    elif megatron.is_of_megatron(found.value):
+        parts, notes = megatron.whole_state(found.value), [megatron.OWN_KEYS]
+    else:
+        parts, notes = portable.state_dicts(found.value)
     notes += [f"passed over: {bad}" for bad in found.passed_over]
     commit = found.commit
     notes += [f"quantised, not what was saved: {in_words(commit.loss)}"] if isinstance(commit.loss, Loss) and not is_exact(commit) else []
@@ -57,6 +71,10 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
         if format == "torch":
             portable.write_torch(parts, temporary)
             files = [name]
+        elif format == "megatron":
+            os.mkdir(temporary)
+            files = megatron.write_checkpoint(found.value, temporary)
+            sync_directory(temporary)
         else:
             os.mkdir(temporary)
             files = portable.write_safetensors(parts, temporary, source | {"notes": notes})

@@ -13,16 +13,17 @@ from unbroken.core.records import MAIN_LINEAGE
 
 def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
-    to: Annotated[str, typer.Option("--to", metavar="PATH", help="A new folder (safetensors) or a new file (torch).", show_default=False)],
-    format_: Annotated[str, typer.Option("--format", metavar="safetensors|torch", help="Output format.")] = "safetensors",
+    to: Annotated[str, typer.Option("--to", metavar="PATH", help="A new file (torch), or else a new folder.", show_default=False)],
+    format_: Annotated[str, typer.Option("--format", metavar="safetensors|torch|megatron", help="Output format.")] = "safetensors",
     step: StepOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     allow_lossy: Annotated[bool, typer.Option("--allow-lossy", help="Allow a quantised (inexact) checkpoint.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Export a checkpoint as safetensors or as a PyTorch file.
+    """Export a checkpoint as safetensors, as a PyTorch file or for Megatron-LM.
 
-    Writes a folder of safetensors files and JSON, or one file for torch.load(weights_only=True). Never overwrites.
+    Writes a folder of safetensors files and JSON, or one file for torch.load(weights_only=True). The run of an attached
+    Megatron-LM job can also become a folder for its --load. Never overwrites.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open as open_run

@@ -119,6 +119,26 @@ def patch_torchtitan(module: ModuleType) -> None:
     module.Trainer.train = attached_train
 
 
+def patch_megatron(module: ModuleType) -> None:
+    """Wrap `pretrain`, which `pretrain_gpt.py` and the other scripts of Megatron-LM call."""
+    pretrain = module.pretrain
+
+    @functools.wraps(pretrain)
+    def attached_pretrain(*args: Any, **kwargs: Any) -> Any:
+        if attachment_in_force() is None:
+            return pretrain(*args, **kwargs)
+        if kwargs.get("inprocess_call_wrapper") is not None:
+            skip_training("Megatron-LM with --inprocess-restart, which restarts the job itself", process_rank())
+            return pretrain(*args, **kwargs)
+        from unbroken.integrations.megatron_loop import MegatronLoop
+
+        with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory):
+            return pretrain(*args, **kwargs)
+
+    vars(module)["pretrain"] = attached_pretrain
+    give_way_to(module, "save_checkpoint")
+
+
 def _managers_directory(manager: Any) -> str:
     """Return the folder of torchtitan's checkpoint manager if that is ours, or ""."""
     is_ours = any(kind.__module__.startswith("unbroken.") for kind in type(manager).__mro__)

@@ -318,7 +318,7 @@ def test_the_runs_own_folder_is_no_target(store: Path, tmp_path: Path) -> None:
             unbroken.open(store).export(target)
     with pytest.raises(ValueError, match="does not exist: create it first"):
         unbroken.open(store).export(tmp_path / "a/b")
-    with pytest.raises(ValueError, match="give 'safetensors' or 'torch'"):
+    with pytest.raises(ValueError, match="give 'safetensors', 'torch' or 'megatron'"):
         unbroken.open(store).export(tmp_path / "out", format="pickle")
 
 

@@ -20,6 +20,7 @@ PATCHES = {
     "lightning.pytorch.trainer.trainer": "unbroken.integrations.attaching:patch_lightning",
     "pytorch_lightning.trainer.trainer": "unbroken.integrations.attaching:patch_lightning",
     "torchtitan.trainer": "unbroken.integrations.attaching:patch_torchtitan",
+    "megatron.training.training": "unbroken.integrations.attaching:patch_megatron",
     "torch.optim.optimizer": ".without_trainer:patch_optimizer",
     "llamafactory.train.callbacks": ".outputs:patch_llamafactory",
     "swift.utils.utils": ".outputs:patch_swift",
@@ -47,7 +48,7 @@ PLUGINS = "UNBROKEN_ATTACH_PLUGINS"
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
 
-_NEEDED = (".trainer", ".run", ".launch", ".runner")
+_NEEDED = (".trainer", ".training", ".run", ".launch", ".runner")
 
 _plugins: dict[str, list[str]] = {}
 

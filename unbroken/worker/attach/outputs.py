@@ -42,7 +42,7 @@ def patch_pretrained(module: ModuleType) -> None:
     give_way_to(module.PreTrainedModel, "save_pretrained")
 
 
-def give_way_to(kind: type, *names: str) -> None:
+def give_way_to(kind: type | ModuleType, *names: str) -> None:
     """Pause the writing of our checkpoints while one of these methods runs."""
 
     def pausing(save: Callable[..., Any]) -> Callable[..., Any]:

@@ -160,6 +160,47 @@ def run_deepspeed_on_cpus(module):
     module.zero.Init.__init__ = init_with_gloo
 
 
+def give_torch_a_gpu(module):
+    from tests.scripts.unmodified import cuda_on_cpu
+
+    cuda_on_cpu.install(module)
+
+
+def in_megatron(module):
+    def step(*_):
+        return module.get_args().curr_iteration + 1
+
+    train_step = module.train_step
+
+    @functools.wraps(train_step)
+    def watched_step(forward_step, *args, **kwargs):
+        def forward(*args, **kwargs):
+            output = forward_step(*args, **kwargs)
+            reach("forward", step())
+            if str(step()) == os.environ.get("SABOTAGE_BAD_STEP"):
+                raise RuntimeError("this step always fails")
+            return output
+
+        module.get_args().curr_iteration = kwargs["iteration"]
+        result = train_step(forward, *args, **kwargs)
+        reach("step", step())
+        return result
+
+    module.train_step = watched_step
+    before(module, "evaluate", "evaluate", step)
+
+
+def in_megatron_save(module):
+    """The shards are written, and the folder is not complete."""
+    save_config = module.save_config
+
+    def save_late(config, folder):
+        reach("save", int(str(folder).rpartition("_")[2]))
+        save_config(config, folder)
+
+    module.save_config = save_late
+
+
 PATCHES = {
     "deepspeed": run_deepspeed_on_cpus,
     "torchtitan.tools.utils": give_torchtitan_a_device,
@@ -172,6 +213,12 @@ PATCHES = {
     "torchtitan.trainer": in_torchtitan,
     "torchtitan.components.checkpointer.dcp": in_torchtitan_save,
 }
+if "SABOTAGE_CUDA_ON_CPU" in os.environ:
+    PATCHES |= {
+        "torch": give_torch_a_gpu,
+        "megatron.training.training": in_megatron,
+        "megatron.core.dist_checkpointing.serialization": in_megatron_save,
+    }
 
 
 class Finder:

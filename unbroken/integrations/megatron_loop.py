@@ -1,0 +1,246 @@
+"""Follow Megatron-LM's own training loop, for `unbroken run --attach`. Megatron still writes its `iter_N` folders.
+
+The loop consists of functions of `megatron.training.training`, which is therefore the "trainer". Their names are stable and their
+parameters are not, so arguments are found by name.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from unbroken.core.errors import Refused, describe
+from unbroken.core.log import logger
+from unbroken.integrations import megatron_state as job
+from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.hooks import replaced
+from unbroken.integrations.megatron_state import RecordedBatches
+from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
+from unbroken.state.megatron.records import FLOPS
+from unbroken.state.training_state import Parts
+from unbroken.training.config import Options, configure
+from unbroken.training.context import device_of
+from unbroken.worker.attach.trainings import has_run
+
+UNPROTECTED = (
+    "WARNING: unbroken cannot take snapshots of Megatron-LM with {feature}. The job gets restarts, health checks and failure reports. "
+    "Give it --save and --load, so that a restart resumes from Megatron's own checkpoints."
+)
+
+_LOGGED = {"learning_rate": "learning-rate", "grad_norm": "grad-norm", "loss_scale": "loss-scale", "params_norm": "params-norm"}
+
+
+class MegatronLoop(Adapter):
+    """Connects one call of `pretrain` to a run. Megatron builds its loaders after the restore, from the numbers of samples."""
+
+    package = "megatron-core"
+    untested = (0, 22)
+
+    _engine: MegatronEngine
+    _chunks: list[Any]
+    _has_tried = False
+    _has_loaded = False
+
+    def install(self) -> None:
+        self.wrap(
+            self.trainer,
+            setup_model_and_optimizer=self._setup,
+            load_checkpoint=self._load,
+            train=self._train,
+            train_step=self._train_step,
+            training_log=self._training_log,
+            evaluate=self._evaluate,
+            checkpoint_and_decide_exit=self._decide,
+        )
+
+    def describe(self) -> TrainingSetup:
+        megatron = self.trainer
+        args = megatron.get_args()
+        accumulation = megatron.get_num_microbatches()
+        world_size = dist.get_world_size()
+        order = {"loader": "megatron", "sampler": args.dataloader_type or "single", "seq_length": args.seq_length}
+        return TrainingSetup(
+            model=self._chunks,
+            optimizer=None,
+            extras={EXTRAS_KEY: self._engine},
+            settings=order | {"batch": args.micro_batch_size, "accumulation": accumulation, "world_size": world_size},
+            batches_per_step=accumulation * world_size,
+            data_name=job.data_name(args),
+            max_steps=job.train_iters(megatron),
+            origin=job.origin(args, is_loaded=self._has_loaded),
+            seed=args.seed,
+            has_start_hooks=False,
+        )
+
+    def rank_state(self) -> dict[str, Any]:
+        return {"generators": job.read_generators(self.trainer), "modules": self._module_state.read()}
+
+    def load_rank_state(self, saved: Mapping[str, Any]) -> None:
+        change = self.own_loop.split_change
+        if change is None or change.before["world_size"] == change.now["world_size"]:  # else this may be another rank's state
+            job.write_generators(self.trainer, saved["generators"])
+            self._module_state.write(saved["modules"])
+
+    def _parts(self, setup: TrainingSetup) -> Parts:
+        parts = super()._parts(setup)
+        parts.engines[""] = self._engine
+        return parts
+
+    def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:
+        """The default sampler deals one sequence of samples, so any split continues at the first unused one."""
+        return 0 if change.now["sampler"] == "single" else None
+
+    # -- opening ----------------------------------------------------------------------------------------------------------------
+
+    def _load(self, chunks: Any, optimizer: Any, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
+        """Restore the run instead, if there is one. That saves reading an older checkpoint at each restart."""
+        if not self.trainer.get_args().use_checkpoint_opt_param_scheduler:  # the schedule is known only after Megatron's load
+            self._try_to_open(chunks, optimizer, scheduler)
+        if self.is_resumed:
+            return self._engine.progress["iteration"], self._engine.progress[FLOPS]
+        self._has_loaded = True
+        return self.original["load_checkpoint"](chunks, optimizer, scheduler, *args, **kwargs)
+
+    def _setup(self, *args: Any, **kwargs: Any) -> Any:
+        chunks, optimizer, scheduler = self.original["setup_model_and_optimizer"](*args, **kwargs)
+        self._try_to_open(chunks, optimizer, scheduler)
+        if self.is_resumed:
+            job.write_progress(self.trainer, self._engine.progress)
+            if self._engine.has_stale_weights:
+                for chunk in chunks:
+                    chunk.start_param_sync(force_sync=True)
+        elif self.is_open:  # Megatron may have loaded a checkpoint since
+            self._read_counters()
+        return chunks, optimizer, scheduler
+
+    def _try_to_open(self, chunks: Any, optimizer: Any, scheduler: Any) -> None:
+        if self._has_tried or optimizer is None:
+            return
+        self._has_tried = True
+        self._chunks = list(chunks)
+        feature = ""
+        try:
+            self._engine, self._module_state = job.describe_state(self.trainer, self._chunks, optimizer, scheduler)
+        except Refused as error:
+            feature = str(error)
+        except Exception as error:  # noqa: BLE001  another version, whose job would run without us (I23)
+            feature = f"these objects ({describe(error)})"
+
+        # A feature may show on one pipeline stage only, and all ranks must open the run or none.
+        world_size = dist.get_world_size()
+        first = world_size - self._largest(world_size - dist.get_rank() if feature else 0)
+        if first < world_size:
+            self._go_on_unprotected(feature or f"a feature of rank {first}", says_so=first == dist.get_rank())
+            return
+        self._engine.create_moments()
+        self._read_counters()
+        self.open()
+
+    def _go_on_unprotected(self, feature: str, *, says_so: bool) -> None:
+        self.abandon()
+        if has_run(str(self.directory)):
+            raise Refused(f"{self.directory} holds a run, which Megatron-LM cannot resume with {feature}. Remove that, or use a new folder")
+        if configure(None, None, Options()).if_unprotected == "stop":
+            raise Refused(f"unbroken cannot take snapshots of Megatron-LM with {feature}. Remove that, or unset UNBROKEN_IF_UNPROTECTED")
+        if says_so:
+            logger.warning(UNPROTECTED.format(feature=feature))
+
+    def _read_counters(self) -> None:
+        self._engine.progress = job.read_progress(self.trainer)
+        self._engine.updates = self._largest(self._engine.read_updates())
+
+    def _largest(self, value: int) -> int:
+        """Return the maximum over all ranks."""
+        values = torch.tensor([value], device=device_of({"": torch.nn.ModuleList(self._chunks)}))
+        dist.all_reduce(values, dist.ReduceOp.MAX)
+        return int(values.item())
+
+    # -- the loop ---------------------------------------------------------------------------------------------------------------
+
+    def _train(self, *args: Any, **kwargs: Any) -> Any:
+        train = self.original["train"]
+        if not self.is_open:
+            return train(*args, **kwargs)
+        given = _bound(train, args, kwargs).arguments
+        was_finished = self.is_resumed and self._is_finished()
+        self.start_epoch()  # only now, because the loaders have drawn their seeds
+        with RecordedBatches(given["train_data_iterator"]) as self._batches:
+            result = train(*args, **kwargs)
+        self.close()
+        if was_finished:
+            job.save_if_missing(self.trainer, self._engine.progress, given)
+        return result
+
+    def _train_step(self, *args: Any, **kwargs: Any) -> Any:
+        train_step = self.original["train_step"]
+        if not self.is_open:
+            return train_step(*args, **kwargs)
+        self.before_fetch()
+        self._batches.forget()  # those of --iterations-to-skip
+        count = self.trainer.get_num_microbatches()
+        if self.skips_step:
+            result = self._skip_step(train_step, _bound(train_step, args, kwargs), count)
+        else:
+            self.own_loop.computing()
+            result = train_step(*args, **kwargs)
+            self._record_batches(count, result[0])
+
+        _, is_skipped, _, is_exiting, *_ = result
+        if is_exiting:  # Megatron's rerun state machine ends the job before the update
+            self.abandon()
+            return result
+        self._engine.updates += not is_skipped
+        self.end_step(skipped=bool(is_skipped))
+        return result
+
+    def _record_batches(self, count: int, losses: Mapping[str, Any]) -> None:
+        """Megatron has averaged the loss over the micro-batches and the replicas. Only the last pipeline stage knows it."""
+        loss = losses.get("lm loss", next(iter(losses.values()), None))
+        for batch in self._batches.take(count):
+            self.begin_batch(batch, self.trainer.get_args().micro_batch_size)
+            self.end_batch(loss)
+            if loss is not None:
+                loss = torch.zeros_like(loss)
+
+    def _skip_step(self, train_step: Callable[..., Any], call: inspect.BoundArguments, count: int) -> Any:
+        """Use up the step's data. Megatron's own code then goes on as after an overflow."""
+        self.drop(self._batches.skip(count))
+        call.arguments["forward_backward_func"] = lambda **_: [{}]
+        with replaced(call.arguments["optimizer"], step=lambda: (False, None, None)):
+            return train_step(*call.args, **call.kwargs)
+
+    def _training_log(self, *args: Any, **kwargs: Any) -> Any:
+        training_log = self.original["training_log"]
+        given = _bound(training_log, args, kwargs).arguments
+        metrics = {label: given[name] for name, label in _LOGGED.items() if given.get(name) is not None}
+        self.log({**given["loss_dict"], **metrics})
+        return training_log(*args, **kwargs)
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        result = self.original["evaluate"](*args, **kwargs)
+        self.log({f"{name} validation": loss for name, loss in (result[0] or {}).items()})
+        return result
+
+    def _decide(self, *args: Any, **kwargs: Any) -> bool:
+        """End the step, after its logging, its evaluation and Megatron's own checkpoint."""
+        decide = self.original["checkpoint_and_decide_exit"]
+        is_exiting = bool(decide(*args, **kwargs))
+        if not self.is_open:
+            return is_exiting
+        given = _bound(decide, args, kwargs).arguments
+        self._engine.progress = job.read_progress(self.trainer, given["iteration"], given[FLOPS])
+        self.boundary(last=is_exiting or self._is_finished())
+        if is_exiting:
+            self.close()
+        return is_exiting
+
+    def _is_finished(self) -> bool:
+        return bool(self._engine.progress["iteration"] >= job.train_iters(self.trainer))
+
+
+def _bound(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+    return inspect.signature(function).bind(*args, **kwargs)
