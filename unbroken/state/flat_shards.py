@@ -18,8 +18,7 @@ from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.state import sharded
-from unbroken.state.deepspeed import parameters as zero3
+from unbroken.state import sharded, zero3
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces
 

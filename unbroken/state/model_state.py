@@ -23,9 +23,8 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.finite import PACKED
 from unbroken.core.log import logger
-from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers
+from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers, zero3
 from unbroken.state.compatibility import RANK_WEIGHTS, Fit
-from unbroken.state.deepspeed import parameters as zero3
 from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
 from unbroken.state.restore import build_for

@@ -16,8 +16,7 @@ import torch
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.records import Piece
-from unbroken.state import environment, sharded, tensors, wrappers
-from unbroken.state.deepspeed import parameters as zero3
+from unbroken.state import environment, sharded, tensors, wrappers, zero3
 from unbroken.state.flatten import Item
 from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS

@@ -12,7 +12,8 @@ from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.importing.into_deepspeed import _elements
 from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Refused
-from unbroken.state.deepspeed import parameters, partitions
+from unbroken.state import zero3
+from unbroken.state.deepspeed import partitions
 from unbroken.state.deepspeed.engine import DeepSpeedView
 from unbroken.state.training_state import Parts
 from unbroken.training.memory_plan import future_moments
@@ -51,11 +52,11 @@ def test_a_shard_of_zero_3_is_a_view_without_padding_that_follows_an_offload(mon
     parameter, partition = nn.Parameter(torch.empty(0)), torch.tensor([7.0, 0.0, 0.0])
     partition.ds_numel = 3
     vars(parameter).update(ds_tensor=partition, ds_numel=7, ds_process_group=None)
-    shard = parameters.shard_of(parameter)
-    assert parameters.box_of(parameter) == Box((6,), (1,))
-    assert shard is parameters.shard_of(parameter) and parameters.parameter_of(shard) is parameter
+    shard = zero3.shard_of(parameter)
+    assert zero3.box_of(parameter) == Box((6,), (1,))
+    assert shard is zero3.shard_of(parameter) and zero3.parameter_of(shard) is parameter
     partition.data = torch.tensor([8.0, 0.0, 0.0])
-    assert parameters.shard_of(parameter).tolist() == [8.0]
+    assert zero3.shard_of(parameter).tolist() == [8.0]
 
 
 @pytest.mark.parametrize("shape", [(), (12,), (4, 3), (2, 3, 2)])

@@ -11,8 +11,8 @@ import torch
 from unbroken.checkpoint.importing.deferred import refusal
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.state import names, sharded, tensors, wrappers
-from unbroken.state.deepspeed.parameters import full_form
 from unbroken.state.training_state import TrainingState
+from unbroken.state.zero3 import full_form
 
 WRAPPERS = ("module.", "_orig_mod.", "model.")
 """The prefixes of DDP and DataParallel, of torch.compile, and of a LightningModule's usual model attribute."""

@@ -11,7 +11,8 @@ from torch.optim import Optimizer
 
 from unbroken.core.boxes import Box
 from unbroken.core.errors import Refused
-from unbroken.state.deepspeed import cpu_adam, parameters
+from unbroken.state import zero3
+from unbroken.state.deepspeed import cpu_adam
 from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState
 from unbroken.state.deepspeed.partitions import LAYOUTS, Partition, Partitioning
 from unbroken.state.engine import Engine
@@ -92,15 +93,15 @@ class DeepSpeedView(Engine):
         return [partition.master for partition in self.partitions if optimizer is self.optimizer and partition.group == group]
 
     def unflattened_shape(self, parameter: torch.Tensor) -> tuple[int, ...] | None:
-        if self.templates and (id(parameter) in self.templates or parameters.is_partitioned(parameter)):
-            return tuple(parameters.full_shape(parameter))
+        if self.templates and (id(parameter) in self.templates or zero3.is_partitioned(parameter)):
+            return tuple(zero3.full_shape(parameter))
         return None
 
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
         """Yield each template with its range, and the number of elements of its parameter."""
         for partition in self.partitions:
             for parameter, box, _ in partition.segments:
-                yield self.templates[id(parameter)], box, parameters.full_shape(parameter).numel()
+                yield self.templates[id(parameter)], box, zero3.full_shape(parameter).numel()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters and the loss scale."""
@@ -133,7 +134,7 @@ class DeepSpeedView(Engine):
         offload = getattr(self._wrapper, "parameter_offload", self._wrapper)
         if hasattr(offload, "partition_all_parameters"):
             offload.partition_all_parameters()
-            for parameter in filter(parameters.is_partitioned, self.module.parameters()):
+            for parameter in filter(zero3.is_partitioned, self.module.parameters()):
                 vars(parameter)["ds_secondary_tensor"] = None
 
     def _loss_scaler(self) -> Any:

@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from unbroken.core.boxes import Box
-from unbroken.state.deepspeed import parameters
+from unbroken.state import zero3
 
 
 class Segment(NamedTuple):
@@ -80,7 +80,7 @@ def _stage_3(wrapper: Any) -> Iterator[Partition]:
     """Each parameter is split evenly, and a rank's padded shares are concatenated into sub-groups."""
     for number, (master, members) in enumerate(zip(wrapper.fp32_partitioned_groups_flat, wrapper.fp16_groups, strict=True)):
         starts = accumulate((parameter.ds_tensor.ds_numel for parameter in members), initial=0)
-        segments = [Segment(parameter, parameters.box_of(parameter), start) for parameter, start in zip(members, starts, strict=False)]
+        segments = [Segment(parameter, zero3.box_of(parameter), start) for parameter, start in zip(members, starts, strict=False)]
         yield Partition(master, wrapper.sub_group_to_group_id[number], segments)
 
 

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
-from torch.distributed.checkpoint import FileSystemWriter, SavePlan, WriteItem
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
-from torch.distributed.checkpoint.planner import TensorWriteData, WriteItemType
+from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 
 from unbroken.core.errors import Damaged
 from unbroken.core.os import sync_directory

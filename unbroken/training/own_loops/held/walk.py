@@ -16,8 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from unbroken.snapshot.capture.copying import LARGE_BYTES
-from unbroken.state import names, sharded, tensors, wrappers
-from unbroken.state.deepspeed import parameters as zero3
+from unbroken.state import names, sharded, tensors, wrappers, zero3
 from unbroken.state.optimizer_state import members
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
