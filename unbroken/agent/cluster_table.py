@@ -112,7 +112,8 @@ class ClusterTable(SlotTable):
         for snapshot in {*local, *self.inventories.snapshots}:
             ranks = ranks_at.setdefault((snapshot.generation, snapshot.step), set())
             for parts in (self.memory.parts(snapshot), *self._remote(snapshot).parts.values()):
-                for part in parts[1:] if of_copies else parts[:1]:
+                wanted = parts[1:] if of_copies else parts[:1]
+                for part in wanted:
                     ranks.update(part.ranks)
         return newest_positions(ranks_at)
 

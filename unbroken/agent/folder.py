@@ -55,9 +55,8 @@ def told_of_loss(choice: Choice, state: LogState | None, at_most: int | None) ->
     loss = choice.commit.loss if choice.commit is not None and not is_exact(choice.commit) else UNSET
     if isinstance(loss, Loss):
         return [f"step {choice.step} is quantised: {in_words(loss)}; what follows is not exact"]
-    newer = [
-        c for c in (() if state is None else visible(state, lossy=True)) if choice.step < c.step <= (c.step if at_most is None else at_most)
-    ]
+    commits = () if state is None else visible(state, lossy=True)
+    newer = [c for c in commits if choice.step < c.step and (at_most is None or c.step <= at_most)]
     return [text] if (text := not_used(newer)) else []
 
 
@@ -367,8 +366,10 @@ class RunFolder:
     def _root(self, choice: Choice) -> str:
         if choice.commit is not None:
             return choice.commit.state_root
-        for commit in self._repository.visible() if self._repository is not None and choice.cut is not None else ():
-            is_retaken = choice.cut is not None and choice.cut.milestone and not commit.milestone  # its state may differ
+        if self._repository is None or choice.cut is None:
+            return ""
+        for commit in self._repository.visible():
+            is_retaken = choice.cut.milestone and not commit.milestone  # its state may differ
             if (commit.step, commit.generation) == (choice.step, choice.generation) and not is_retaken:
                 return commit.state_root
         return ""

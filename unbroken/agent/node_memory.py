@@ -127,9 +127,10 @@ class NodeMemory:
                     found.own = MemorySource.of(read)
                 if found.own is not None:
                     return found.own
-        for copy in found.copies.values() if found else ():
-            if rank in copy.ranks:
-                return copy
+        if found:
+            for copy in found.copies.values():
+                if rank in copy.ranks:
+                    return copy
         raise Damaged(name_of([rank]), f"step {snapshot.step} is no longer in memory")
 
     @contextlib.contextmanager

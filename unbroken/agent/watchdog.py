@@ -215,14 +215,15 @@ class Watchdog:
         """Add the line of a rank that could not answer, or of the loader's worker that it waits for. Those workers join `stacks`."""
         stack = parse_dump(dump)
         found = ""
-        for child in descendants(rank.pid)[:MAX_LOADERS] if is_in(stack, "/torch/utils/data/dataloader.py") else ():
-            rank.page.ask()
-            ask_for_stacks(child)
-            yield DUMP_WAIT_S / 2
-            if not self._is_watched(rank):
-                break
-            text = stacks[f"process {child}, started by rank {rank.rank}"] = rank.page.stacks() or _silent(child)
-            found = found or place_of(loader_work(parse_dump(text)))
+        if is_in(stack, "/torch/utils/data/dataloader.py"):
+            for child in descendants(rank.pid)[:MAX_LOADERS]:
+                rank.page.ask()
+                ask_for_stacks(child)
+                yield DUMP_WAIT_S / 2
+                if not self._is_watched(rank):
+                    break
+                text = stacks[f"process {child}, started by rank {rank.rank}"] = rank.page.stacks() or _silent(child)
+                found = found or place_of(loader_work(parse_dump(text)))
         return replace(diagnosis, place=f"{found}, in a worker of its DataLoader" if found else diagnosis.place or place_of(stack))
 
     def _report(self, alarm: Alarm, stacks: Mapping[str, str]) -> str:

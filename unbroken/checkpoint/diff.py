@@ -131,7 +131,8 @@ def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Diff
         return _told(mine, "value", before=_value(a, mine), after=_value(b, other))
     apart = Apart(one.dtype)
     has_extents = mine.stored.extents and other.stored.extents
-    for offset, x, y in _blocks(mine, other, size) if has_extents else _whole_blocks(a, mine, b, other):
+    blocks = _blocks(mine, other, size) if has_extents else _whole_blocks(a, mine, b, other)
+    for offset, x, y in blocks:
         apart.add(offset, x, y)
     return Difference(
         name=one.pointer,

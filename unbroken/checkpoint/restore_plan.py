@@ -217,7 +217,9 @@ def _off_lineage(cut: MemoryCut, state: LogState | None) -> str:
 
 
 def _condemned(state: LogState | None) -> Iterator[tuple[Key, str]]:
-    for entry in state.condemned if state is not None else ():
+    if state is None:
+        return
+    for entry in state.condemned:
         yield ("disk", entry.step, entry.generation), f"condemned: {entry.reason}"
 
 

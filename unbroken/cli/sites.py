@@ -55,7 +55,8 @@ def replicate(
         replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
         previous = None
         with showing_progress("Copying", as_json) as display:
-            for lag in replica.follow(interval_s) if watch or follow else [replica.sync()]:
+            lags = replica.follow(interval_s) if watch or follow else [replica.sync()]
+            for lag in lags:
                 progress.begin("Waiting for the next checkpoint")
                 if lag != previous:
                     with display.hidden():

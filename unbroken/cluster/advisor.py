@@ -41,8 +41,13 @@ def advise(request: Request) -> Decision:
 
 def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
     """Return the risks of the nodes that are in the job now."""
-    health, risks = read_health(directory, lineage, now_s), []
-    for verdict in [verdict for verdict in health.nodes if verdict.node in health.links] if health else ():
+    health = read_health(directory, lineage, now_s)
+    if health is None:
+        return ()
+    risks = []
+    for verdict in health.nodes:
+        if verdict.node not in health.links:
+            continue
         daily = max(DAILY_RISK[verdict.state], verdict.model_risk or 0)
         is_corrupt = verdict.state == "failing" and any(one.severity == "failing" and one.is_ecc for one in verdict.reasons)
         if daily > DAILY_RISK["healthy"]:

@@ -66,7 +66,8 @@ def flat_range(shape: Sequence[int], start: int, end: int) -> list[Box]:
 def coalesce(boxes: Iterable[Box]) -> list[Box]:
     """Merge disjoint boxes that together form a larger box. The result is sorted."""
     found = list(boxes)
-    for d in reversed(range(len(found[0].shape) if len(found) > 1 else 0)):
+    num_dims = len(found[0].shape) if len(found) > 1 else 0
+    for d in reversed(range(num_dims)):
         lines: dict[tuple[int, ...], list[Box]] = {}
         for box in sorted(found):
             line = lines.setdefault((*box.offsets[:d], *box.offsets[d + 1 :], *box.shape[:d], *box.shape[d + 1 :]), [])

@@ -153,7 +153,8 @@ class Injector:
     def arm(self) -> None:
         """Arm the failpoint of each planned fault. Costs nothing without faults."""
         for fault in self._pending:
-            for place in ("capture.ready", "step.forward") if fault.at == DRAIN else (fault.at,):
+            places = ("capture.ready", "step.forward") if fault.at == DRAIN else (fault.at,)
+            for place in places:
                 arm(place, lambda place=place: self._pass(place))  # type: ignore[misc]
 
     def _pass(self, place: str) -> None:

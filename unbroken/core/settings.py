@@ -143,7 +143,8 @@ def find_file() -> str | None:
     while os.path.dirname(parents[-1]) != parents[-1]:
         parents.append(os.path.dirname(parents[-1]))
     roots = [number for number, parent in enumerate(parents) if os.path.exists(os.path.join(parent, ".git"))]
-    for parent in parents[: roots[0] + 1 if roots else 1]:
+    num_searched = roots[0] + 1 if roots else 1
+    for parent in parents[:num_searched]:
         path = os.path.join(parent, FILE_NAME)
         if os.path.lexists(path):
             return path

@@ -373,7 +373,8 @@ def _with_sampler(loader: DataLoader[Any], sampler: Sampler) -> OrderedSource:
 
 def _units(order: SampleOrder, units_of: UnitsOf, first_step: int) -> Iterator[tuple[int, int]]:
     """Yield (step, unit) for all of a rank's units from `first_step` on."""
-    for step in count(first_step) if order.num_steps is None else range(first_step, order.num_steps + 1):
+    steps = count(first_step) if order.num_steps is None else range(first_step, order.num_steps + 1)
+    for step in steps:
         units = units_of(step)
         if not units and step > first_step:
             return

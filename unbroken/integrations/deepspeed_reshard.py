@@ -110,7 +110,9 @@ class Recut:
             after = range(len(masters), len(masters) + len(self._lengths[number]))
             masters += self._cut(number, {holder: [one[self._masters][flat] for flat in before] for holder, one in states.items()})
             options.append({**saved, "params": list(after)})
-            for name, value in moments["state"].get(before[0], {}).items() if before else ():
+            if not before:
+                continue
+            for name, value in moments["state"].get(before[0], {}).items():
                 values: Sequence[Any] = [value] * len(after)
                 if isinstance(value, torch.Tensor) and value.dim():
                     if sum(len(moments["state"][flat][name]) for flat in before) != sum(stretch.before for stretch in self._groups[number]):

@@ -253,7 +253,9 @@ class AttemptReader:
             elif attempt.begin_s:  # otherwise the first line has not been written yet
                 self._offsets_s[boot] = offset_s
             attempt.offset_s = offset_s
-        for entry in () if attempt.steps else entries_of(self._repository, number, max(journal.last_entry, journal.opening.n) + 1):
+        if attempt.steps:
+            return has_news
+        for entry in entries_of(self._repository, number, max(journal.last_entry, journal.opening.n) + 1):
             journal.last_entry = entry.n
             if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(reversed(journal.commits), attempt.last_step):
                 journal.commits[entry.entry.step], has_news = to_unix(entry.time), True

@@ -171,10 +171,11 @@ class Slot:
 
     def allocate(self) -> None:
         """Allocate the file's pages, so that writing cannot crash the process. Raises UnbrokenError or OSError if space runs out."""
-        for offset in range(0, self.size_bytes if self.unallocated_bytes else 0, _FILL_BYTES):
-            if not self.is_on_disk and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES:
-                raise UnbrokenError(f"another process took the memory for a snapshot slot of {self.size_bytes} bytes")
-            fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
+        if self.unallocated_bytes:
+            for offset in range(0, self.size_bytes, _FILL_BYTES):
+                if not self.is_on_disk and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES:
+                    raise UnbrokenError(f"another process took the memory for a snapshot slot of {self.size_bytes} bytes")
+                fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
 
     def populate(self) -> None:
         """Map all pages at once, which is several times faster than taking a fault on the first write to each."""

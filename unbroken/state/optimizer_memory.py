@@ -40,7 +40,9 @@ def refill(optimizer: Optimizer, live: dict[Any, Any], parameters: Mapping[str, 
     builder, filled = Builder(pieces), {}
     for top, parameter in parameters.items():
         values = old.pop(parameter, None) or _paged_buffers(optimizer, parameter, pieces, top)
-        for key, value in values.items() if isinstance(values, dict) else ():
+        if not isinstance(values, dict):
+            continue
+        for key, value in values.items():
             pointer = f"{top}/{pointers.token(key)}"
             target = sharded.local(value) if torch.is_tensor(value) else None
             if pointer not in pieces or not _is_reusable(target, sharded.local(parameter)):

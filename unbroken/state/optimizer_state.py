@@ -35,7 +35,9 @@ def members(optimizer: Optimizer) -> dict[str, Optimizer]:
     """Return the optimizer under "", and every optimizer that it holds under its attribute path."""
     found = [("", optimizer)]
     for path, outer in found:
-        for name, value in () if is_zero(outer) else vars(outer).items():
+        if is_zero(outer):
+            continue
+        for name, value in vars(outer).items():
             children = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
             for i, child in enumerate(children):
                 if isinstance(child, Optimizer) and all(child is not known for _, known in found):
@@ -185,7 +187,9 @@ class OptimizerState:
 
     def restore_strides(self, strides: Mapping[str, tuple[int, ...]]) -> None:
         """Give restored tensors the memory layout that `strides()` recorded."""
-        for pointer, tensor in self._tensors().items() if strides else ():
+        if not strides:
+            return
+        for pointer, tensor in self._tensors().items():
             stride = strides.get(pointer, tensor.stride())
             if stride == tensor.stride() or len(stride) != tensor.dim() or min(stride) < 1:
                 continue
@@ -280,13 +284,14 @@ class OptimizerState:
             if values:
                 found[parameter] = values
         own = f"{self._rank_pointer}/state/{pointers.token(path)}"
-        for name in builder.keys(own) if own in pieces else ():
-            parameter = self._parameters[name]
-            builder.device = sharded.local(parameter).device
-            values = unportable.decode(parameter, builder.build(f"{own}/{pointers.token(name)}"))
-            if id(parameter) in step_on_device and "step" in values:
-                values["step"] = _beside(sharded.local(parameter), values["step"])
-            found[parameter] = values
+        if own in pieces:
+            for name in builder.keys(own):
+                parameter = self._parameters[name]
+                builder.device = sharded.local(parameter).device
+                values = unportable.decode(parameter, builder.build(f"{own}/{pointers.token(name)}"))
+                if id(parameter) in step_on_device and "step" in values:
+                    values["step"] = _beside(sharded.local(parameter), values["step"])
+                found[parameter] = values
         shared = self._pointer(path, "shared")
         if shared in pieces:
             parameters = {(_PARAMETER, name): parameter for name, parameter in self._parameters.items()}

@@ -28,9 +28,11 @@ Order = dict[str, list[dict[str, bool]]]
 def record(state: Any) -> list[Item]:
     """Return the piece that names the parameters of the optimizers in `state`, if any can be named."""
     known = {id(parameter): name for name, parameter in named_parameters(state).items()}
+    if not known:
+        return []
     order = {
         pointer: [{known.get(id(p), ""): p.requires_grad for p in group["params"]} for group in value.param_groups]
-        for pointer, value in (objects(state) if known else ())
+        for pointer, value in objects(state)
         if isinstance(value, torch.optim.Optimizer)
     }
     return flatten(msgspec.json.encode(order).decode(), POINTER, role="recorded", kind="naming") if order else []
@@ -62,5 +64,6 @@ def objects(value: Any, pointer: str = "", depth: int = 0) -> Iterator[tuple[str
         for i, child in enumerate(value):
             yield from objects(child, f"{pointer}/{i}", depth + 1)
     elif depth < MAX_DEPTH:
-        for key, child in (value if isinstance(value, dict) else structured.describe(value) or {}).items():
+        children = value if isinstance(value, dict) else structured.describe(value) or {}
+        for key, child in children.items():
             yield from objects(child, f"{pointer}/{pointers.token(key)}", depth + 1)

@@ -96,10 +96,12 @@ def _unflatten(models: Mapping[str, Any], optimizer: Mapping[str, Any], shapes: 
             return value
         return done.setdefault(id(value), (value, value.view(shapes[name])))[1]
 
-    for key, parameters in models.items() if shapes else ():
+    if not shapes:
+        return
+    for key, parameters in models.items():
         parameters.update({name: shaped(value, f"{key}.{name}" if key else name) for name, value in parameters.items()})
     states = optimizer["state"].values() if isinstance(optimizer["groups"], dict) else [optimizer["state"]]
-    for state in states if shapes else ():
+    for state in states:
         for name, values in state.items():
             values.update({key: shaped(value, name) for key, value in values.items() if key != "step"})
 
@@ -111,7 +113,8 @@ def _restore_optimizer_keys(value: Any) -> None:
             is_numbered = isinstance(first, int)
             value["state"] = {int(key) if is_numbered and str(key).isdecimal() else key: one for key, one in state.items()}
         case dict() | list():
-            for child in value.values() if isinstance(value, dict) else value:
+            children = value.values() if isinstance(value, dict) else value
+            for child in children:
                 _restore_optimizer_keys(child)
 
 
@@ -122,7 +125,8 @@ def _is_several(parameters: Mapping[str, Any]) -> bool:
 def _weights(model: Mapping[str, Any], transient: set[str], several: bool) -> dict[str, dict[str, Any]]:
     """Return each model's state_dict: its parameters, persistent buffers and extra state."""
     found: dict[str, dict[str, Any]] = {}
-    for key in model["parameters"] if several else [""]:
+    keys = model["parameters"] if several else [""]
+    for key in keys:
         start = f"{key}." if key else ""
         own, buffers = (model[what][key] if several else model[what] for what in ("parameters", "buffers"))
         found[key] = dict(own) | {name: value for name, value in buffers.items() if start + name not in transient}

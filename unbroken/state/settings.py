@@ -60,4 +60,5 @@ def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, str]]:
 def _is_plain(value: Any) -> bool:
     if isinstance(value, Counter):  # the milestones of MultiStepLR
         return value.total() <= _MAX_ITEMS and all(type(item) is int for item in (*value, *value.values()))
-    return all(isinstance(item, int | float | str | None) for item in (value if isinstance(value, list | tuple) else [value]))
+    items = value if isinstance(value, list | tuple) else [value]
+    return all(isinstance(item, int | float | str | None) for item in items)

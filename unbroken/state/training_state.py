@@ -234,8 +234,9 @@ class TrainingState:
             if elsewhere:
                 items = [item for item in items if item.piece.pointer not in elsewhere]
             items = self.as_stored(self._flat.to_stored(items, owners) if self._flat else items)
-            for item in items if is_partitioned else ():
-                item.is_partial = "/optimizer/" in item.piece.pointer
+            if is_partitioned:
+                for item in items:
+                    item.is_partial = "/optimizer/" in item.piece.pointer
             return items
 
         return arrange
@@ -502,8 +503,10 @@ def group_items(groups: dict[str, list[dict[str, Any]]]) -> list[Item]:
 
 def _vacant(pieces: Pieces, entries: dict[Any, Any], top: str) -> dict[str, tuple[dict[Any, Any], Any]]:
     """Find the entries that are None or absent where the checkpoint has an object, which cannot be built. Returns dicts and keys."""
+    if top not in pieces or pieces[top][0].dtype != DICTS[dict]:
+        return {}
     found = {}
-    for key in Builder(pieces).keys(top) if top in pieces and pieces[top][0].dtype == DICTS[dict] else ():
+    for key in Builder(pieces).keys(top):
         pointer, value = f"{top}/{pointers.token(key)}", entries.get(key)
         if value is None and pointer in pieces and pieces[pointer][0].dtype == OBJECT:
             found[pointer] = entries, key

@@ -152,7 +152,9 @@ def future_moments(optimizers: Iterable[torch.optim.Optimizer], engines: Collect
     """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
     found: list[Item] = []
     for optimizer in optimizers:
-        for number, group in enumerate(() if getattr(optimizer, "state", None) else optimizer.param_groups):
+        if getattr(optimizer, "state", None):
+            continue
+        for number, group in enumerate(optimizer.param_groups):
             num = int(bool(group["momentum"])) if isinstance(optimizer, torch.optim.SGD) else 2 + bool(group.get("amsgrad"))
             masters = [master for engine in engines for master in engine.masters(optimizer, number)]
             for parameter in (masters or [p for p in group["params"] if p.requires_grad and not is_lazy(p)]) * num:

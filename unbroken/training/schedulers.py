@@ -54,7 +54,9 @@ def warn_of_unsaved_plateau(parts: Parts) -> None:
     """Warn if a ReduceLROnPlateau was not passed to the run. Unlike other schedulers it leaves no trace in its optimizer."""
     if parts.schedulers:
         return
-    extras = [one for extra in parts.extras.values() for one in (extra.values() if isinstance(extra, dict) else [extra])]
+    extras: list[Any] = []
+    for extra in parts.extras.values():
+        extras += extra.values() if isinstance(extra, dict) else [extra]
     optimizers, saved = set(map(id, parts.optimizers.values())), set(map(id, extras))
     for found in gc.get_objects():
         if issubclass(type(found), ReduceLROnPlateau) and id(vars(found).get("optimizer")) in optimizers and id(found) not in saved:

@@ -214,7 +214,8 @@ def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[
         for bad in groups[:_REASONS_NAMED]:
             yield Concern(kind, _name_nodes(bad), f"{verb} {bad[0].name if len(bad) == 1 else 'them'} before the next use.")
         yield from _about_other_reasons(kind, groups)
-    for fault in view.health.link_faults[:1] if view.health else ():
+    if view.health and view.health.link_faults:
+        fault = view.health.link_faults[0]
         yield Concern("link", f"A link is degraded: {fault.device}, {fault.reason}.", fault.remedy)
 
 

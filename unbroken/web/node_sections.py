@@ -38,7 +38,8 @@ def node_section(view: View, nodes: Sequence[Node], colour_by: str | None) -> Ht
     listed = worst[: _listed(len(nodes), len(nodes) - counts["healthy"] - counts["unmonitored"])]
     grid = None
     if len(listed) < len(nodes):
-        drawn = [node for node in (nodes if len(nodes) <= MAX_CELLS else worst[:MAX_CELLS]) if node.is_member]
+        candidates = nodes if len(nodes) <= MAX_CELLS else worst[:MAX_CELLS]
+        drawn = [node for node in candidates if node.is_member]
         grid = _grid(drawn, colour_by, view.price)
     checked = f"Checked {duration(max(0, view.read_s - view.health.checked_s))} ago. " if view.health else ""
     note = checked + ("The table lists the worst nodes. Point at a square for any other, or click it to see its devices." if grid else "")

@@ -158,7 +158,9 @@ def _optimizer(groups: list[_Group], saved: list[dict[str, Any]], states: list[A
         numbers = range(len(state), len(state) + len(group.shapes))
         state |= {number: {} for number in numbers}
         param_groups.append(options | {"params": list(numbers), "param_names": list(group.shapes)})
-        for key, value in states[0].get(group.numbers[0], {}).items() if group.numbers else ():
+        if not group.numbers:
+            continue
+        for key, value in states[0].get(group.numbers[0], {}).items():
             is_flat = torch.is_tensor(value) and value.dim() > 0
             flats = [{n: rank[n][key] for n in group.numbers} for rank in states] if is_flat else []
             values = group.whole(flats) if is_flat else dict.fromkeys(group.shapes, value)

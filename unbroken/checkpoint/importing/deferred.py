@@ -68,7 +68,8 @@ def loaded(state: Any, load: Callable[[DeferredTensor], torch.Tensor] = Deferred
                 done[id(value)] = value, load(value)
             return done[id(value)][1]
         if isinstance(value, dict | list):
-            for key in value if isinstance(value, dict) else range(len(value)):
+            keys = value if isinstance(value, dict) else range(len(value))
+            for key in keys:
                 value[key] = visit(value[key])
         return tuple(map(visit, value)) if type(value) is tuple else value
 

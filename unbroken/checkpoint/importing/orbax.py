@@ -154,8 +154,10 @@ def _read_item(folder: str, not_stored: list[str], depth: int) -> Any:
     for name in ("metadata", "data.json"):
         if depth and os.path.isfile(os.path.join(folder, name)):
             return read_json(member(folder, name, named_by=folder))
+    if depth >= _MAX_ITEM_DEPTH:
+        return {}
     items = {}
-    for name in names if depth < _MAX_ITEM_DEPTH else ():
+    for name in names:
         if os.path.isdir(os.path.join(folder, name)):
             if (item := _read_item(member(folder, name, named_by=folder), not_stored, depth + 1)) != {}:
                 items[name] = item

@@ -217,7 +217,8 @@ def tensors_in(state: Any, depth: int = 0) -> Iterator[torch.Tensor]:
     if isinstance(state, torch.Tensor):
         yield state
     elif isinstance(state, dict | list | tuple | set) and depth <= 100:
-        for one in state.values() if isinstance(state, dict) else state:
+        children = state.values() if isinstance(state, dict) else state
+        for one in children:
             yield from tensors_in(one, depth + 1)
 
 

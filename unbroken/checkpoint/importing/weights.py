@@ -49,7 +49,9 @@ class Live:
             for name, value in (names.parameters(model) | names.buffers(model)).items():
                 parts = wrappers.leaves(value, name)
                 is_stored_inside = name not in parts and any(other.endswith(tuple(parts)) for other in source_names)
-                for path, tensor in parts.items() if is_stored_inside else [(name, value)]:
+                if not is_stored_inside:
+                    parts = {name: value}
+                for path, tensor in parts.items():
                     found[f"{key}.{path}" if key else path] = tensor
         transient = set(names.transient_buffers(state.parts.models))
         tied: dict[int, list[str]] = {}

@@ -56,7 +56,9 @@ def _link_errors(gpu: Any, per_link: Sequence[int], totals: Sequence[int]) -> in
         totals: The fields of older GPUs.
     """
     links = _links(gpu)
-    for field_id in per_link if links else ():
+    if not links:
+        return _field(gpu, *totals)
+    for field_id in per_link:
         fields = nvml.nvmlDeviceGetFieldValues(gpu, [(field_id, link) for link in links])
         if counts := [_value(field) for field in fields if field.nvmlReturn == nvml.NVML_SUCCESS]:  # an inactive link has none
             return sum(counts)
@@ -147,13 +149,14 @@ class XidListener:
 
     def events(self) -> list[Event]:
         """Collect what has arrived, without waiting."""
-        for _ in range(MAX_EVENTS_PER_SAMPLE if self._names else 0):
-            try:
-                data = nvml.nvmlEventSetWait_v2(self._event_set, 0)
-            except nvml.NVMLError:  # a timeout, or a lost GPU, which its readings show
-                break
-            if data.eventData != RECOVERY_ACTION:  # also sent when a recovery ends; `reset_required` has the state
-                self._recent.add(self._clock.monotonic(), xid_event(self._names.get(_address(data.device), "gpu"), data.eventData))
+        if self._names:
+            for _ in range(MAX_EVENTS_PER_SAMPLE):
+                try:
+                    data = nvml.nvmlEventSetWait_v2(self._event_set, 0)
+                except nvml.NVMLError:  # a timeout, or a lost GPU, which its readings show
+                    break
+                if data.eventData != RECOVERY_ACTION:  # also sent when a recovery ends; `reset_required` has the state
+                    self._recent.add(self._clock.monotonic(), xid_event(self._names.get(_address(data.device), "gpu"), data.eventData))
         return self._recent.at(self._clock.monotonic())
 
 

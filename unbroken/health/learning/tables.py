@@ -24,7 +24,8 @@ SUFFIXES = (".csv", ".csv.gz", ".parquet")
 def find_tables(paths: list[Path]) -> list[Path]:
     """Replace each directory with the non-empty tables below it, and each run folder with its telemetry."""
     files = []
-    for path in (path / NODES if (path / NODES).is_dir() else path for path in paths):
+    roots = (path / NODES if (path / NODES).is_dir() else path for path in paths)
+    for path in roots:
         found = sorted(one for one in path.rglob("*") if one.name.endswith(SUFFIXES) and one.stat().st_size) if path.is_dir() else [path]
         if not found:
             raise ValueError(f"{path} contains no CSV or Parquet file. Record some with `unbroken health --watch --record DIR`.")
@@ -47,9 +48,10 @@ def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool 
             raise ValueError(f"the first row must name distinct columns, including time and node; found {list(raw.columns)[:8]}")
         _require(raw["node"], raw["node"].notna(), "a node name")
         columns = {"node": raw["node"].astype(str).str.strip(), "time": _seconds(raw["time"], unit)}
-        for name in raw.columns if with_readings else ():
-            if name not in NOT_READINGS and not name.startswith("unnamed:") and (numbers := _numbers(raw[name])) is not None:
-                columns[name] = numbers
+        if with_readings:
+            for name in raw.columns:
+                if name not in NOT_READINGS and not name.startswith("unnamed:") and (numbers := _numbers(raw[name])) is not None:
+                    columns[name] = numbers
         return pd.DataFrame(columns)
     except AmbiguousTimes as error:
         raise AmbiguousTimes(f"{path}: {error}") from None

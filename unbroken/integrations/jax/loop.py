@@ -313,7 +313,8 @@ def _describe(batch: Any) -> tuple[str, int]:
     leaves, digest = jax.tree_util.tree_leaves(batch), blake3()
     for leaf in leaves:
         array = jax.random.key_data(leaf) if isinstance(leaf, jax.Array) and is_key(leaf) else leaf
-        for part in [shard.data for shard in array.addressable_shards] if isinstance(array, jax.Array) else [array]:
+        parts = [shard.data for shard in array.addressable_shards] if isinstance(array, jax.Array) else [array]
+        for part in parts:
             values = np.asarray(part)
             digest.update(repr(values.tolist()).encode() if values.dtype == object else values.tobytes())
     return digest.hexdigest(length=16) if leaves else "", next((len(leaf) for leaf in leaves if getattr(leaf, "ndim", 0)), 0)

@@ -157,7 +157,9 @@ class OtherLineages:
         return {paths.origin(g.nonce) for log in self._look() for g in log.state.generations}
 
     def _look(self, names: list[str] | None = None) -> Iterator[Log]:
-        for name in lineage_names(self._tier) if names is None else names:
+        if names is None:
+            names = lineage_names(self._tier)
+        for name in names:
             if name == self._lineage:
                 continue
             log = self._logs.get(name)

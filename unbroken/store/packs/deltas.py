@@ -111,7 +111,9 @@ class Encoder:
         self._room = Room()
         self._remembered = remembered if remembered is not None and remembered.key == key else None
         self._olds: dict[tuple[int | None, str], _Old] = {}
-        for manifest in bases if encoding.max_depth else ():
+        if not encoding.max_depth:
+            return
+        for manifest in bases:
             chunks, located = Chunks(tier, manifest), locate(manifest.chunks)
             for stored in manifest.pieces:
                 numbers = [extent.chunk for extent in stored.extents]

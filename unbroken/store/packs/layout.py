@@ -174,7 +174,9 @@ class Layout:
             leaves += found
             self.faults |= dict.fromkeys(faults)
             left_bytes -= sum(len(chunk.data) for chunk in chunks)
-            for chunk in () if source else chunks:
+            if source:
+                continue
+            for chunk in chunks:
                 number = yield from self._numbered(chunk._replace(place=Place(rank, part.piece, len(extents))))
                 extents.append(Extent(number, 0, len(chunk.data)))
         self._add(rank, part.piece, part.size_bytes, join_leaves(leaves), tuple(extents), source=source)

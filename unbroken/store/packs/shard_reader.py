@@ -113,9 +113,10 @@ class ShardReader:
                     entire.setdefault(one.stored.piece.pointer, []).append((i, one))
                 else:
                     by_rows.append((i, one))
-            for stored, data in read_pieces(self._tier, manifest, [same[0][1].stored for same in entire.values()]) if entire else ():
-                for i, one in entire[stored.piece.pointer]:
-                    yield i, join(one.box, [(one.place, data)], ITEM_BYTES[stored.piece.dtype])
+            if entire:
+                for stored, data in read_pieces(self._tier, manifest, [same[0][1].stored for same in entire.values()]):
+                    for i, one in entire[stored.piece.pointer]:
+                        yield i, join(one.box, [(one.place, data)], ITEM_BYTES[stored.piece.dtype])
             with chunks.foreseen(self._missing(one for _, one in by_rows)):
                 yield from zip((i for i, _ in by_rows), self._read_rows(node, [one for _, one in by_rows]), strict=True)
 

@@ -43,5 +43,6 @@ def delete_all(tier: Tier, paths: Sequence[str], is_cancelled: Callable[[], bool
     batches = [paths[at : at + size] for at in range(0, len(paths), size)]
     per_job = min(BATCHES_PER_JOB, 1 + len(batches) // (4 * THREADS))
     jobs = (batches[at : at + per_job] for at in range(0, len(batches), per_job))
-    for gone in side_by_side(jobs, delete_each, THREADS if len(batches) > THREADS else 1):
+    num_threads = THREADS if len(batches) > THREADS else 1
+    for gone in side_by_side(jobs, delete_each, num_threads):
         yield from gone

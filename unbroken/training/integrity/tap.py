@@ -54,7 +54,9 @@ class GradientTap:
         self.is_open = True
         for reducer in self._reducers:
             reducer.observer, reducer.discards = self._scattering, discard
-        for parameter in () if self._state.is_sharded else self._state.parameters().values():
+        if self._state.is_sharded:
+            return
+        for parameter in self._state.parameters().values():
             if parameter.requires_grad and not is_lazy(parameter) and parameter.nbytes >= BACKGROUND_BYTES:
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._accumulated))  # type: ignore[no-untyped-call]
 

@@ -96,8 +96,9 @@ def follow(
         rank_extras={} if rank_extras is None else rank_extras,
     )
     run = FollowedRun(directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options})
-    for stage in keyed_parts(model, "model").values() if stages is not None and run.completed else ():
-        undo_shape_inference(stage, run._loop.streams)
+    if stages is not None and run.completed:
+        for stage in keyed_parts(model, "model").values():
+            undo_shape_inference(stage, run._loop.streams)
     return run
 
 
@@ -150,8 +151,9 @@ class FollowedRun(Controls):
             self._loader.restore(loop.rank_state["loader"], is_resplit=loop.split_change is not None)
             if loop.split_change is not None:
                 self._position.done = loop.split_change.batches(self._position.done)
-        for optimizer in parts.optimizers.values() if loop.completed else ():
-            vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+        if loop.completed:
+            for optimizer in parts.optimizers.values():
+                vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
         self._restored_streams = loop.streams.read() if loop.is_resumed else None
         self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
         is_counted_by_hooks = loop.version == 1 and loop.completed > 0

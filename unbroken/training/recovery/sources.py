@@ -134,7 +134,8 @@ def read_state(
     logical = {piece.pointer: boxes.get(piece.pointer) for piece in wanted}
     if read_shared is not None:
         read_shared(logical, take)
-    for piece, data in itertools.chain(reader.read(logical) if read_shared is None else (), own):
+    shared = reader.read(logical) if read_shared is None else ()
+    for piece, data in itertools.chain(shared, own):
         take(piece, data)
     if not boxes and len(wanted) == len(reader.pieces):
         loaded.root = reader.verified_root

@@ -116,7 +116,8 @@ class Boundary:
         touched |= self._touched()
 
         # A constant may be written with its own value, as DDP does when it broadcasts buffers.
-        for pointer in sorted(hashes if is_audited else touched):
+        checked = hashes if is_audited else touched
+        for pointer in sorted(checked):
             if pointer not in audited or hashes[pointer].fingerprint != audited[pointer].fingerprint:
                 raise InDoubt(f"{pointer} has been written since the end of step {self.step}")
         return items, hashes

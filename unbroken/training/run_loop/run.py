@@ -137,9 +137,10 @@ class Run:
         self._is_joining = first is not None  # the other ranks are already inside their loops
         if first is not None:
             self._make_stepper(first)
-        for one in parts.schedulers.values() if self._session.exchange.rank == 0 else ():
-            steps_per_epoch = getattr(self._source, "steps_per_epoch", None)
-            describe_scheduler(one, scheduler_interval, steps_per_epoch, config.total_steps or self._source.num_steps())
+        if self._session.exchange.rank == 0:
+            for one in parts.schedulers.values():
+                steps_per_epoch = getattr(self._source, "steps_per_epoch", None)
+                describe_scheduler(one, scheduler_interval, steps_per_epoch, config.total_steps or self._source.num_steps())
         self._streams_at_start: dict[str, Any] | None = self._streams.read()
         self._versions: Any = self._state.versions()
 

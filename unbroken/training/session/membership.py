@@ -149,8 +149,9 @@ class Membership:
             self._connect()
             return
         self._wait(lambda: self._notice is not None and self._notice.is_started)
-        for name, value in self._notice.env.items() if self._notice else ():
-            set_environment(name, value)
+        if self._notice:
+            for name, value in self._notice.env.items():
+                set_environment(name, value)
         self.view = View(self.view.attempt)
         self._connect_all()
 

@@ -208,8 +208,9 @@ class Session:
             self.checkpointer.want(milestone=True, wait=True)
         with self.heartbeat.within(Phase.SAVE), self.rescuer.at_boundary(self.checkpointer, is_resumable=not put_off):
             stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
-            for copy in trial.copies if trial is not None and step == trial.kill_step and self.exchange.rank == 0 else ():
-                shutil.copytree(self.context.directory, copy, ignore=shutil.ignore_patterns(".*"))
+            if trial is not None and step == trial.kill_step and self.exchange.rank == 0:
+                for copy in trial.copies:
+                    shutil.copytree(self.context.directory, copy, ignore=shutil.ignore_patterns(".*"))
         if self.exchange.world_size > 1:
             self._pace.stepped(self.context.device, step, partial(total_steps, self.context))
         if self.context.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved

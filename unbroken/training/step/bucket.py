@@ -188,13 +188,14 @@ class Bucket:
         rows = scratch.get(f"received {hop.stage.stride}", len(hop.nodes) * width, dtype).view(-1, width)
         can_stay = self._dtype is self._sum_type and hop.row_sum.is_pairwise  # then our own slice of the first source needs no copy
         stayed = None
-        for turn, target in enumerate(rows.split(hop.sends.sum(axis=1).tolist()) if hop.nodes else ()):  # type: ignore[no-untyped-call]
-            source = next(sources, rows.view(-1)[:0])
-            stays = can_stay and turn == 0 and len(source) > 0
-            sent, received = [source.nbytes // over.world_size] * over.world_size, (hop.sends[turn] * rows[0].nbytes).tolist()
-            over.scatter(source.view(torch.uint8), sent, received, target.view(-1).view(torch.uint8), skip_own=stays)
-            if stays:
-                stayed = source.view(-1, width)[over.rank]
+        if hop.nodes:
+            for turn, target in enumerate(rows.split(hop.sends.sum(axis=1).tolist())):  # type: ignore[no-untyped-call]
+                source = next(sources, rows.view(-1)[:0])
+                stays = can_stay and turn == 0 and len(source) > 0
+                sent, received = [source.nbytes // over.world_size] * over.world_size, (hop.sends[turn] * rows[0].nbytes).tolist()
+                over.scatter(source.view(torch.uint8), sent, received, target.view(-1).view(torch.uint8), skip_own=stays)
+                if stays:
+                    stayed = source.view(-1, width)[over.rank]
         if stayed is not None:
             apart = list(rows.unbind())
             apart[hop.sends[0, : over.rank].sum()] = stayed

@@ -267,7 +267,8 @@ class _Walker:
         self._seen.add(id(value))
         self._num_objects += 1
         self.found.holders[name] = value
-        for position, (inner, child) in enumerate(list(value.items() if isinstance(value, dict) else enumerate(value))):
+        children = list(value.items() if isinstance(value, dict) else enumerate(value))
+        for position, (inner, child) in enumerate(children):
             label = repr(inner) if type(inner) in _SCALARS else f"#{position}"
             self._visit(_Place(f"{name}[{label}]", name, inner, owner), child, depth + 1)
 
@@ -283,9 +284,10 @@ class _Walker:
             local = getattr(flat, "_local_shard", flat)
             self.found.slots[f"{name} shard"] = Slot(name, None, name, local, [local.detach()], is_shard=True)
             is_flat = True
-        for key, parameter in () if is_flat else list(module._parameters.items()):
-            if parameter is not None:
-                self._add_fixed(_Place(f"{name}.{key}", name, key, name), self._fsdp_shards.get((id(module), key), parameter))
+        if not is_flat:
+            for key, parameter in list(module._parameters.items()):
+                if parameter is not None:
+                    self._add_fixed(_Place(f"{name}.{key}", name, key, name), self._fsdp_shards.get((id(module), key), parameter))
         if module._buffers:
             self.found.holders[f"{name} buffers"] = module._buffers
             for key, buffer in list(module._buffers.items()):
