@@ -23,7 +23,6 @@ from unbroken.core.records import OPAQUE, CommitEntry, Piece
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
-from unbroken.state.training_state import Pieces
 from unbroken.state.tree import Item, rebuild
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -39,13 +38,12 @@ from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders, pla
 from unbroken.training.rewind import RestoreSource
 from unbroken.training.step.global_digests import global_root
 
-MAX_DIFFERENCES = 64
-"""Limit on the differences that are logged, journalled and certified, so that they fit in one message. The rest are counted."""
-
-MAX_DIFFERENCE_CHARS = 300
 MAX_REASON_CHARS = 4000
 MAX_OBJECTS = 16
 """Corrupt objects to list in one report. A later read or `verify` finds the rest."""
+
+_SEED = "Seed before the model is built (torch.manual_seed(...) with the same number on every rank)"
+_STAGES = "Some ranks lack some of them. For pipeline stages, pass the PipelineStage as model= to unbroken.follow"
 
 
 class _Found(Struct, frozen=True):
@@ -60,11 +58,19 @@ class _Found(Struct, frozen=True):
 
 
 class Restorer:
-    """Performs one restore, into `resident` if given. `Generation` describes the results."""
+    """Performs one restore, into `resident` if given. `Generation` describes the results.
+
+    Call `load`, then `verify`, on all ranks. The ranks share what they find before each decision, so all take the same branch.
+    """
 
     def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
-        self._context, self._resident = context, resident
-        self.exchange, self.state, self.nodes = context.exchange, context.state, context.nodes
+        self._context = context
+        self._resident = resident
+        self.exchange = context.exchange
+        self.state = context.state
+        self.nodes = context.nodes
+
+        # The results
         self.counters = Counters()
         self.root = ""
         self.hashes: dict[str, Hashes] = {}
@@ -74,9 +80,11 @@ class Restorer:
         self.source: RestoreSource | None = None
         self.stored: Mapping[str, tuple[Piece, bytes]] = {}
         self.distrust: Distrust = ""
+
+        # What `load` leaves for `verify`
         self._verified: set[str] = set()
         self._forms: dict[str, tuple[str, tuple[int, ...]]] = {}
-        self._own = False
+        self._has_own_pieces = False
         self._pretrained: PretrainedWeights | None = None
 
     def load(self, link: AgentClient, plan: Plan, adopt: Callable[[Plan], None]) -> Plan:
@@ -84,25 +92,23 @@ class Restorer:
 
         `adopt` checks the run's stored options before any state is changed.
         """
+        # A hot standby has already loaded a checkpoint over the script's initial state.
         is_modified = self._resident is not None and self._resident.commit is not None
+
         while plan.source != "fresh":
-            loaded, faults = self._read_together(link, plan, self.nodes.locate(link, plan))
+            memory = self.nodes.locate(link, plan)
+            loaded, faults = self._read_together(link, plan, memory)
             if not faults:
                 assert loaded is not None
-                is_modified, faults = True, self._restore(link, plan, loaded, adopt)
+                is_modified = True
+                faults = self._restore(link, plan, loaded, adopt)
             if loaded is not None:
                 loaded.close()
             if not faults:
                 return plan
-            is_unreadable = all(f.is_unreadable for f in faults)
-            bad = Bad(
-                step=plan.step,
-                stored_generation=plan.stored_generation,
-                objects=tuple(sorted({f.path for f in faults if is_unreadable or not f.is_unreadable}))[:MAX_OBJECTS],
-                is_unreadable=is_unreadable,
-                reason="; ".join(sorted({f"{f.path}: {f.reason}{f.where}" for f in faults}))[:MAX_REASON_CHARS],
-            )
-            plan = self.nodes.request_plan(link, bad)
+            plan = self.nodes.request_plan(link, _report_of(plan, faults))
+
+        # A new run must start from the script's own initial state.
         if is_modified:
             raise NoCheckpoint(f"{self._context.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
         self.source = None  # of a step that another rank could not read
@@ -117,23 +123,13 @@ class Restorer:
         else:
             together(self.exchange, lambda: self._check_loaded(items))
         keep_heap(items)
-        if plan.state_root and plan.state_root != self.root:
+
+        # The root comes last, because the errors above name the piece and the remedy.
+        if _contradicts(plan, self.root):
             raise CheckFailed(_other_root(plan, self.root))
         return self.root
 
-    def compare(self, stored: Pieces, items: list[Item]) -> tuple[str, ...]:
-        """Return which environment values differ from the stored ones, naming the first few. The differences of all ranks are merged."""
-        live = {i.piece.pointer: i for i in items if i.piece.role == "compared"}
-        own = [p for p, (piece, _) in stored.items() if piece.role == "compared"]
-        found = []
-        for pointer in sorted(set(own) | set(live)):
-            before = _value(stored[pointer]) if pointer in stored else None
-            now = _value((live[pointer].piece, view(live[pointer]))) if pointer in live else None
-            if before != now and before is not _CONTAINER and now is not _CONTAINER:
-                found.append(_short(f"{pointer[1:]}: ", before, now))
-        joined = sorted({d for part in self.exchange.share(found, list[str]) for d in part})
-        more = [f"and {len(joined) - MAX_DIFFERENCES} more"] if len(joined) > MAX_DIFFERENCES else []
-        return (*joined[:MAX_DIFFERENCES], *more)
+    # Reading. No live object changes here.
 
     def _read_together(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, list[_Found]]:
         """Read on all ranks, and establish the root of what was read. Returns this rank's state and the faults of all."""
@@ -141,23 +137,39 @@ class Restorer:
             loaded, own = self._read_with_replicas(link, plan, memory)
         else:
             loaded, own = together(self.exchange, lambda: self._read(link, plan, memory))
+
         found = self.exchange.share(own, _Found)
-        if (faults := _faults(found)) or loaded is None:
+        faults = _faults(found)
+        if faults or loaded is None:
             return loaded, faults
         loaded.bytes_from = sum((Counter(one.bytes_from) for one in found), Counter())
-        try:
-            if not all(one.root for one in found):
-                held = ((*loaded.pieces[pointer], hashes.checksum.hex()) for pointer, hashes in loaded.hashes.items())
-                loaded.root = global_root(self.exchange, held)
-            reason = _other_root(plan, loaded.root) if plan.state_root not in ("", loaded.root) else ""
-        except CheckFailed as error:
-            reason = str(error)
-        if reason and plan.source == "memory":
-            return loaded, [_Found(path="memory slots", reason=reason)]
-        if reason and loaded.bytes_from.keys() - {"storage", "replica"}:  # a node's memory holds another history of this step
+
+        mismatch = self._establish_root(plan, loaded, found)
+        if not mismatch:
+            return loaded, []
+        if plan.source == "memory":
+            return loaded, [_Found(path="memory slots", reason=mismatch)]
+
+        # A node's memory may hold another history of this step, so read again from storage alone.
+        has_used_memory = bool(loaded.bytes_from.keys() - {"storage", "replica"})
+        if has_used_memory:
             loaded.close()
             return self._read_together(link, plan, InMemory())
-        return loaded, []  # `verify` refuses a checkpoint with another root, unless loading explains the mismatch first
+
+        # `verify` refuses a checkpoint with another root, unless loading explains the mismatch first.
+        return loaded, []
+
+    def _establish_root(self, plan: Plan, loaded: Loaded, found: list[_Found]) -> str:
+        """Compute the root together unless every rank's source vouches for it. Returns why it is not the planned one, or ""."""
+        if not all(one.root for one in found):
+            held = ((*loaded.pieces[pointer], hashes.checksum.hex()) for pointer, hashes in loaded.hashes.items())
+            try:
+                loaded.root = global_root(self.exchange, held)
+            except CheckFailed as error:
+                return str(error)
+        if _contradicts(plan, loaded.root):
+            return _other_root(plan, loaded.root)
+        return ""
 
     def _read_with_replicas(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, _Found]:
         """Read a checkpoint on all ranks. Only rank 0 reads the log, and ranks that need the same pieces read a part each."""
@@ -168,6 +180,7 @@ class Restorer:
             try:
                 return self._read(link, plan, memory, commit, replicas)
             finally:
+                # The others wait for this rank's offer, even if it has read from memory or failed.
                 replicas.decline()
 
         with Replicas(self.exchange) as replicas:
@@ -177,91 +190,139 @@ class Restorer:
         self, link: AgentClient, plan: Plan, memory: InMemory, commit: CommitEntry | None = None, replicas: Replicas | None = None
     ) -> tuple[Loaded | None, _Found]:
         """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
-        rank, state, loaded = self.exchange.rank, self.state, None
-        tier, config = tier_at(self._context.directory), self._context.config
-        wants = state.wants if state.is_staged else None
-        self._pretrained = None if self._resident else PretrainedWeights(state)
+        config = self._context.config
+        tier = tier_at(self._context.directory)
+        rank = self.exchange.rank
+        wants = self.state.wants if self.state.is_staged else None
+
+        # A resident state is filled in place, so it needs no stand-ins for frozen weights.
+        self._pretrained = None if self._resident else PretrainedWeights(self.state)
         substitute = self._pretrained.substitute if self._pretrained else None
+
+        loaded = None
         try:
             reader = RankReader(
-                link, tier, rank, self.exchange.world_size, config.lineage, state.shares, wants, substitute, commit, replicas
+                link, tier, rank, self.exchange.world_size, config.lineage, self.state.shares, wants, substitute, commit, replicas
             )
             loaded = self._resident.read(reader, plan, memory) if self._resident else reader.read(plan, memory)
             if config.anomalies.nan != "ignore":
                 require_sound(loaded, plan, rank)
-            self.source = RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
-            return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
         except Damaged as error:
             if loaded is not None:
                 loaded.close()
-            if commit is not None:  # raises if this rank cannot see the folder at all, which says nothing about the checkpoint
+            # This raises if the rank cannot see the folder at all, which says nothing about the checkpoint.
+            if commit is not None:
                 Repository.open(tier, config.lineage)
-            # another node's view of the shared folder may be stale, so only the writer's node can condemn a checkpoint
+            # Another node's view of the shared folder may be stale, so only the writer's node can condemn a checkpoint.
             is_unreadable = isinstance(error, Unreadable) or self.nodes.first_rank != 0
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
 
+        self.source = RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
+        return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
+
+    # Loading into the live objects
+
     def _restore(self, link: AgentClient, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> list[_Found]:
-        """Load the live objects. Returns the damage that any rank found while verifying the copies."""
-
-        def put_back() -> _Found:
-            adopt(plan)
-            record = read_record(loaded.pieces.values())
-            require_same_ranks(record, plan.stored_world_size, self.exchange.world_size)
-            self.distrust = "" if record is None else record.distrust
-            resident, self._resident = self._resident, None
-            if (kept := resident.restore(self.state, plan, loaded) if resident else None) is None:
-                self._restore_objects(loaded)
-            loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in (kept or ())}
-            self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
-            found = loaded.loaders or [loaded.pieces] * loaded.own
-            self.loader_state = {k: v for pieces in found if "/loader" in pieces for k, v in rebuild(pieces, "/loader").items()}
-            self._context.done.restore(loaded.pieces)
-            if not loaded.own:
-                self.state.streams.start_anew(plan.generation, self.exchange.rank)
-            try:
-                self._verified = check_copied(loaded, self.state.collect({}, {}, {})) if loaded.unverified else set()
-                self._verified |= kept or set()
-            except Damaged as error:
-                return _Found(path=error.path, reason=error.reason)
-            return _Found()
-
-        if faults := _faults(self.exchange.share(together(self.exchange, put_back), _Found)):
+        """Load the live objects on all ranks. Returns the damage that any rank found while verifying the copies."""
+        own = together(self.exchange, lambda: self._restore_rank(plan, loaded, adopt))
+        faults = _faults(self.exchange.share(own, _Found))
+        if faults:
             return faults
-        self.root, self.hashes = loaded.root, loaded.hashes
+
+        # The caller unmaps the slots next, so copy what later stages need.
+        self.root = loaded.root
+        self.hashes = loaded.hashes
+        self._has_own_pieces = loaded.own
+        self._forms = {pointer: _form(piece) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
+        self.stored = {pointer: (piece, bytes(data)) for pointer, (piece, data) in loaded.pieces.items() if piece.role == "compared"}
+
         if self.nodes.followers or "peer" in loaded.bytes_from:
             self._report_sources(link, loaded.bytes_from)
-        self._forms = {pointer: (piece.dtype, piece.shape) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
-        self._own = loaded.own
-        self.stored = {p: (piece, bytes(data)) for p, (piece, data) in loaded.pieces.items() if piece.role == "compared"}
+        self._note_resize(plan, loaded)
+        return []
+
+    def _restore_rank(self, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> _Found:
+        """Load this rank's live objects, and verify the pieces that were read without a check."""
+        # Both checks may refuse the start, so they come before any object changes.
+        adopt(plan)
+        record = read_record(loaded.pieces.values())
+        require_same_ranks(record, plan.stored_world_size, self.exchange.world_size)
+        self.distrust = "" if record is None else record.distrust
+
+        verified = self._restore_resident(plan, loaded)
+        if verified is None:
+            self._restore_objects(loaded)
+            verified = set()
+        loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in verified}
+
+        self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
+        self.loader_state = _loader_state(loaded)
+        self._context.done.restore(loaded.pieces)
+        if not loaded.own:
+            self.state.streams.start_anew(plan.generation, self.exchange.rank)
+
+        # Hash the live tensors instead of the slot. One pass then finds both corrupt memory and load code that changes a tensor.
+        if loaded.unverified:
+            try:
+                verified = verified | check_copied(loaded, self.state.collect({}, {}, {}))
+            except Damaged as error:
+                return _Found(path=error.path, reason=error.reason)
+        self._verified = verified
+        return _Found()
+
+    def _restore_resident(self, plan: Plan, loaded: Loaded) -> set[str] | None:
+        """See `Resident.restore`. It is tried only once, because afterwards the tensors no longer hold the step that it knows."""
+        resident, self._resident = self._resident, None
+        if resident is None:
+            return None
+        return resident.restore(self.state, plan, loaded)
+
+    def _restore_objects(self, loaded: Loaded) -> None:
+        self.state.restore(loaded.pieces, own_streams=loaded.own)
+        if self._pretrained is None or self.source is None:
+            return
+
+        # Frozen weights that the script had loaded were not collected. Read those that the restore has overwritten after all.
+        overwritten = self._pretrained.overwritten(loaded.hashes)
+        if overwritten:
+            with self.source.read(overwritten) as pieces:
+                self.state.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
+
+    def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
+        if self.exchange.rank == 0:
+            facts = {f"{origin}_bytes": size for origin, size in bytes_from.items()}
+            link.send(Note(name=RESTORED.name, at={}, facts=facts))
+        if "peer" in bytes_from:
+            amounts = ", ".join(f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items()))
+            self.notes += (f"read {amounts}",)
+
+    def _note_resize(self, plan: Plan, loaded: Loaded) -> None:
+        """Say which random streams end or begin because the number of ranks has changed. Call on all ranks."""
         if plan.stored_world_size > self.exchange.world_size:
             gone = f"{self.exchange.world_size}..{plan.stored_world_size - 1}"
             self.notes += (f"random streams of ranks {gone} of the checkpoint are not continued: there are fewer ranks now",)
         if not all(self.exchange.share(loaded.own, bool)):
             self.notes += (f"ranks beyond the {plan.stored_world_size} of the checkpoint start random streams of their own",)
-        return []
 
-    def _restore_objects(self, loaded: Loaded) -> None:
-        self.state.restore(loaded.pieces, own_streams=loaded.own)
-        pretrained, source = self._pretrained, self.source
-        if pretrained and source and (overwritten := pretrained.overwritten(loaded.hashes)):
-            with source.read(overwritten) as pieces:
-                self.state.restore({**loaded.pieces, **pieces}, own_streams=loaded.own)
-
-    def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
-        if self.exchange.rank == 0:
-            link.send(Note(name=RESTORED.name, at={}, facts={f"{origin}_bytes": size for origin, size in bytes_from.items()}))
-        if "peer" in bytes_from:
-            self.notes += ("read " + ", ".join(f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items())),)
+    # Verifying the live objects
 
     def _check_loaded(self, items: list[Item]) -> None:
         """Raise CheckFailed unless every live piece equals the stored one."""
-        items = [item for item in items if self._own or item.piece.scope == "logical"]
-        forms = {item.piece.pointer: (item.piece.dtype, item.piece.shape) for item in items}
-        changed = mismatched([item for item in items if item.piece.pointer not in self._verified], self.hashes)
-        wrong = sorted({*changed, *(pointer for pointer, _ in forms.items() ^ self._forms.items())})
-        if wrong:
-            volatile, vacant = self._volatile(items), tuple(f"{pointer}/" for pointer in self.state.vacant)
-            wrong = [pointer for pointer in wrong if pointer not in volatile and not f"{pointer}/".startswith(vacant)]
+        if not self._has_own_pieces:
+            items = [item for item in items if item.piece.scope == "logical"]
+
+        unverified = [item for item in items if item.piece.pointer not in self._verified]
+        changed = mismatched(unverified, self.hashes)
+        forms = {item.piece.pointer: _form(item.piece) for item in items}
+        reshaped = [pointer for pointer, _ in forms.items() ^ self._forms.items()]  # or added, or missing
+        wrong = sorted({*changed, *reshaped})
+        if not wrong:
+            return
+
+        # Only now look for excuses, because that collects the state a second time.
+        volatile = self._volatile(items)
+        vacant = tuple(f"{pointer}/" for pointer in self.state.vacant)
+        wrong = [pointer for pointer in wrong if pointer not in volatile and not f"{pointer}/".startswith(vacant)]
         if wrong:
             raise CheckFailed(
                 f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object changed its state while being loaded "
@@ -271,22 +332,21 @@ class Restorer:
     def _volatile(self, items: list[Item]) -> set[str]:
         """Return the pointers of the pieces that an object serialises itself, to other bytes each time. They were verified when read."""
         serialised = [item for item in items if item.piece.kind in ("module_state", "extra", OPAQUE)]
-        first = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in serialised}
+        first = _hashes_of(serialised)
         again = [item for item in self.state.collect({}, {}, {}) if item.piece.pointer in first]
-        return {*mismatched(again, first), *(item.piece.pointer for item in serialised if _is_opaque(item.piece))}
+        opaque = [item.piece.pointer for item in serialised if _is_opaque(item.piece)]
+        return {*mismatched(again, first), *opaque}
 
     def _initial_root(self, items: list[Item]) -> str:
         """Return the root of a new run's state. Raises ValueError unless the ranks agree on it."""
-        self.hashes = {item.piece.pointer: Hashes(found := checksum(view(item)), found) for item in items}
+        self.hashes = _hashes_of(items)
+        held = ((item.piece, item.data, self.hashes[item.piece.pointer].checksum.hex()) for item in items)
         try:
-            return global_root(self.exchange, ((i.piece, i.data, self.hashes[i.piece.pointer].checksum.hex()) for i in items))
+            return global_root(self.exchange, held)
         except CheckFailed as error:
-            same_names = len(set(self.exchange.share(_names(items), str))) == 1 or self.state.is_staged
-            raise ValueError(f"the ranks do not start from the same state; {error}. {_SEED if same_names else _STAGES}") from None
-
-
-def _names(items: list[Item]) -> str:
-    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical" and not item.is_partial))
+            have_same_names = len(set(self.exchange.share(_names(items), str))) == 1
+            remedy = _SEED if have_same_names or self.state.is_staged else _STAGES
+            raise ValueError(f"the ranks do not start from the same state; {error}. {remedy}") from None
 
 
 def _faults(found: list[_Found]) -> list[_Found]:
@@ -296,8 +356,56 @@ def _faults(found: list[_Found]) -> list[_Found]:
     return [msgspec.structs.replace(found[rank], where=where) for rank in bad]
 
 
+def _report_of(plan: Plan, faults: list[_Found]) -> Bad:
+    """Describe the damage to the agent, within the size of one message."""
+    # An object that could not be read may be intact. It is listed only if nothing is known to be corrupt.
+    corrupt = [fault for fault in faults if not fault.is_unreadable]
+    objects = sorted({fault.path for fault in corrupt or faults})
+    reasons = sorted({f"{fault.path}: {fault.reason}{fault.where}" for fault in faults})
+    return Bad(
+        step=plan.step,
+        stored_generation=plan.stored_generation,
+        objects=tuple(objects[:MAX_OBJECTS]),
+        is_unreadable=not corrupt,
+        reason="; ".join(reasons)[:MAX_REASON_CHARS],
+    )
+
+
+def _loader_state(loaded: Loaded) -> dict[str, Any]:
+    """Merge the loader states that this rank may take over: those of all ranks if they were read, or else its own."""
+    sources = loaded.loaders
+    if not sources and loaded.own:
+        sources = [loaded.pieces]
+    merged: dict[str, Any] = {}
+    for pieces in sources:
+        if "/loader" in pieces:
+            merged.update(rebuild(pieces, "/loader"))
+    return merged
+
+
+def _contradicts(plan: Plan, root: str) -> bool:
+    """Return True if the plan names another root. That of an uncommitted snapshot names none."""
+    return bool(plan.state_root) and plan.state_root != root
+
+
 def _other_root(plan: Plan, root: str) -> str:
     return f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}"
+
+
+def _hashes_of(items: list[Item]) -> dict[str, Hashes]:
+    hashes = {}
+    for item in items:
+        found = checksum(view(item))
+        hashes[item.piece.pointer] = Hashes(found, found)
+    return hashes
+
+
+def _names(items: list[Item]) -> str:
+    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical" and not item.is_partial))
+
+
+def _form(piece: Piece) -> tuple[str, tuple[int, ...]]:
+    return piece.dtype, piece.shape
 
 
 def _is_opaque(piece: Piece) -> bool:
@@ -309,23 +417,3 @@ def _is_opaque(piece: Piece) -> bool:
 def _is_checked(piece: Piece) -> bool:
     """Return True if the piece is restored before the generation opens. Loader state is restored only when the loop begins."""
     return piece.role == "restored" and not is_loaders(piece)
-
-
-_SEED = "Seed before the model is built (torch.manual_seed(...) with the same number on every rank)"
-_STAGES = "Some ranks lack some of them. For pipeline stages, pass the PipelineStage as model= to unbroken.follow"
-
-_CONTAINER = object()
-
-
-def _short(name: str, before: Any, now: Any) -> str:
-    """Format both values, shortened if they are too long."""
-    name = name[: MAX_DIFFERENCE_CHARS // 2]
-    room = (MAX_DIFFERENCE_CHARS - len(name) - len(" -> ")) // 2
-    return name + " -> ".join(text if len(text) <= room else text[: room - 1] + "…" for text in (f"{before}", f"{now}"))
-
-
-def _value(stored: tuple[Piece, Any]) -> Any:
-    piece, data = stored
-    if piece.kind == "container" or piece.dtype in ("py:dict", "py:list", "py:tuple"):
-        return _CONTAINER
-    return rebuild({piece.pointer: (piece, data)}, piece.pointer)

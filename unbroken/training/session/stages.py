@@ -31,6 +31,7 @@ from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.environment_changes import environment_changes
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.heal import receive_state, send_state
 from unbroken.training.session.membership import Identity, Member, Membership
@@ -165,7 +166,7 @@ class Stages:
         if plan.source != "fresh":
             # Settings that an older version did not store are not differences.
             known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
-            differences = restorer.compare(restorer.stored, known)
+            differences = environment_changes(context.exchange, restorer.stored, known)
             if isinstance(source, ExternalSource):
                 differences += source.compare_job(plan, loader_state, context.exchange)
                 loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)

@@ -36,9 +36,10 @@ from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
+from unbroken.training.session.environment_changes import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, environment_changes
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import rules_of
-from unbroken.training.session.restore import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, Restorer, _Found
+from unbroken.training.session.restore import Restorer, _Found
 from unbroken.training.session.stages import Stages
 from unbroken.training.step.exchange import Exchange
 from unbroken.worker import link
@@ -557,7 +558,7 @@ def test_I13_every_rank_learns_of_every_difference() -> None:
 
     def rank(exchange: Exchange) -> tuple[str, ...]:
         start = starting(exchange, stack_of(Job()))
-        return start.compare(before, facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"))
+        return environment_changes(start.exchange, before, facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"))
 
     expected = (
         "environment/list/1: 2 -> 3",
@@ -572,7 +573,7 @@ def test_a_thousand_differences_still_fit_into_a_message() -> None:
     """1,500 modules whose options differ, some with very long words: a difference is to be told, not to end the start."""
     before = {i.piece.pointer: (i.piece, raw(i)) for i in facts(**{f"n{i:04}": "a" * 1000 * (i % 2) for i in range(1500)})}
     start = starting(Exchange(CPU), stack_of(Job()))
-    differences = start.compare(before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)}))
+    differences = environment_changes(start.exchange, before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)}))
     assert len(differences) == MAX_DIFFERENCES + 1
     assert differences[-1] == f"and {1500 - MAX_DIFFERENCES} more"
     assert all(len(text) <= MAX_DIFFERENCE_CHARS for text in differences)
@@ -593,7 +594,7 @@ def test_damage_on_many_ranks_fits_into_a_message(agents: Callable[..., AgentEnd
 
 def test_facts_that_are_only_recorded_are_not_compared() -> None:
     start = starting(Exchange(CPU), stack_of(Job()))
-    differences = start.compare({}, fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}))
+    differences = environment_changes(start.exchange, {}, fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}))
     assert differences == ()
 
 
