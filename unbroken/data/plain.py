@@ -39,21 +39,36 @@ class PlainLoader:
 
     def __init__(self, loader: Any, digest_of: Callable[[Any], str]) -> None:
         loader, self._to_device = unwrap_ray(loader)
-        self._loader, self._digest_of = loader, digest_of
+        self._loader = loader
+        self._digest_of = digest_of
         self._position = PositionedLoader(loader, seed=None, rank=0)
+        self._host = Streams(0, torch.device("cpu"))
+
+        # Workers have generators of their own. Those of an iterable dataset matter only if they outlive an epoch.
         has_workers = self._position.can_skip and loader.num_workers > 0
         is_persistent = isinstance(loader, DataLoader) and loader.persistent_workers and not hasattr(loader, "state_dict")
-        self._workers = ResumableWorkers(getattr(loader, "base_dataloader", loader)) if has_workers or is_persistent else None
-        self._is_inside_epoch = self._has_begun = False
+        self._workers: ResumableWorkers | None = None
+        if has_workers or is_persistent:
+            self._workers = ResumableWorkers(getattr(loader, "base_dataloader", loader))
+
+        # Resumable workers repeat their draws, and a list its order. What remains inexact is a stream.
+        is_repeatable = has_workers or isinstance(loader, list | tuple)
+        self.inexact = "" if is_repeatable else self._position.inexact
+        self._is_stream = bool(self.inexact)
+
+        self._has_begun = False
+        self._is_inside_epoch = False
+        self._ahead: _Ahead | None = None
         self._at_epoch_start: dict[int, bytes] = {}
         """The workers' state from which an iterable dataset is read again."""
-        self._saved: Mapping[str, Any] = {}
-        self._is_resplit = self._is_converted = False
-        self.inexact = "" if has_workers or isinstance(loader, list | tuple) else self._position.inexact
-        self._is_stream, self._host = bool(self.inexact), Streams(0, torch.device("cpu"))
         self._latest: Mapping[str, Any] = {}
+        """Of a stream's latest batch: its "digest", and the generators before its fetch ("streams")."""
+
+        # After a restart
+        self._saved: Mapping[str, Any] = {}
+        self._is_resplit = False
+        self._is_converted = False
         self._mismatch = ""
-        self._ahead: _Ahead | None = None
 
     @property
     def length(self) -> int | None:
@@ -66,19 +81,27 @@ class PlainLoader:
     def metadata(self) -> dict[str, Any]:
         """Return what a restart compares with the checkpoint."""
         dataset: Any = getattr(self._loader, "dataset", None)
-        return {"batch": getattr(self._loader, "batch_size", 0) or 0, "num_samples": len(dataset) if hasattr(dataset, "__len__") else -1}
+        batch_size = getattr(self._loader, "batch_size", 0) or 0
+        num_samples = len(dataset) if hasattr(dataset, "__len__") else -1
+        return {"batch": batch_size, "num_samples": num_samples}
 
     def state(self) -> dict[str, Any]:
+        """Return what `restore` needs. A batch that was only looked at does not count as fetched."""
         if self._ahead is not None:
             return self._ahead.state
-        latest = {"latest": self._latest} if self._latest else {}
-        return {"position": self._position.state(), "workers": dict(self._worker_states())} | latest
+        state: dict[str, Any] = {"position": self._position.state(), "workers": dict(self._worker_states())}
+        if self._latest:
+            state["latest"] = self._latest
+        return state
 
     def _worker_states(self) -> Mapping[int, bytes]:
+        """Return the workers' generators at the batch from which a restart will load again."""
         if self._is_stream or self._workers is None:
             return self._at_epoch_start
         states = self._workers.states
-        return states.rounds[max(states.rounds)] if self._is_inside_epoch else states.latest
+        if self._is_inside_epoch:
+            return states.rounds[max(states.rounds)]
+        return states.latest
 
     def resplit(self, saved: Mapping[str, Any], epoch: int, done: int) -> int | None:
         """See `PositionedLoader.resplit`."""
@@ -88,37 +111,61 @@ class PlainLoader:
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
         """Restore the samplers. Call it before the script's own code at the start of the epoch."""
-        self._saved, self._latest, self._is_resplit = saved["position"], saved.get("latest", {}), is_resplit
+        self._saved = saved["position"]
+        self._latest = saved.get("latest", {})
+        self._is_resplit = is_resplit
         self._position.restore(self._saved, is_resplit=is_resplit)
+
+        # Under another split the workers load other batches, so their generators have nothing to continue.
         if self._workers is not None and not is_resplit:
             self._workers.states.latest.update(saved["workers"])
             self._at_epoch_start = dict(saved["workers"])
 
     def iterate(self, epoch: int, done: int, streams: Streams) -> Iterator[tuple[Any, str]]:
         """Return (batch, digest) for `epoch` after the first `done`. If `done` is not 0, `streams` must be as at the checkpoint."""
-        position = self._position
         if not done:
             self._begin_workers(epoch, 0, is_resumed=False)
-            position.begin(epoch, streams)
+            self._position.begin(epoch, streams)
             return self._fetch(iter(self._loader))
-        now = streams.read()
-        reloaded = done if not position.can_skip else done % self._loader.num_workers if self._workers else 0
-        self._begin_workers(epoch, done - reloaded, is_resumed=True)
-        position.enter(epoch, streams, self._saved, done - reloaded)
+
+        at_checkpoint = streams.read()
+        num_reloaded = self._num_reloaded(done)
+        num_skipped = done - num_reloaded
+
+        # iter() starts the workers and draws their seed, so they and the generators must first be as at the start of the epoch.
+        self._begin_workers(epoch, num_skipped, is_resumed=True)
+        self._position.enter(epoch, streams, self._saved, num_skipped)
         batches = iter(self._loader)
-        if self._is_resplit and position.can_skip and not self._is_converted:  # the sampler needs the generators of the epoch's start
-            return self._fetch(islice(batches, reloaded, None))
+
+        # Such a sampler draws its order at the first fetch, and still needs the generators of the epoch's start then.
+        draws_order_anew = self._is_resplit and self._position.can_skip and not self._is_converted
+        if draws_order_anew:
+            return self._fetch(islice(batches, num_reloaded, None))
+
         if self._latest and not self._is_resplit:
             self._read_again(batches, done)
         else:
-            deque(islice(batches, reloaded), maxlen=0)
-        position.catch_up(streams, now, self._saved)
+            _drop(batches, num_reloaded)
+
+        # The dropped batches may have drawn random numbers, so the checkpoint's generators come last.
+        self._position.catch_up(streams, at_checkpoint, self._saved)
         return self._fetch(batches)
+
+    def _num_reloaded(self, done: int) -> int:
+        """Return how many of the finished batches a restart has to load again and drop. It skips the others without loading them."""
+        if not self._position.can_skip:
+            return done
+        if self._workers is None:
+            return 0
+        # Go back to the workers' last full round, so that each batch keeps its worker.
+        return int(done % self._loader.num_workers)
 
     def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> bool:
         """Return whether another batch follows. If so, `state` and the generators do not show the fetch until `take` is called."""
-        state, before = self.state(), streams.read()
-        if (fetched := next(batches, None)) is None:
+        state = self.state()
+        before = streams.read()
+        fetched = next(batches, None)
+        if fetched is None:
             return False
         self._ahead = _Ahead(fetched, state, streams.read())
         streams.write(before)
@@ -143,10 +190,14 @@ class PlainLoader:
         return self._mismatch or self._position.mismatch()
 
     def _begin_workers(self, epoch: int, position: int, *, is_resumed: bool) -> None:
-        workers, is_first = self._workers, not self._has_begun
-        self._is_inside_epoch = self._has_begun = True
+        is_first = not self._has_begun
+        self._has_begun = True
+        self._is_inside_epoch = True
+        workers = self._workers
         if workers is None:
             return
+
+        # This process begins in a later epoch, when the persistent workers of an uninterrupted run would be running already.
         if is_first and epoch:
             workers.load(workers.states.latest, are_running=True)
         workers.begin(position, workers.states.latest if is_resumed else None)
@@ -154,16 +205,19 @@ class PlainLoader:
     def _fetch(self, batches: Iterator[Any]) -> Iterator[tuple[Any, str]]:
         while True:
             before = self._host.read() if self._is_stream else {}
-            if (batch := next(batches, _END)) is _END:
+            batch = next(batches, _END)
+            if batch is _END:
                 self._is_inside_epoch = False
                 return
+
+            # Hash the batch while it is still on the host.
             digest = self._digest_of(batch)
             self._latest = {"streams": before, "digest": digest} if self._is_stream else {}
             yield self._to_device(batch), digest
 
     def _read_again(self, batches: Iterator[Any], done: int) -> None:
         """Read an iterable dataset up to the saved position, and compare the last batch with the one that was trained on."""
-        deque(islice(batches, done - 1), maxlen=0)
+        _drop(batches, done - 1)
         self._host.write(self._latest["streams"])  # augmentation may share the global generators with the model
         if self._digest_of(next(batches, None)) != self._latest["digest"]:
             self._mismatch = warn_of_other_samples(self._loader)
@@ -181,3 +235,7 @@ class PlainLoader:
         self._position.remove()
         if self._workers is not None:
             self._workers.remove()
+
+
+def _drop(batches: Iterator[Any], num: int) -> None:
+    deque(islice(batches, num), maxlen=0)

@@ -9,24 +9,18 @@ Runs that were created with seeded fetches keep them: each fetch is seeded from 
 
 from __future__ import annotations
 
-import random
 import warnings
-from collections.abc import Container, Iterator, Mapping
-from itertools import count
+from collections.abc import Container, Mapping
 from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
-from unbroken.core.order.streams import stream_seed
-from unbroken.data.epoch_order import Dealer, Record
 from unbroken.data.failed import tolerant_iterator
 from unbroken.data.order_state import OrderState
-from unbroken.data.packing import fingerprint_of
-from unbroken.data.source import seed_streams
+from unbroken.data.positioned_batches import PositionedBatches
 from unbroken.state.rng import Streams
 
 WORKERS = (
@@ -35,156 +29,7 @@ WORKERS = (
 )
 STREAM = "the data set is iterable, so a restart reads it again up to the saved position and relies on it to yield the same samples"
 
-MAX_DRAWS = 64
-"""For a sampler that uses the global generators during an epoch, their state is saved for this many of its latest draws (10 KB each)."""
-
 _MOST_PARTS = 64
-_END = object()
-
-
-class PositionedBatches(BatchSampler):
-    """Replaces a loader's batch sampler, and records what is needed to replay the current epoch.
-
-    Args:
-        inner: The loader's batch sampler.
-        order: The stateful objects below the loader.
-        seed: The seed for fetches, or None to leave the global generators alone.
-        rank: This process's rank.
-    """
-
-    def __init__(self, inner: Any, order: OrderState, seed: int | None, rank: int) -> None:
-        self._inner = inner
-        self._order = order
-        self.seed = seed
-        self.records_fetches = False
-        """Whether to save the global generators before the latest fetch, for a loop that fetches ahead of training."""
-        self._stream = f"fetch/{rank}"
-        self._globals = Streams(0, torch.device("cpu"))
-        self._is_custom = any(not type(one).__module__.startswith(("torch.", "accelerate.")) for one in order.samplers.values())
-        self._expected: tuple[int, int, Mapping[str, Any] | None] | None = None
-        self._own: Any = None
-        self._is_disturbed = False
-        self.dealer = Dealer.of(inner)
-        self.epoch_order: Record = {}
-        self.trace: dict[str, Any] = {}
-        self.mismatch = ""
-        self.has_new_draws = False
-        """Whether the sampler has used the global generators beyond the replayed position."""
-
-    def __getattr__(self, name: str) -> Any:
-        if "_inner" not in vars(self):  # while being copied
-            raise AttributeError(name)
-        return getattr(self._inner, name)
-
-    def __len__(self) -> int:
-        return len(self._inner)
-
-    def __iter__(self) -> Iterator[Any]:
-        self._is_disturbed = bool(self.trace)
-        start = {} if self.trace else self._order.read() | {"streams": self._globals.read()}
-        return self._iterate(iter(self._inner), start)  # not lazily: some samplers draw their order in iter()
-
-    def expect(self, epoch: int, skip: int, replay: Mapping[str, Any] | None = None) -> None:
-        """Treat the next iterator that is advanced as the training loop's. It omits its first `skip` batches."""
-        self._expected, self.trace, self.has_new_draws = (epoch, skip, replay), {}, False
-
-    def restore_rng(self) -> None:
-        """Restore the process's own global generators after a fetch. Idempotent."""
-        if self._own is not None:
-            (python, numpy, cpu), self._own = self._own, None
-            random.setstate(python)
-            np.random.set_state(numpy)
-            torch.default_generator.set_state(cpu)
-
-    def _iterate(self, batches: Iterator[Any], start: dict[str, Any]) -> Iterator[Any]:
-        if self._expected is None or not start:
-            for batch in batches:
-                self._is_disturbed = True
-                yield batch
-            return
-        (epoch, skip, replay), self._expected = self._expected, None
-        self.trace = {
-            "start": start,
-            "first": self._order.read_generators() | {"streams": self._globals.read()},
-            "draws": {},
-            "disturbed": {},
-        }
-        drawn = self._record(batches, 0) if replay is None else self._replay(replay)
-        if self.dealer is not None and "shift" in self.epoch_order and self.epoch_order["epoch"] == epoch:
-            drawn = (batch for _, batch in zip(drawn, self.dealer.batches(self.epoch_order), strict=False))  # the sampler still advances
-        elif replay is None:
-            self.epoch_order = self.dealer.record(epoch) if self.dealer else {}
-        for number, batch in enumerate(drawn):
-            if number < skip:
-                continue
-            if self.seed is not None:
-                self._own = random.getstate(), np.random.get_state(), torch.default_generator.get_state()
-                seed_streams(stream_seed(self.seed, epoch, number, self._stream))
-            elif self.records_fetches:
-                self._before_fetch(number)
-            yield batch
-            self.restore_rng()
-
-    def _before_fetch(self, number: int) -> None:
-        latest = self.trace.get("fetch")
-        if latest is not None and latest["number"] == number:
-            self._globals.write(latest["streams"])
-        else:
-            self.trace["fetch"] = {"number": number, "streams": self._globals.read()}
-
-    def _record(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
-        trace = self.trace
-        for number in count(first):
-            trace["latest"] = self._order.read_generators()  # the latest batch may have been fetched ahead of training
-            if self._is_disturbed:  # another iteration may have shuffled the very list that this one reads
-                trace["disturbed"] = dict([*trace["disturbed"].items(), (number, self._order.read())][-2:])
-                self._is_disturbed = False
-            before = self._globals.read() if self._is_custom and number else None
-            batch = next(batches, _END)
-            if before is not None and fingerprint_of(before) != fingerprint_of(self._globals.read()):
-                trace["draws"] = dict([*trace["draws"].items(), (number, before)][-MAX_DRAWS:])
-                self.has_new_draws = True
-            trace["count"] = number + 1
-            if batch is _END:
-                return
-            trace["batch"] = fingerprint_of(batch)
-            yield batch
-
-    def _replay(self, saved: Mapping[str, Any]) -> Iterator[Any]:
-        """Draw the batches that had been drawn at the checkpoint, restore the state that followed, and continue."""
-        trace = self.trace = dict(saved["trace"])
-        self._write(trace["start"])
-        batches, latest = iter(self._inner), None
-        self._write(trace["first"])
-        for number in range(trace["count"]):
-            if number in trace["draws"]:
-                self._globals.write(trace["draws"][number])
-            if number in trace["disturbed"]:
-                self._order.write(trace["disturbed"][number])
-            if number == trace["count"] - 1:
-                self._order.write(trace["latest"])
-            batch = next(batches, _END)
-            if batch is _END:
-                break
-            latest = batch
-            yield batch
-        if trace.get("batch") not in (None, fingerprint_of(latest)):
-            names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
-            self.mismatch = f"the sampler ({names}) did not repeat its order"
-            warnings.warn(
-                f"{INEXACT_RESUME}: {self.mismatch}, so this epoch may repeat or omit samples. "
-                "Keep its state in attributes, or derive the order from set_epoch().",
-                EnvironmentChanged,
-                stacklevel=2,
-            )
-        self._write(saved["order"] | {"streams": saved["streams"]})
-        self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
-        self._is_disturbed = True  # it may have been just before the checkpoint
-        yield from self._record(batches, trace["count"])
-
-    def _write(self, state: Mapping[str, Any]) -> None:
-        self._order.write(state)
-        self._globals.write(state["streams"])
 
 
 class PositionedLoader:
@@ -206,14 +51,22 @@ class PositionedLoader:
         self._order: OrderState = OrderState(loader, previous._order if previous else None)
         self._batches: PositionedBatches | None = None
         self._at_pass: dict[str, Any] = {}
-        self._is_restored = self._is_resplit = False
-        self.inexact = ""
-        if isinstance(getattr(loader, "dataset", None), IterableDataset) or not isinstance(self._loader, DataLoader):
+        """The generators at the start of the current epoch."""
+        self._is_restored = False
+        self._is_resplit = False
+
+        is_iterable = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        if is_iterable or not isinstance(self._loader, DataLoader):
             self.inexact = STREAM
             return
-        self.inexact = WORKERS if self._loader.num_workers else ""
+
+        # Workers fetch in their own processes, where a seed that is set here has no effect.
+        has_workers = self._loader.num_workers > 0
+        self.inexact = WORKERS if has_workers else ""
+        fetch_seed = None if has_workers else seed
+
         self._name = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
-        self._batches = PositionedBatches(getattr(self._loader, self._name), self._order, None if self.inexact else seed, rank)
+        self._batches = PositionedBatches(getattr(self._loader, self._name), self._order, fetch_seed, rank)
         if hasattr(loader, "_fetch_batches"):  # Accelerate's dispatcher reads the batches of all ranks on the first
             self._batches.dealer = None
         _put(self._loader, self._name, self._batches)
@@ -233,7 +86,9 @@ class PositionedLoader:
 
     def mismatch(self) -> str:
         """Return why the data after this restart is known or likely to differ from an uninterrupted run's, or ""."""
-        return (self._batches.mismatch if self._batches is not None else "") or self._order.unsaved
+        if self._batches is not None and self._batches.mismatch:
+            return self._batches.mismatch
+        return self._order.unsaved
 
     def member_ids(self) -> set[int]:
         """See `OrderState.member_ids`."""
@@ -241,8 +96,10 @@ class PositionedLoader:
 
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""
-        trace, record = ({}, {}) if self._batches is None else (dict(self._batches.trace), self._batches.epoch_order)
-        return {"at_pass": self._at_pass, "generators": self._read(), "order": self._order.read(), "trace": trace, "epoch_order": record}
+        state = {"at_pass": self._at_pass, "generators": self._read_generators(), "order": self._order.read()}
+        if self._batches is None:
+            return state | {"trace": {}, "epoch_order": {}}
+        return state | {"trace": dict(self._batches.trace), "epoch_order": self._batches.epoch_order}
 
     def resplit(self, saved: dict[str, Any], epoch: int, done: int) -> int | None:
         """Convert a saved state in place to this loader's batch split, so that the epoch continues at its first unused sample.
@@ -255,16 +112,22 @@ class PositionedLoader:
         Returns:
             The number of batches to skip now, or None if the order of either loader is unknown.
         """
-        record, dealer = saved.get("epoch_order", {}), self._batches.dealer if self._batches is not None else None
+        record = saved.get("epoch_order", {})
         is_current = record.get("epoch") == epoch
-        if not done and not (is_current and record.get("shift")):
+
+        # An earlier change of the split may have left used samples, although no batch has been finished since.
+        has_used_samples = done > 0 or (is_current and record.get("shift"))
+        if not has_used_samples:
             saved["epoch_order"] = {}
             return 0
+
+        dealer = None if self._batches is None else self._batches.dealer
         if dealer is None or not is_current or record["size"] != dealer.size:
             saved["epoch_order"] = {}
             return None
-        saved["epoch_order"], done = dealer.convert(record, done)
-        return done
+
+        saved["epoch_order"], num_skipped = dealer.convert(record, done)
+        return num_skipped
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         """Restore the samplers. Call it before user code that starts a new epoch, such as `sampler.set_epoch`.
@@ -273,18 +136,19 @@ class PositionedLoader:
             saved: What `state` returned.
             is_resplit: The batch split has changed, so the saved epoch cannot be replayed batch by batch.
         """
-        self._is_restored, self._is_resplit = True, is_resplit
+        self._is_restored = True
+        self._is_resplit = is_resplit
         if self._batches is not None:
             self._batches.epoch_order = saved.get("epoch_order", {})
-        self._write(saved["generators"])
+        self._write_generators(saved["generators"])
         self._write_order(saved.get("order"))
 
     def begin(self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0) -> None:
         """Start epoch `number` without its first `skip` batches. `saved` is a state from the end of the previous epoch."""
         if saved is not None and not self._is_restored:
             self.restore(saved)
-        self._at_pass = {"streams": streams.read(), "generators": self._read()}
-        if self._batches is None:
+        self._at_pass = {"streams": streams.read(), "generators": self._read_generators()}
+        if self._batches is None:  # no trace records how a stream began
             self._at_pass["order"] = self._order.read()
         else:
             self._batches.expect(number, skip)
@@ -295,24 +159,39 @@ class PositionedLoader:
         The global generators must hold their state from the checkpoint. Call `catch_up` when the first batch has arrived.
         """
         trace = saved.get("trace") or {}
-        replay = {**saved, "streams": streams.read()} if trace and not self._is_resplit else None
+
+        # The replay ends by restoring the checkpoint's generators, so read them before they are overwritten.
+        replay = None
+        if self._is_replayed(saved):
+            replay = {**saved, "streams": streams.read()}
+
+        # Go back to the start of the epoch, so that iter() draws the same order and seeds.
         self._at_pass = dict(saved["at_pass"])
         self._write_order(trace.get("start") or self._at_pass.get("order") or saved.get("order"))
         streams.write(self._at_pass["streams"])
-        self._write(self._at_pass["generators"])
-        self._at_pass["generators"] = self._read()
+        self._write_generators(self._at_pass["generators"])
+        self._at_pass["generators"] = self._read_generators()  # this loader may have more or fewer than the saved one
+
         if self._batches is not None:
             self._batches.expect(number, skip, replay)
 
     def catch_up(self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None) -> None:
         """Finish `enter`: set the global generators to `now`, their state at the checkpoint."""
-        is_replayed = saved is not None and bool(saved.get("trace")) and not self._is_resplit
+        is_replayed = saved is not None and self._is_replayed(saved)
+
+        # The replay has restored the host's generators, and they have advanced since.
         if is_replayed and self._batches is not None and self._batches.has_new_draws:
-            now = with_live_host(now, streams)  # the replay has restored the host's generators, and they have advanced since
+            now = with_live_host(now, streams)
         streams.write(now)
-        if saved is not None and not self._is_resplit:
-            replayed = {id(value) for one in self._order.samplers.values() for value in vars(one).values()} if is_replayed else set()
-            self._write(saved["generators"], leave=replayed)
+
+        if saved is None or self._is_resplit:
+            return
+
+        # Likewise for the samplers' own generators. Only those of the loader itself are still at the start of the epoch.
+        replayed: set[int] = set()
+        if is_replayed:
+            replayed = {id(value) for sampler in self._order.samplers.values() for value in vars(sampler).values()}
+        self._write_generators(saved["generators"], leave=replayed)
 
     def restore_objects(self, saved: Mapping[str, Any]) -> None:
         """Restore an iterable dataset that has been read up to the saved position. The script may have changed it on the way."""
@@ -331,14 +210,18 @@ class PositionedLoader:
             self._batches.restore_rng()
             _put(self._loader, self._name, self._batches._inner)
 
+    def _is_replayed(self, saved: Mapping[str, Any]) -> bool:
+        """Return True if the saved epoch is drawn again batch by batch."""
+        return bool(saved.get("trace")) and not self._is_resplit
+
     def _write_order(self, saved: Mapping[str, Any] | None) -> None:
         if saved is not None:  # older checkpoints hold only torch generators
             self._order.write(saved, is_resplit=self._is_resplit)
 
-    def _read(self) -> list[torch.Tensor]:
+    def _read_generators(self) -> list[torch.Tensor]:
         return [generator.get_state() for generator in generators_of(self._whole)]
 
-    def _write(self, states: list[torch.Tensor], leave: Container[int] = ()) -> None:
+    def _write_generators(self, states: list[torch.Tensor], leave: Container[int] = ()) -> None:
         for generator, state in zip(generators_of(self._whole), states, strict=False):  # frameworks add one for several processes
             if id(generator) not in leave:
                 generator.set_state(state)
@@ -365,15 +248,20 @@ def with_live_host(state: Mapping[str, Any], streams: Streams) -> dict[str, Any]
 def generators_of(loader: Any) -> list[torch.Generator]:
     """Find the torch generators of a loader and its samplers, except those that are seeded again for each epoch."""
     found: dict[int, torch.Generator] = {}
-    todo, seen = [loader], 0
-    while todo and seen < _MOST_PARTS:
-        part, seen = todo.pop(), seen + 1
-        generators = (
-            [] if hasattr(part, "initial_seed") else [getattr(part, name, None) for name in ("generator", "synchronized_generator")]
-        )
-        found |= {id(one): one for one in generators if isinstance(one, torch.Generator)}
-        inner = [getattr(part, name, None) for name in ("base_dataloader", "batch_sampler", "sampler", "_inner")]
-        todo += [one for one in inner if one is not None]
+    todo = [loader]
+    for _ in range(_MOST_PARTS):  # wrappers may refer to each other
+        if not todo:
+            break
+        part = todo.pop()
+        if not hasattr(part, "initial_seed"):
+            for name in ("generator", "synchronized_generator"):
+                generator = getattr(part, name, None)
+                if isinstance(generator, torch.Generator):
+                    found[id(generator)] = generator
+        for name in ("base_dataloader", "batch_sampler", "sampler", "_inner"):
+            inner = getattr(part, name, None)
+            if inner is not None:
+                todo.append(inner)
     return list(found.values())
 
 

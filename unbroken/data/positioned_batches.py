@@ -1,0 +1,243 @@
+"""A batch sampler that records how the current epoch was drawn, and draws it again after a restart. `positioned` installs it.
+
+The record, or *trace*, is stored in checkpoints. Its keys:
+
+    start      the samplers and the global generators before iter()
+    first      their generators before the first batch
+    latest     the samplers' generators before the latest batch
+    count      how often the sampler was advanced
+    batch      a fingerprint of the latest batch
+    draws      by batch number, the global generators before the sampler used them
+    disturbed  by batch number, the samplers after another iteration has changed them
+    fetch      the latest fetch's number, and the global generators before it
+"""
+
+from __future__ import annotations
+
+import random
+import warnings
+from collections.abc import Iterator, Mapping
+from itertools import count
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler
+
+from unbroken.core.errors import EnvironmentChanged
+from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.order.streams import stream_seed
+from unbroken.data.epoch_order import Dealer, Record
+from unbroken.data.order_state import OrderState
+from unbroken.data.packing import fingerprint_of
+from unbroken.data.source import seed_streams
+from unbroken.state.rng import Streams
+
+MAX_DRAWS = 64
+"""For a sampler that uses the global generators during an epoch, their state is saved for this many of its latest draws (10 KB each)."""
+
+_MAX_DISTURBANCES = 2
+_END = object()
+
+
+class _Expected(NamedTuple):
+    """The training loop's next iteration. `replay` is the saved state, if the epoch is resumed batch by batch."""
+
+    epoch: int
+    skip: int
+    replay: Mapping[str, Any] | None
+
+
+class PositionedBatches(BatchSampler):
+    """Replaces a loader's batch sampler, and records what is needed to replay the current epoch.
+
+    Args:
+        inner: The loader's batch sampler.
+        order: The stateful objects below the loader.
+        seed: The seed for fetches, or None to leave the global generators alone.
+        rank: This process's rank.
+    """
+
+    def __init__(self, inner: Any, order: OrderState, seed: int | None, rank: int) -> None:
+        self._inner = inner
+        self._order = order
+        self.seed = seed
+        self.records_fetches = False
+        """Whether to save the global generators before the latest fetch, for a loop that fetches ahead of training."""
+        self._stream = f"fetch/{rank}"
+        self._globals = Streams(0, torch.device("cpu"))
+        self._is_custom = any(not type(one).__module__.startswith(("torch.", "accelerate.")) for one in order.samplers.values())
+        self._expected: _Expected | None = None
+        self._rng_before_fetch: Any = None
+        self._is_disturbed = False
+        self.dealer = Dealer.of(inner)
+        self.epoch_order: Record = {}
+        self.trace: dict[str, Any] = {}
+        self.mismatch = ""
+        self.has_new_draws = False
+        """Whether the sampler has used the global generators beyond the replayed position."""
+
+    def __getattr__(self, name: str) -> Any:
+        if "_inner" not in vars(self):  # while being copied
+            raise AttributeError(name)
+        return getattr(self._inner, name)
+
+    def __len__(self) -> int:
+        return len(self._inner)
+
+    def __iter__(self) -> Iterator[Any]:
+        # If there is a trace, the training loop has its iterator already. This is another one, such as an evaluation's.
+        self._is_disturbed = bool(self.trace)
+        start = {} if self.trace else self._with_globals(self._order.read())
+
+        # Call iter() now, as the loader would: some samplers draw their order in it.
+        return self._iterate(iter(self._inner), start)
+
+    def expect(self, epoch: int, skip: int, replay: Mapping[str, Any] | None = None) -> None:
+        """Treat the next iterator that is advanced as the training loop's. It omits its first `skip` batches."""
+        self._expected = _Expected(epoch, skip, replay)
+        self.trace = {}
+        self.has_new_draws = False
+
+    def restore_rng(self) -> None:
+        """Restore the process's own global generators after a seeded fetch. Idempotent."""
+        if self._rng_before_fetch is None:
+            return
+        python, numpy, cpu = self._rng_before_fetch
+        self._rng_before_fetch = None
+        random.setstate(python)
+        np.random.set_state(numpy)
+        torch.default_generator.set_state(cpu)
+
+    def _iterate(self, batches: Iterator[Any], start: dict[str, Any]) -> Iterator[Any]:
+        # This is decided at the first batch, because a DataLoader with workers makes an iterator that it never advances.
+        expected = self._expected
+        if expected is None or not start:
+            for batch in batches:
+                self._is_disturbed = True
+                yield batch
+            return
+
+        self._expected = None
+        first = self._with_globals(self._order.read_generators())
+        self.trace = {"start": start, "first": first, "draws": {}, "disturbed": {}}
+        for number, batch in enumerate(self._draw_epoch(batches, expected)):
+            if number < expected.skip:
+                continue
+            # The loader fetches the samples between this yield and the next request.
+            self._before_fetch(expected.epoch, number)
+            yield batch
+            self.restore_rng()
+
+    def _draw_epoch(self, batches: Iterator[Any], expected: _Expected) -> Iterator[Any]:
+        """Return all batches of the epoch, including those that are skipped."""
+        drawn = self._record(batches, 0) if expected.replay is None else self._replay(expected.replay)
+
+        # After a change of the batch split, the dealer has the rest of this epoch. The sampler still advances, for the next one.
+        is_resplit_epoch = "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
+        if self.dealer is not None and is_resplit_epoch:
+            dealt = self.dealer.batches(self.epoch_order)
+            return (batch for _, batch in zip(drawn, dealt, strict=False))
+
+        if expected.replay is None:
+            self.epoch_order = self.dealer.record(expected.epoch) if self.dealer else {}
+        return drawn
+
+    def _before_fetch(self, epoch: int, number: int) -> None:
+        """Make the random numbers of a fetch repeatable: seed the global generators, or record them."""
+        if self.seed is not None:
+            self._rng_before_fetch = random.getstate(), np.random.get_state(), torch.default_generator.get_state()
+            seed_streams(stream_seed(self.seed, epoch, number, self._stream))
+            return
+        if not self.records_fetches:
+            return
+
+        latest = self.trace.get("fetch")
+        was_fetched_ahead = latest is not None and latest["number"] == number  # before the restart
+        if was_fetched_ahead:
+            self._globals.write(self.trace["fetch"]["streams"])
+        else:
+            self.trace["fetch"] = {"number": number, "streams": self._globals.read()}
+
+    def _record(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
+        """Yield the sampler's batches from number `first` on, and keep the trace up to date."""
+        trace = self.trace
+        for number in count(first):
+            # This batch may be fetched ahead of training, and a replay then draws it again from here.
+            trace["latest"] = self._order.read_generators()
+
+            # Another iteration may have shuffled the very list that this one reads.
+            if self._is_disturbed:
+                trace["disturbed"] = _with_latest(trace["disturbed"], number, self._order.read(), _MAX_DISTURBANCES)
+                self._is_disturbed = False
+
+            # Only a custom sampler draws after its first batch. Training uses the same generators in between, so a replay needs them.
+            may_draw = self._is_custom and number > 0
+            before = self._globals.read() if may_draw else None
+            batch = next(batches, _END)
+            if before is not None and fingerprint_of(before) != fingerprint_of(self._globals.read()):
+                trace["draws"] = _with_latest(trace["draws"], number, before, MAX_DRAWS)
+                self.has_new_draws = True
+
+            # The call that ends the epoch counts too, because a sampler may change its state there.
+            trace["count"] = number + 1
+            if batch is _END:
+                return
+            trace["batch"] = fingerprint_of(batch)
+            yield batch
+
+    def _replay(self, saved: Mapping[str, Any]) -> Iterator[Any]:
+        """Draw the batches that had been drawn at the checkpoint, restore the state that followed, and continue."""
+        trace = self.trace = dict(saved["trace"])
+
+        # A sampler draws its order in iter() or at the first batch, and the loader draws a seed between the two.
+        self._write(trace["start"])
+        batches = iter(self._inner)
+        self._write(trace["first"])
+
+        latest = None
+        for number in range(trace["count"]):
+            self._before_replay(trace, number)
+            batch = next(batches, _END)
+            if batch is _END:
+                break
+            latest = batch
+            yield batch
+        if trace.get("batch") not in (None, fingerprint_of(latest)):
+            self._warn_of_other_order()
+
+        self._write(saved["order"] | {"streams": saved["streams"]})
+        self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
+        self._is_disturbed = True  # it may have been just before the checkpoint
+        yield from self._record(batches, trace["count"])
+
+    def _before_replay(self, trace: Mapping[str, Any], number: int) -> None:
+        """Restore what the trace has about the moment before this batch was drawn."""
+        if number in trace["draws"]:
+            self._globals.write(trace["draws"][number])
+        if number in trace["disturbed"]:
+            self._order.write(trace["disturbed"][number])
+        if number == trace["count"] - 1:
+            self._order.write(trace["latest"])
+
+    def _warn_of_other_order(self) -> None:
+        names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
+        self.mismatch = f"the sampler ({names}) did not repeat its order"
+        warnings.warn(
+            f"{INEXACT_RESUME}: {self.mismatch}, so this epoch may repeat or omit samples. "
+            "Keep its state in attributes, or derive the order from set_epoch().",
+            EnvironmentChanged,
+            stacklevel=3,
+        )
+
+    def _with_globals(self, state: dict[str, Any]) -> dict[str, Any]:
+        return state | {"streams": self._globals.read()}
+
+    def _write(self, state: Mapping[str, Any]) -> None:
+        self._order.write(state)
+        self._globals.write(state["streams"])
+
+
+def _with_latest(entries: Mapping[int, Any], number: int, value: Any, limit: int) -> dict[int, Any]:
+    """Add an entry and keep the last `limit`. The result is a copy, because a saved state may share the old dict."""
+    return dict([*entries.items(), (number, value)][-limit:])
