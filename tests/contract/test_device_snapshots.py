@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 import unbroken
 from tests.contract.test_device import ACCELERATORS, Waits
+from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import SaveWarning
@@ -175,3 +176,23 @@ def test_a_run_with_a_frozen_layer_resumes_exactly_from_overlapped_snapshots(
     train("resumed", 3)
     assert torch.equal(train("resumed", 5), train("whole", 5))
     assert "per device" in capsys.readouterr().err
+
+
+@pytest.mark.defaults
+@pytest.mark.filterwarnings("ignore:step . was interrupted")
+def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not_used(device: torch.device, tmp_path: Path) -> None:
+    if not hasattr(torch.get_device_module(device), "cudart"):
+        pytest.skip("this device cannot pin existing memory")
+
+    def swap(job, step):
+        if step == 4:
+            kept = job.weight.detach().clone()
+            job.weight.data.zero_()
+            torch.accelerator.current_stream(device).synchronize()
+            job.release()
+            job.run._loop._session.checkpointer.memory.before_update()
+            job.weight.data.copy_(kept)
+
+    trailed_job.train(tmp_path / "run", fail_in=6, before=swap, device=device)
+    assert trailed_job.captured(tmp_path / "run")[-3:] == [1, 2, 4]
+    assert trailed_job.train(tmp_path / "run", device=device) == (5, trailed_job.plain(device))

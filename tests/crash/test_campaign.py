@@ -34,6 +34,7 @@ IN_OTHER_TESTS = {
         ("orphans.listed", "remove.withdrawn", "remove.marked", "remove.manifests", "remove.packs", "remove.records"),
         "tests/crash/test_remove_kill.py",
     ),
+    **dict.fromkeys(("trail.begin", "trail.copied"), "tests/unit/training/session/test_memory_snapshots.py"),
     "prune.opened": "tests/crash/test_prune_kill.py",
     **dict.fromkeys(("quantise.opened", "quantise.written", "quantise.committed"), "tests/crash/test_quantise_kill.py"),
     **dict.fromkeys(("compact.opened", "compact.copied", "compact.before_commit", "compact.committed"), "tests/crash/test_compact_kill.py"),

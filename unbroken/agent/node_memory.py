@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from unbroken.agent.peer_copy import copy_part
+from unbroken.agent.peer_copy import Buffers, copy_part
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.write_gate import WriteGate
 from unbroken.core.errors import Damaged, UnbrokenError, describe
@@ -51,7 +51,7 @@ class _Snapshot:
 
 
 class NodeMemory:
-    """Gives other threads and other nodes access to the slots. A copy lives as long as this node's own part of its snapshot.
+    """Gives other threads and other nodes access to the slots. A copy lives no longer than this node's own part of its snapshot.
 
     `source`, `peers` and `layouts` are thread-safe. Call the other methods from the event loop.
 
@@ -72,6 +72,7 @@ class NodeMemory:
         self.layouts = Layouts()
         self.copies_from: int | None = None
         self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
+        self._buffers = Buffers()
         self._is_failing = self._has_news = False
         self._has_room = True
         self._events: list[EventRecord] = []
@@ -81,7 +82,8 @@ class NodeMemory:
     def copy_bytes(self) -> int:
         """The memory of the copies. All snapshots share their frozen tensors."""
         found = [snapshot for snapshot in self._snapshots.values() if snapshot.copies]
-        return sum(one.changing_bytes for one in found) + max((one.frozen_bytes for one in found), default=0)
+        changing_bytes = sum(one.changing_bytes for one in found) + self._buffers.spare_bytes
+        return changing_bytes + max((one.frozen_bytes for one in found), default=0)
 
     @property
     def peer_access(self) -> tuple[str, bytes] | None:
@@ -150,6 +152,10 @@ class NodeMemory:
         """Copy another node's part of a snapshot in the background."""
         parts = tuple(replace(part, faster_host=routes.address(part.ranks[0], "")) for part in (*order.parts, *order.ends))
         self.copies_from = parts[order.source].ranks[0] if order.total else None
+        for snapshot, found in self._snapshots.items():
+            if snapshot.step < order.keeps_from and found.copies:
+                found.copies, found.changing_bytes, found.frozen_bytes = {}, 0, 0
+                self._has_news = True
         self._copier.submit(self._copy, replace(order, parts=parts, ends=()))
 
     def is_copy_done(self, snapshot: SnapshotId) -> bool:
@@ -157,7 +163,7 @@ class NodeMemory:
         return snapshot in self._snapshots and self._snapshots[snapshot].is_copy_done
 
     def take_news(self) -> bool:
-        """Return True if a copy has ended since the last call."""
+        """Return True if a copy has ended or was dropped since the last call."""
         has_news, self._has_news = self._has_news, False
         return has_news
 
@@ -202,7 +208,7 @@ class NodeMemory:
                 raise UnbrokenError("this node's memory plan has no room for a copy")
             older = [copy for one in self._snapshots.values() for copy in one.copies.values()]
             with self.peers(order.id, order.parts, pace) as peers:
-                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older, self.layouts)
+                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older, self.layouts, buffers=self._buffers)
             found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
             found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind == "frozen")
             found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind != "frozen")

@@ -5,8 +5,12 @@ Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own sta
 
 from __future__ import annotations
 
+import weakref
+from collections import deque
 from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec.structs import replace
 
 from unbroken.agent.peer_messages import CopyPart
@@ -14,9 +18,14 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import available_memory_bytes
 from unbroken.core.ownership import ShardMap
-from unbroken.snapshot.memory_source import Entry, MemorySource, Source
+from unbroken.snapshot.memory_source import Entry, MemorySource
 from unbroken.snapshot.node_snapshot import Staged
 from unbroken.snapshot.peer_layouts import Layouts
+
+if TYPE_CHECKING:  # a single node does not load the HTTP server
+    from numpy.typing import NDArray
+
+    from unbroken.snapshot.transfer import PeerSource
 
 HEADROOM = 3
 """A copy is made only if this many times its size is available, which leaves room for the next snapshot and its copy."""
@@ -75,15 +84,38 @@ def unreplicated(entries: Iterable[Entry], shards: ShardMap, parts: Sequence[Sna
     return [e for e in entries if e.piece.scope == "rank" or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))]
 
 
-def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older: Iterable[MemorySource], layouts: Layouts) -> MemorySource:
+class Buffers:
+    """Reuses the memory of the last copy that was dropped. Fresh pages would cost as much as the transfer."""
+
+    def __init__(self) -> None:
+        self._spare: deque[NDArray[np.uint8]] = deque(maxlen=1)
+
+    @property
+    def spare_bytes(self) -> int:
+        return sum(map(len, list(self._spare)))
+
+    def take(self, size_bytes: int) -> memoryview:
+        """Return a buffer. It becomes the spare when its last view is gone, so a slow reader of an old copy is safe."""
+        whole = self._spare.pop() if self._spare else None
+        if whole is None or not size_bytes <= len(whole) <= 2 * size_bytes:
+            whole = np.empty(size_bytes + size_bytes // 128, np.uint8)
+        used = whole[:size_bytes]
+        weakref.finalize(used, self._spare.append, whole)
+        return used.data
+
+
+def copy_part(
+    order: CopyPart, peers: Sequence[PeerSource], own: MemorySource, older: Iterable[MemorySource], layouts: Layouts, *, buffers: Buffers
+) -> MemorySource:
     """Fetch and verify another node's part of a snapshot.
 
     Args:
         order: What to copy.
         peers: The sources of `order.parts`.
         own: This node's part.
-        older: Earlier copies. Their unchanged pieces, such as frozen tensors, are reused.
+        older: Earlier copies. Their unchanged pieces, such as frozen tensors, are not fetched again.
         layouts: The layouts that this node knows.
+        buffers: Supplies the memory for the pieces that are not frozen.
 
     Raises:
         UnbrokenError: Memory is short, or the part is corrupt or gone.
@@ -92,24 +124,38 @@ def copy_part(order: CopyPart, peers: Sequence[Source], own: MemorySource, older
     shards = layouts.shard_map(order.parts, peers, own.layout())
     entries = unreplicated(peer.entries(), shards, order.parts, order.source, target)
     known = {one.checksum: one.data for copy in older for one in copy.staged.values()}
-    need_bytes, have_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known), available_memory_bytes()
-    if HEADROOM * need_bytes > have_bytes:
+    need_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known) - buffers.spare_bytes
+    if HEADROOM * need_bytes > (have_bytes := available_memory_bytes()):
         raise UnbrokenError(f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but {have_bytes} bytes are")
 
-    # Pieces that arrive together share a buffer, which lives as long as any of them. Frozen ones outlive this copy, so they travel apart.
-    staged = []
-    for is_frozen in (True, False):
-        wanted = [entry for entry in entries if (entry.piece.kind == "frozen") == is_frozen]
-        missing = [entry for entry in wanted if entry.checksum not in known]
-        for entry, data in zip(missing, peer.read_all(missing), strict=True):
-            staged.append(_verified(entry, data))
-        for entry in wanted:
-            if (old := known.get(entry.checksum)) is not None:
-                staged.append(_verified(entry, old if is_frozen else memoryview(bytes(old))))
+    # A buffer lives as long as any of its pieces. Frozen ones outlive this copy, so they have one of their own.
+    frozen = [entry for entry in entries if entry.piece.kind == "frozen"]
+    staged = [_verified(entry, known[entry.checksum]) for entry in frozen if entry.checksum in known]
+    missing = [entry for entry in frozen if entry.checksum not in known]
+    staged += _pull(peer, missing, np.empty(_size_of(missing), np.uint8).data)
+
+    changing = [entry for entry in entries if entry.piece.kind != "frozen"]
+    missing = [entry for entry in changing if entry.checksum not in known]
+    buffer, start = buffers.take(_size_of(changing)), _size_of(missing)
+    staged += _pull(peer, missing, buffer[:start])
+    for entry in changing:
+        if entry.checksum in known:
+            place = buffer[start : start + entry.size_bytes]
+            place[:] = known[entry.checksum]
+            staged.append(_verified(entry, place))
+            start += entry.size_bytes
     return MemorySource(peer.ranks, staged)
 
 
+def _size_of(entries: Iterable[Entry]) -> int:
+    return sum(entry.size_bytes for entry in entries)
+
+
+def _pull(peer: PeerSource, entries: Sequence[Entry], target: memoryview) -> list[Staged]:
+    return [entry.staged(data) for entry, data in zip(entries, peer.pull(entries, target), strict=True)]
+
+
 def _verified(entry: Entry, data: memoryview) -> Staged:
-    staged = Staged(entry.rank, entry.piece, data.toreadonly(), entry.checksum, entry.fingerprint, None)
+    staged = entry.staged(data)
     staged.verify()
     return staged

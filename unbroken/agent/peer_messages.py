@@ -113,6 +113,7 @@ class CopyPart(Struct, frozen=True, tag="copy"):
     If `parts` are only representatives (see `agent.directory`), `ends` has the part to copy and the receiver's own.
 
     `total` is the number of orders that the node gets for this snapshot. With 0 it copies nothing, because another node does.
+    Its copies of steps before `keeps_from` make room for this one.
     """
 
     id: SnapshotId
@@ -121,6 +122,7 @@ class CopyPart(Struct, frozen=True, tag="copy"):
     bytes_per_s: float
     total: int = 1
     ends: tuple[SnapshotPart, ...] = ()
+    keeps_from: int = 0
 
 
 class Left(Struct, frozen=True, tag="left"):

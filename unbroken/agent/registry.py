@@ -233,7 +233,18 @@ class SnapshotRegistry:
     def copy_orders(self, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
         """Return the new orders for peer copies of the newest cut, each with its agent. `avoided` names the nodes that should hold none."""
         rate = self._folder.rules.peer_bytes_per_s
-        return self.table.copy_orders(self._newest, rate, avoided) if self._newest is not None and rate else []
+        if self._newest is None or not rate:
+            return []
+        orders = self.table.copy_orders(self._newest, rate, avoided)
+        oldest = self._oldest_needed_copy(self._newest.step) if orders else 0
+        return [(agent, structs.replace(order, keeps_from=oldest)) for agent, order in orders]
+
+    def _oldest_needed_copy(self, step: int) -> int:
+        """Return the oldest step whose peer copies must stay while `step` is copied."""
+        older = [stamp for stamp in self._held if stamp[0] < step]
+        copied = [stamp[0] for stamp in older if not self._needs_copies(self._held[stamp])]
+        unwritten = [stamp[0] for stamp in older if stamp not in self._fates and self._must_persist(stamp)]
+        return min([max(copied, default=0), *unwritten])
 
     def drained(self, outcome: Outcome) -> None:
         """Record and broadcast the outcome of a persist job."""
@@ -295,13 +306,17 @@ class SnapshotRegistry:
         """
         wanted = {_stamp(self._draining): self._draining} if self._draining is not None else {}
         next_checkpoint = max(self._announced.intersection(map(_stamp, cuts)), default=None)  # a memory snapshot does not replace it
+        owed = {
+            stamp for stamp in map(_stamp, cuts) if stamp not in self._fates and (stamp == next_checkpoint or self._must_persist(stamp))
+        }
+        has_one_slot_left = len(owed | wanted.keys()) >= self.table.num_slots - 1
         newest_found, usable = False, []
         for cut in cuts:
             stamp = _stamp(cut)
-            is_owed = stamp not in self._fates and (stamp == next_checkpoint or self._must_persist(stamp))
+            is_owed = stamp in owed
             if newest_found and not is_owed:
                 continue
-            if not is_owed and cut is not cuts[-1] and self._may_be_overwritten(cut):
+            if not is_owed and cut is not cuts[-1] and self._may_be_overwritten(cut, has_one_slot_left=has_one_slot_left):
                 usable.append(cut)
             elif stamp in self._held or self.table.hold(cut):
                 wanted[stamp] = cut
@@ -315,17 +330,17 @@ class SnapshotRegistry:
         needed = {cut.generation for cut in wanted.values()} | {self.generation}
         self._journals = {number: journal for number, journal in self._journals.items() if number in needed}
 
-    def _may_be_overwritten(self, cut: MemoryCut) -> bool:
-        """Return True for a memory-only cut that must stay unheld, because an older cut occupies the ranks' other slot.
+    def _may_be_overwritten(self, cut: MemoryCut, *, has_one_slot_left: bool) -> bool:
+        """Return True for a memory-only cut that must stay unheld, because older cuts may occupy the ranks' other slots.
 
-        Holding both would stop memory snapshots while a checkpoint is written, and make a checkpoint wait for a peer copy.
+        Holding all would stop memory snapshots while a checkpoint is written, and make a checkpoint wait for a peer copy.
         """
         stamp = _stamp(cut)
         if self._folder.rules.persists_all or stamp in self._announced or stamp in self._fates:
             return False
         if self._has_lost_rank:  # the restart needs it, and an unheld slot that was lent for a rescue would be closed
             return False
-        if self._draining is not None:
+        if self._draining is not None and has_one_slot_left:
             return _stamp(self._draining) < stamp
         return self._needs_copies(cut)
 

@@ -51,6 +51,9 @@ KEEP_NEWEST = 3
 NUM_SLOTS = 2
 """Memory slots per rank. One is written while the other stays READY (I4)."""
 
+MAX_SLOTS = 3
+"""If the host has room, a third keeps a complete memory snapshot while a checkpoint is written."""
+
 MILESTONE_WAIT_S = 30.0
 """How long a rank with no free slot keeps a milestone's slot while the agent does not respond."""
 
@@ -65,6 +68,9 @@ RESCUE_S = 60.0
 
 CATCH_UP_S = 5.0
 """A rescue waits this long for a rank that is still logging or evaluating before the boundary."""
+
+TRAILING_WAIT_S = 2.0
+"""A rescue waits this long for a snapshot that is being copied in the background, before it makes its own copy."""
 
 RESCUE_ANSWER_S = 10.0
 """A rank that has not checked its state by then counts as absent. It may be stopped, or hold the GIL."""

@@ -38,7 +38,7 @@ from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.config import RUN
+from unbroken.training.config import RUN, peer_bytes_per_s
 from unbroken.training.recovery.attempts import tell_launcher
 from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.memory import open_snapshot
@@ -72,7 +72,7 @@ class DcpSession:
         self._clock = SystemClock()
         self._plain = shared(self._directory, lineage)
         peer_mb_per_s = gather(RUN, {}, read_file(find_file()))["peer_mb_per_s"].value
-        self._rules = Rules(allow_nonfinite=True, peer_bytes_per_s=peer_mb_per_s * 1e6)
+        self._rules = Rules(allow_nonfinite=True, peer_bytes_per_s=peer_bytes_per_s(peer_mb_per_s))
         self._generation = -1
         self._snapshots: Snapshots | None = None  # set while a generation is open
         self._step: int | None = None  # the step that was last loaded or saved

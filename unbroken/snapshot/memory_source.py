@@ -40,6 +40,10 @@ class Entry(NamedTuple):
     def key(self) -> Key:
         return Key.of(self.piece, self.rank)
 
+    def staged(self, data: memoryview) -> Staged:
+        """Return the piece with these bytes, unverified."""
+        return Staged(self.rank, self.piece, data.toreadonly(), self.checksum, self.fingerprint, None)
+
 
 class Source(Protocol):
     """One node's part of a snapshot. The methods raise Damaged if it is corrupt, gone or unreachable."""

@@ -25,6 +25,7 @@ from xxhash import xxh3_128, xxh3_128_hexdigest
 from unbroken.core.errors import Refused, describe
 from unbroken.core.hosts import TLS_VARIABLE, is_loopback, listen, node_timeout_s
 from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.os import yield_to_others
 from unbroken.core.ports import environment
 
 BLOCK_BYTES = 4 << 20
@@ -35,8 +36,13 @@ MAX_REQUEST_BYTES = 16 << 20
 MAX_STRANGERS = 128
 """Connections that have not sent a signed request yet. One more closes the oldest, so idle ones cannot keep peers out."""
 
-Answer = Callable[[bytes], tuple[Sequence[bytes | memoryview], Callable[[], None]]]
-"""Maps a request to the parts of its reply, and a check that raises if they have changed since."""
+Answer = Callable[[bytes], tuple[Sequence[bytes | memoryview], Callable[[], None] | None]]
+"""Maps a request to the parts of its reply, and a check that raises if they have changed since.
+
+Without a check, the reply is *bulk*: it has no checksum, because the client knows one, and it yields the CPU and the network to others.
+"""
+
+_LOWER_EFFORT, _BULK_PRIORITY = 0x20, 2  # DSCP CS1, and TC_PRIO_BULK
 
 
 class RemoteError(Exception):
@@ -163,8 +169,12 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer = self._answer or self.server.new_answer()
             try:
                 parts, check = self._answer(request)
-                status, checksum = HTTPStatus.OK, _checksum_of(parts)
-                check()  # after the checksum, which then lets the client notice any later change
+                status, checksum = HTTPStatus.OK, ""
+                if check is None:
+                    _step_back(self.connection)
+                else:
+                    checksum = _checksum_of(parts)
+                    check()  # after the checksum, which then lets the client notice any later change
             except Exception as error:  # noqa: BLE001  no request may end the server
                 parts = [describe(error).encode(errors="replace")]
                 status, checksum = HTTPStatus.UNPROCESSABLE_ENTITY, _checksum_of(parts)
@@ -185,6 +195,16 @@ class _Handler(BaseHTTPRequestHandler):
         """Log nothing, so that strangers cannot fill the agent's log."""
 
 
+def _step_back(connection: socket.socket) -> None:
+    """Lower the priority of this thread and of its connection's packets, for as long as they last."""
+    yield_to_others()
+    with contextlib.suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _LOWER_EFFORT)
+        if connection.family == socket.AF_INET6:
+            connection.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _LOWER_EFFORT)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, _BULK_PRIORITY)  # last, because IP_TOS resets it
+
+
 def _checksum_of(parts: Sequence[bytes | memoryview]) -> str:
     found = xxh3_128()
     for part in parts:
@@ -202,8 +222,8 @@ class HttpClient:
         self._secret, self._pace, timeout_s = secret, pace, node_timeout_s()
         self._http = HTTPSConnection(host, port, timeout=timeout_s, context=tls) if tls else HTTPConnection(host, port, timeout=timeout_s)
 
-    def post(self, request: bytes) -> memoryview:
-        """Return the verified reply.
+    def post(self, request: bytes, into: memoryview | None = None) -> memoryview:
+        """Return the verified reply. A bulk reply must fill `into`, and the caller verifies it.
 
         Raises:
             RemoteError: The server reports an error, or the reply is corrupt.
@@ -218,7 +238,7 @@ class HttpClient:
                 self.close()
                 response = self._send(request, headers)
             with response:
-                return self._receive(response, headers["X-Signature"])
+                return self._receive(response, headers["X-Signature"], into)
         except BaseException as error:
             self.close()
             if isinstance(error, HTTPException):
@@ -233,19 +253,27 @@ class HttpClient:
         self._http.request("POST", "/", request, headers)
         return self._http.getresponse()
 
-    def _receive(self, response: HTTPResponse, request_signature: str) -> memoryview:
+    def _receive(self, response: HTTPResponse, request_signature: str, into: memoryview | None) -> memoryview:
         signature, length, checksum = (response.getheader(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum"))
         if not _is_signed(signature, self._secret, request_signature, response.status, length, checksum):
             raise ConnectionError(f"HTTP status {response.status} without a valid signature")
+        if into is not None and response.status == HTTPStatus.OK:
+            if int(length) != len(into):
+                raise RemoteError(f"sent {length} bytes in place of {len(into)}")
+            self._fill(into, response, lambda block: None)
+            return into
         body, found = np.empty(int(length), np.uint8).data, xxh3_128()  # NumPy asks for huge pages and does not clear them
-        for start in range(0, len(body), BLOCK_BYTES):
-            block = body[start : start + BLOCK_BYTES]
-            if response.readinto(block) < len(block):
-                raise ConnectionError("the connection closed during the reply")
-            found.update(block)
-            self._pace(len(block))
+        self._fill(body, response, found.update)
         if found.hexdigest() != checksum:
             raise RemoteError("changed during the transfer")
         if response.status != HTTPStatus.OK:
             raise RemoteError(str(body, errors="replace"))
         return body
+
+    def _fill(self, body: memoryview, response: HTTPResponse, arrived: Callable[[memoryview], None]) -> None:
+        for start in range(0, len(body), BLOCK_BYTES):
+            block = body[start : start + BLOCK_BYTES]
+            if response.readinto(block) < len(block):
+                raise ConnectionError("the connection closed during the reply")
+            arrived(block)
+            self._pace(len(block))

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.messages import NeedSlots, SlotSource
 from unbroken.snapshot.allocator import create_slot
 from unbroken.snapshot.slots import HEADER_BYTES, Slot
@@ -51,6 +52,7 @@ class SlotTable:
         self._cpu_s = 0.0
         self._lent: set[int] = set()
         self.keeps_copies = True
+        self.num_slots = NUM_SLOTS  # of each rank
 
     @property
     def total_bytes(self) -> int:
@@ -82,7 +84,7 @@ class SlotTable:
             self._entries[self._next] = _Entry(rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk))
             given.append(self._next)
             self._next += 1
-        self._given[rank] = given
+        self._given[rank], self.num_slots = given, num
         self.charge(0.0)  # new slots start from the same count
         return [self._entries[number].slot for number in given]
 

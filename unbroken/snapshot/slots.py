@@ -160,6 +160,11 @@ class Slot:
         return self._words[_AGENT_CPU_WORD]
 
     @property
+    def data_offset(self) -> int:
+        """Where the data area starts in the file. Valid after `begin`."""
+        return self._facts()[5]
+
+    @property
     def memory(self) -> memoryview:
         """The whole mapping, for pinning."""
         return self._view[:]

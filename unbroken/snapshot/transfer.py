@@ -1,7 +1,7 @@
 """Read snapshots from the memory of other nodes' agents, over `snapshot.signed_http`.
 
-The server checks a piece against the checksum from its capture, and sends it straight from the slot. The training process group is not
-used, because it is broken exactly when recovery needs it.
+The server sends a piece straight from the slot. For a restore it checks the piece first. A peer copy is made after every step, so it is
+hashed only on arrival. The training process group is not used, because it is broken exactly when recovery needs it.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import queue
 import ssl
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -45,6 +46,8 @@ _OUTAGE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 _clock = SystemClock()
 
+T = TypeVar("T")
+
 
 class _GetLayout(Struct, tag="layout"):
     names_digest: str
@@ -60,7 +63,11 @@ class _Read(Struct, tag="read"):
     end: int = sys.maxsize
 
 
-_Question = _GetLayout | _GetEntries | _Read
+class _Pull(Struct, tag="pull"):
+    keys: Sequence[Key]
+
+
+_Question = _GetLayout | _GetEntries | _Read | _Pull
 _Request = tuple[SnapshotId, int, _Question]
 """The snapshot, the first rank of its part, and the question."""
 
@@ -72,7 +79,7 @@ class SnapshotServer(HttpServer):
         self._find = find
         super().__init__(host, secret, lambda: partial(self._answer, defaultdict(set)))
 
-    def _answer(self, verified: dict[object, set[Key]], request: bytes) -> tuple[Sequence[bytes | memoryview], Callable[[], None]]:
+    def _answer(self, verified: dict[object, set[Key]], request: bytes) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
         """`verified` holds the pieces that were checked for this connection."""
         snapshot, rank, question = msgspec.msgpack.decode(request, type=_Request)
         source = self._find(snapshot, rank)
@@ -82,6 +89,8 @@ class SnapshotServer(HttpServer):
             return [msgspec.msgpack.encode(layout)], lambda: None
         if isinstance(question, _GetEntries):
             return [msgspec.msgpack.encode(source.entries(question.rank))], lambda: None
+        if isinstance(question, _Pull):
+            return [source.staged[key].data for key in question.keys], None
         views, size_bytes = [], 0
         for key in question.keys:
             views.append(source.read(key, question.start, question.end, verified[snapshot, rank]))
@@ -125,35 +134,55 @@ class PeerSource:
         return self._ask(_Read(keys))
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
-        idle: queue.SimpleQueue[PeerSource] = queue.SimpleQueue()
+        def read(stream: PeerSource, batch: Sequence[Entry]) -> list[memoryview]:
+            return _split(memoryview(stream.read_many([entry.key for entry in batch])), batch)
 
-        def read(batch: Sequence[Entry]) -> list[memoryview]:
-            stream = idle.get()
-            try:
-                data = memoryview(stream.read_many([entry.key for entry in batch]))
-            finally:
-                idle.put(stream)
-            ends = itertools.accumulate((entry.size_bytes for entry in batch), initial=0)
-            return [data[start:end] for start, end in itertools.pairwise(ends)]
+        return self._in_streams(_batches(entries), read)
 
-        with contextlib.ExitStack() as stack:
-            for _ in range(NUM_STREAMS):
-                idle.put(stack.enter_context(contextlib.closing(self._another())))
-            # After an error, the threads must end before their connections close.
-            for views in stack.enter_context(contextlib.closing(side_by_side(_batches(entries), read, NUM_STREAMS))):
-                yield from views
+    def pull(self, entries: Sequence[Entry], target: memoryview) -> Iterator[memoryview]:
+        """Like `read_all`, but into `target` and with low priority. Each piece is hashed once, on arrival."""
+        batches = list(_batches(entries))
+        ends = itertools.accumulate((sum(entry.size_bytes for entry in batch) for batch in batches), initial=0)
+        places = [target[start:end] for start, end in itertools.pairwise(ends)]
+
+        def pull(stream: PeerSource, task: tuple[Sequence[Entry], memoryview]) -> list[memoryview]:
+            batch, place = task
+            views = _split(stream._ask(_Pull([entry.key for entry in batch]), place), batch)
+            for entry, data in zip(batch, views, strict=True):
+                entry.staged(data).verify()
+            return views
+
+        return self._in_streams(zip(batches, places, strict=True), pull)
 
     def close(self) -> None:
         """Close the connection."""
         for client in self._clients:
             client.close()
 
-    def _ask(self, question: _Question) -> memoryview:
+    def _in_streams(self, tasks: Iterable[T], act: Callable[[PeerSource, T], list[memoryview]]) -> Iterator[memoryview]:
+        """Share the tasks among new connections, and yield their results in order."""
+        idle: queue.SimpleQueue[PeerSource] = queue.SimpleQueue()
+
+        def run(task: T) -> list[memoryview]:
+            stream = idle.get()
+            try:
+                return act(stream, task)
+            finally:
+                idle.put(stream)
+
+        with contextlib.ExitStack() as stack:
+            for _ in range(NUM_STREAMS):
+                idle.put(stack.enter_context(contextlib.closing(self._another())))
+            # After an error, the threads must end before their connections close.
+            for views in stack.enter_context(contextlib.closing(side_by_side(tasks, run, NUM_STREAMS))):
+                yield from views
+
+    def _ask(self, question: _Question, into: memoryview | None = None) -> memoryview:
         name = f"{name_of(self.ranks)} at {self._part.host}:{self._part.port}"
         deadline_s = _clock.monotonic() + node_timeout_s()
         while self._clients:
             try:
-                return self._clients[0].post(msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)))
+                return self._clients[0].post(msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)), into)
             except RemoteError as error:
                 raise Damaged(name, str(error)) from None
             except OSError as error:
@@ -164,6 +193,11 @@ class PeerSource:
                     del self._clients[0]
         remedy = "If that node is up, allow TCP between the nodes in the firewall, and give them the same TLS settings"
         raise Unreadable(name, f"its agent cannot be reached ({self._cause}). {remedy}")
+
+
+def _split(data: memoryview, entries: Sequence[Entry]) -> list[memoryview]:
+    ends = itertools.accumulate((entry.size_bytes for entry in entries), initial=0)
+    return [data[start:end] for start, end in itertools.pairwise(ends)]
 
 
 def _batches(entries: Sequence[Entry]) -> Iterator[list[Entry]]:

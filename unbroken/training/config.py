@@ -75,7 +75,7 @@ class Options(TypedDict, total=False):
         milestone_every: Step count between milestones, which are never removed. Default: none.
         full_every: Store lossless deltas, with a full checkpoint at least this often ("1000 steps" or "6h"), counted across restarts.
             Default: every checkpoint is full, although unchanged data is stored only once.
-        peer_mb_per_s: Rate limit for copying each node's snapshots into another node's memory. Default: 1000. 0 turns the copies off.
+        peer_mb_per_s: Rate limit for copying each node's snapshots into another node's memory. Default: none. 0 turns the copies off.
         scrub_every: Duration between background verifications of the stored checkpoints. Default: never.
         copy_to: Second location ("s3://bucket/run", "file:///other/disk/run") that checkpoints are copied to in the background. A run
             resumes from it if it is ahead of the folder.
@@ -118,7 +118,7 @@ class Options(TypedDict, total=False):
     snapshot_every: int | str | None
     rescue: bool
     milestone_every: int | str | None
-    peer_mb_per_s: int
+    peer_mb_per_s: int | None
     scrub_every: str | timedelta | None
     full_every: str | timedelta | None
     copy_to: str | None
@@ -274,10 +274,10 @@ class RunConfig:
         to_interval_or_both,
         "Store lossless deltas, with a full checkpoint at least this often and at each milestone. Default: all are full.",
     )
-    peer_mb_per_s: int = option(
-        1000,
+    peer_mb_per_s: int | None = option(
+        None,
         lambda value: whole(value, 0, 10**9),
-        "The rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off.",
+        "A rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off. Default: no limit.",
         from_text=number,
     )
     scrub_every: float | None = option(
@@ -477,3 +477,8 @@ def options_in_force(environment: dict[str, str]) -> OptionsInForce:
         ),
         strange_variables=strange_variables(environment, *tables),
     )
+
+
+def peer_bytes_per_s(peer_mb_per_s: int | None) -> float:
+    """Return `Rules.peer_bytes_per_s` for the option. JSON has no infinity, so no limit is a rate that no network reaches."""
+    return 1e15 if peer_mb_per_s is None else peer_mb_per_s * 1e6

@@ -8,7 +8,7 @@ import torch
 from msgspec import Struct, structs
 from torch.nn.parameter import is_lazy
 
-from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Replicas, is_frozen, left_to_others, plan_slot
 from unbroken.snapshot.capture.device_copy import BLOCK_BYTES, WORK_BLOCKS
@@ -57,6 +57,7 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
     frozen_on_disk: bool = False
     peer_bytes: int = 0
     keeps_copies: bool = True
+    num_slots: int = NUM_SLOTS
 
     @property
     def state_bytes(self) -> int:
@@ -66,7 +67,7 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
     @property
     def snapshot_bytes(self) -> int:
         """The host memory of the slots."""
-        return self._size(NUM_SLOTS - self.slots_on_disk, frozen=not self.frozen_on_disk)
+        return self._size(self.num_slots - self.slots_on_disk, frozen=not self.frozen_on_disk)
 
     @property
     def disk_bytes(self) -> int:
@@ -88,6 +89,11 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
         """The most memory added on one accelerator."""
         return max(rank.device_bytes for rank in self.ranks)
 
+    @property
+    def fits(self) -> bool:
+        """True if enough memory remains for the agent, for the rest of training, and for what cannot be predicted."""
+        return self.host_bytes <= self.available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in self.ranks)
+
     def _size(self, slots: int, *, frozen: bool) -> int:
         return sum(slots * (rank.slot_bytes + spare_bytes(rank.slot_bytes)) + frozen * rank.frozen_bytes for rank in self.ranks)
 
@@ -105,11 +111,16 @@ def plan_memory(ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: i
         available_bytes: Free host memory within the cgroup's limit, plus that of slots and copies which already exist.
         peer_bytes: The sum of `copy_bytes` over the ranks of the node that this one copies.
     """
-    budget = available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in ranks)
     best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes, peer_bytes=peer_bytes)
     own = structs.replace(best, keeps_copies=peer_bytes <= _SMALL_COPY_BYTES)
     plans = [best, own, *(structs.replace(own, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
-    return next((plan for plan in plans if plan.host_bytes <= budget), plans[-1])
+    return next((plan for plan in plans if plan.fits), plans[-1])
+
+
+def with_third_slot(plan: MemoryPlan) -> MemoryPlan | None:
+    """Return the plan with `MAX_SLOTS`, or None unless everything then fits in memory."""
+    larger = structs.replace(plan, num_slots=MAX_SLOTS)
+    return larger if larger.fits and plan.keeps_copies and not plan.disk_bytes else None
 
 
 def rank_memory(

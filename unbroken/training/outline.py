@@ -79,9 +79,12 @@ class Outline:
         """Return True if another walk would give the same lists."""
         return not self._has_module_code and self._read_marker(values) == self._marker
 
-    def snapshot(self, counters: Counters) -> list[Item]:
-        """Return all pieces as a snapshot holds them, in another order than a walk's. The outline must be current."""
-        lasting, moving = [*self.model_tensors, *self.optimizer_state(), *self.fixed], self.moving(counters)
+    def snapshot(self, moving: list[Item]) -> list[Item]:
+        """Return all pieces as a snapshot holds them, in another order than a walk's. The outline must be current.
+
+        Given the result of `moving` at a boundary, this is safe in another thread until the next update.
+        """
+        lasting = [*self.model_tensors, *self.optimizer_state(), *self.fixed]
         if (pieces := [item.piece for item in lasting]) != self._classified:
             self._classified, self._members = pieces, self.classify(lasting)
         return self._context.differences.as_stored([*lasting, *moving], members=self._members | self.classify(moving))

@@ -6,13 +6,14 @@ import random
 import socket
 import threading
 
+import numpy as np
 import pytest
 
 from tests.rigs.certificates import tls_folder
 from tests.rigs.waiting import wait_until
 from unbroken.agent import node_memory, peer_copy
 from unbroken.agent.node_memory import NodeMemory
-from unbroken.agent.peer_copy import complete_set, copy_part, divert, pair_up
+from unbroken.agent.peer_copy import Buffers, complete_set, copy_part, divert, pair_up
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.core.boxes import whole
 from unbroken.core.errors import Damaged, Refused, UnbrokenError, Unreadable
@@ -140,10 +141,10 @@ def test_a_silent_agent_is_given_up_after_the_node_timeout(monkeypatch):
 def test_a_read_waits_for_a_link_that_is_down(server, monkeypatch):
     errors, post = [OSError(errno.EHOSTUNREACH, "No route to host")], HttpClient.post
 
-    def post_after_errors(client, request):
+    def post_after_errors(client, *request):
         if errors:
             raise errors.pop()
-        return post(client, request)
+        return post(client, *request)
 
     monkeypatch.setattr(HttpClient, "post", post_after_errors)
     with peer_of(server) as peer:
@@ -243,13 +244,40 @@ def parts_in(domains, copies=()):
 def test_a_copy_omits_replicas_and_unchanged_pieces_and_needs_free_memory(server, remote, monkeypatch):
     own, order, fetched = source_of(0, "/w"), CopyPart(SNAPSHOT, parts_in("ab"), 1, 1.0), []
     with peer_of(server) as peer:
-        monkeypatch.setattr(peer, "read_all", lambda all_, read=peer.read_all: fetched.extend(e.key for e in all_) or read(all_))
-        copy = copy_part(order, [own, peer], own, [], Layouts())
-        again = copy_part(order, [own, peer], own, [copy], Layouts())
+        monkeypatch.setattr(peer, "pull", lambda all_, into, pull=peer.pull: fetched.extend(e.key for e in all_) or pull(all_, into))
+        copy = copy_part(order, [own, peer], own, [], Layouts(), buffers=Buffers())
+        again = copy_part(order, [own, peer], own, [copy], Layouts(), buffers=Buffers())
     assert [key.pointer for key in again.staged] == ["/stage"] and fetched == list(copy.staged)
     monkeypatch.setattr(peer_copy, "available_memory_bytes", lambda: 2 * len(DATA))
     with pytest.raises(UnbrokenError, match="available memory"):
-        copy_part(order, [own, remote], own, [], Layouts())
+        copy_part(order, [own, remote], own, [], Layouts(), buffers=Buffers())
+
+
+def test_a_copy_reuses_the_memory_of_a_dropped_one_but_not_while_it_is_read(server):
+    own, order, buffers = source_of(0, "/w"), CopyPart(SNAPSHOT, parts_in("ab"), 1, 1.0), Buffers()
+
+    def copy():
+        with peer_of(server) as peer:
+            (staged,) = copy_part(order, [own, peer], own, [], Layouts(), buffers=buffers).staged.values()
+        return staged.data
+
+    def address(data):
+        return np.frombuffer(data, np.uint8).ctypes.data
+
+    first = copy()
+    was_at, part = address(first), first[1:]
+    del first
+    second = copy()
+    assert address(second) != was_at and not buffers.spare_bytes
+    del part
+    assert buffers.spare_bytes >= len(DATA) and address(copy()) == was_at
+
+
+def test_a_copy_of_corrupt_memory_is_refused_on_arrival(server, remote):
+    own, order = source_of(0, "/w"), CopyPart(SNAPSHOT, parts_in("ab"), 1, 1.0)
+    next(one for one in remote.staged.values() if one.piece.pointer == "/stage").data[0] ^= 1
+    with peer_of(server) as peer, pytest.raises(Damaged, match="/stage"):
+        copy_part(order, [own, peer], own, [], Layouts(), buffers=Buffers())
 
 
 @pytest.mark.parametrize("domains", ["ab", "abc", "aabb", "abab", "aabbc", "aaabbc"])
@@ -283,6 +311,7 @@ def test_a_node_offers_all_the_copies_that_it_was_ordered_to_make(monkeypatch, s
     memory, parts = NodeMemory(SystemClock()), parts_in("abc")
     memory._snapshots[SNAPSHOT] = node_memory._Snapshot((0,), [], source_of(0, "/w"))
     monkeypatch.setattr(memory, "peers", lambda *_: contextlib.nullcontext([source_of(rank, "/w", f"/{rank}") for rank in range(3)]))
+    monkeypatch.setattr(MemorySource, "pull", lambda source, entries, target: source.read_all(entries), raising=False)
     for source in sources or [1]:
         assert not memory.is_copy_done(SNAPSHOT)
         memory.start_copy(CopyPart(SNAPSHOT, parts, source, 1.0, len(sources)), Routes())

@@ -75,7 +75,7 @@ def pairs(monkeypatch):
     found, boundary = [], Checkpointer.boundary
 
     def comparing(self, *args, **options):
-        if outlined := self._outlined_pieces():
+        if outlined := self.memory._outlined_pieces():
             found.append((contents(outlined), contents(self._pieces())))
         return boundary(self, *args, **options)
 

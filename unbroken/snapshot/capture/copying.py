@@ -149,6 +149,7 @@ class Capture:
         self._targets, self._copied = dict(targets), copied
         self._devices: dict[torch.device, DeviceCopy | ReservedCopy] = {}
         self._checksums: dict[Piece, bytes] = {}
+        self._on_device: dict[Piece, bytes] | None = None
         in_blocks = []
         for item in items:
             piece = item.piece
@@ -176,13 +177,22 @@ class Capture:
             device.submit()
         self._checksums |= _in_threads(lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks)
 
+    def wait(self) -> dict[Piece, bytes]:
+        """Wait for the accelerators, and return the fingerprints. Raises ChangedDuringCopy if an overlapped copy is inconsistent."""
+        if self._on_device is None:
+            try:
+                self._on_device = {piece: found for device in self._devices.values() for piece, found in device.finish().items()}
+            finally:
+                self._copied()
+        if self._devices:  # their small tensors have no fingerprint of their own
+            small = self._targets.keys() - self._checksums.keys() - self._on_device.keys()
+            self._checksums |= {piece: checksum(self._targets[piece]) for piece in small}
+        return self._checksums | self._on_device
+
     def finish(self) -> dict[Piece, Hashes]:
-        """Wait for the accelerators and return all hashes. Raises ChangedDuringCopy if an overlapped copy is inconsistent."""
-        try:
-            on_device = {piece: found for device in self._devices.values() for piece, found in device.finish().items()}
-        finally:
-            self._copied()
-        checksums = self._checksums
+        """Like `wait`, but also hash what the accelerators have copied, and return all hashes."""
+        self.wait()
+        checksums, on_device = self._checksums, self._on_device or {}
         if self._devices:
             checksums |= {piece: checksum(data) for piece, data in self._targets.items() if piece not in checksums}
         hashes = {piece: Hashes(found, found) for piece, found in checksums.items()}
@@ -191,7 +201,7 @@ class Capture:
 
 def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
     """Return the fingerprints of live items. Large tensors are read where they are, without a copy."""
-    return {piece: hashes.fingerprint for piece, hashes in Capture(items, {}).finish().items()}
+    return Capture(items, {}).wait()
 
 
 def begin_slot(slot: Slot, index: SlotIndex, depends_on: int = 0) -> dict[Piece, memoryview]:

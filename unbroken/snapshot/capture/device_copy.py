@@ -12,7 +12,7 @@ import functools
 import hashlib
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 
 import torch
@@ -71,6 +71,22 @@ def enter_side_thread(device: torch.device) -> None:
             ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
+def follow_training(device: torch.device | None) -> None:
+    """Order the side stream after everything that is queued on the current stream."""
+    if device is not None:
+        _side_stream(device).wait_stream(torch.accelerator.current_stream(device))
+
+
+@contextlib.contextmanager
+def beside_training(device: torch.device | None) -> Iterator[None]:
+    """Queue the block's work on the side stream."""
+    if device is None:
+        yield
+        return
+    with _stream_lock, _side_stream(device):
+        yield
+
+
 class DeviceCopy:
     """One snapshot's work on one device. Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread."""
 
@@ -91,8 +107,8 @@ class DeviceCopy:
             torch.frombuffer(target, dtype=torch.uint8).copy_(flat_bytes(tensor), non_blocking=True)
 
     def submit(self) -> None:
-        """Order the side stream after everything that is queued on the current stream."""
-        _side_stream(self._device).wait_stream(torch.accelerator.current_stream(self._device))
+        """End the queueing."""
+        follow_training(self._device)
 
     def finish(self) -> dict[Piece, bytes]:
         """Make the remaining copies on the side stream, wait for all work, and return the fingerprints.

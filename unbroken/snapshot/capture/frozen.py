@@ -6,8 +6,7 @@ snapshot, and one that has changed goes into the snapshot itself.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from unbroken.core.errors import Damaged
 from unbroken.core.records import Piece
@@ -31,25 +30,46 @@ class FrozenSlot:
         """The slot's `frozen_id`, or 0 if there is none."""
         return 0 if self._slot is None else self._slot.frozen_id
 
+    def open(self) -> None:
+        """Get the slot that an earlier process has left, if this one has none."""
+        self._slot = self._slot or next(iter(self._request(0, 0)), None)
+
     def stage(self, items: Sequence[Item]) -> dict[Piece, Hashes]:
         """Given this rank's share of the frozen tensors, return those whose current value is in the slot."""
-        self._slot = self._slot or next(iter(self._request(0, 0)), None)
-        if self._slot is not None:
-            with contextlib.suppress(Damaged):  # its writer was killed, or a reader found it corrupt
-                index = self._slot.index()
-                stored = {placed.piece: hashes for placed, hashes in zip(index.pieces, self._slot.hashes(index), strict=True)}
-                live = fingerprints([item for item in items if item.piece in stored])
-                same = {piece: stored[piece] for piece, found in live.items() if found == stored[piece].fingerprint}
-                if sum(placed.size_bytes for placed in index.pieces if placed.piece not in same) <= MAX_STALE * self._slot.size_bytes:
-                    return same
-                items = [item for item in items if item.piece in same or item.piece not in stored]
-        return self._write(items)
+        self.open()
+        stored = self._stored()
+        if stored is None:
+            return self._write(items)
+        live = fingerprints([item for item in items if item.piece in stored])
+        if (same := self.unchanged(live)) is not None:
+            return same
+        # A tensor that has changed once is likely to change again, so it stays out of the new slot.
+        return self._write([item for item in items if item.piece not in stored or live[item.piece] == stored[item.piece][1].fingerprint])
+
+    def unchanged(self, live: Mapping[Piece, bytes]) -> dict[Piece, Hashes] | None:
+        """Return the pieces that the slot holds with these fingerprints, or None if `stage` would have to write a new slot."""
+        stored = self._stored()
+        if stored is None or self._slot is None:
+            return None
+        same = {piece: hashes for piece, (_, hashes) in stored.items() if live.get(piece) == hashes.fingerprint}
+        stale_bytes = sum(size_bytes for piece, (size_bytes, _) in stored.items() if piece not in same)
+        return same if stale_bytes <= MAX_STALE * self._slot.size_bytes else None
 
     def close(self) -> None:
         """Unmap the slot. The agent keeps it for as long as a snapshot depends on it."""
         if self._slot is not None:
             self._slot.close()
         self._slot = None
+
+    def _stored(self) -> dict[Piece, tuple[int, Hashes]] | None:
+        """Return the size and the hashes of each piece, or None if there is no intact slot."""
+        if self._slot is None:
+            return None
+        try:
+            index = self._slot.index()
+        except Damaged:  # its writer was killed, or a reader found it corrupt
+            return None
+        return {placed.piece: (placed.size_bytes, hashes) for placed, hashes in zip(index.pieces, self._slot.hashes(index), strict=True)}
 
     def _write(self, items: Sequence[Item]) -> dict[Piece, Hashes]:
         self.close()

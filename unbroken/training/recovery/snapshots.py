@@ -6,6 +6,7 @@ import threading
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import structs
@@ -25,6 +26,7 @@ from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background,
 from unbroken.snapshot.slots import Hashes, Slot, pick
 from unbroken.state.tree import Item
 from unbroken.training.memory_plan import MemoryPlan, spare_bytes
+from unbroken.training.recovery.trailing import Recorded, TrailingSnapshot
 
 if TYPE_CHECKING:
     import torch
@@ -59,6 +61,7 @@ class Snapshots:
         persists_all: No snapshot that was meant for storage may be superseded, as `keep_best` requires.
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
         unwritten_step: The step that the run has resumed from if the agent has yet to persist it, else -1.
+        incomplete_step: A step of whose memory snapshot some rank has no part.
         fingerprints: The step and the fingerprints of the newest snapshot.
     """
 
@@ -84,14 +87,17 @@ class Snapshots:
         self._frozen = FrozenSlot(rank, self._request_frozen)
         self._layouts: dict[bool, SlotLayout] = {}  # by `memory_only`, because the two kinds list their pieces in different orders
         self._background: BackgroundCopy | None = None
+        self._trailing: TrailingSnapshot | None = None
         self._may_overlap = True
+        self._has_opened_frozen = False
         self._newest: Ready | None = None
+        self.incomplete_step = -1
         self.slot_bytes = 0
 
     def move(self, link: AgentClient, generation: int) -> None:
         """Switch to a new agent, which supplies new slots at the next `take`."""
         self.close()
-        self._link, self._generation = link, generation
+        self._link, self._generation, self._has_opened_frozen = link, generation, False
 
     def pin_for(self, items: Sequence[Item]) -> None:
         """Pin the slots, now and when they are replaced, if any of these items is on an accelerator."""
@@ -115,7 +121,7 @@ class Snapshots:
         is_growing = 0 < self.slot_bytes < size_bytes
         self._close_slots()
         spare, on_disk = spare_bytes(size_bytes) * (4 if is_growing else 1), self.memory.slots_on_disk
-        request = NeedSlots(size_bytes=size_bytes, num=NUM_SLOTS, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
+        request = NeedSlots(size_bytes=size_bytes, num=self.memory.num_slots, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
         self._slots = self._request(request, wait=wait)
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
@@ -123,12 +129,13 @@ class Snapshots:
 
     def has_room(self) -> bool:
         """Return True if a snapshot could start now, without claiming a slot."""
-        return self._has_slot(self._is_awaited)
+        return not self._is_storage_full() and self._has_slot(self._is_awaited)
 
     def has_spare_slot(self) -> bool:
         """Return True if a memory-only snapshot could start now, without waiting."""
         is_copying = self._background is not None and not self._background.result.done()
-        return not is_copying and self._has_slot(self._is_needed)
+        is_copying |= self._trailing is not None and not self._trailing.work.result.done()
+        return not (is_copying or self._is_newest_on_its_way()) and self._has_slot(self._is_needed)
 
     def is_writing(self) -> bool:
         """Return True while the agent persists one of this rank's snapshots, or is about to."""
@@ -166,9 +173,7 @@ class Snapshots:
         try:
             if self._newest is not None and self._newest.memory_only and self._newest.step == step and not milestone:
                 return self._persist_newest(self._newest)
-            layout = self._layouts.get(memory_only)
-            if layout is None or not layout.fits(items, self.replicas):
-                layout = self._layouts[memory_only] = SlotLayout(items, self._rank, self._world_size, self.replicas)
+            layout = self._layout_for(items, memory_only=memory_only)
             frozen = [items[number] for number in layout.frozen]
             staged = self._frozen.stage(frozen) if frozen or self._frozen.id else {}
             index, size = layout.place(items, staged.keys())
@@ -176,7 +181,7 @@ class Snapshots:
             planned = self._clock.monotonic()
             self.reserve(size, shrink=step > 0)
             self.pin_for(items)
-            slot = self._wait_for_slot(wait_s, self._is_needed if memory_only else self._is_awaited)
+            slot = self._wait_for_slot(wait_s, memory_only=memory_only)
             if slot is None:
                 if not memory_only:
                     warnings.warn(f"no snapshot at step {step}: the one before is still being written", SaveWarning, stacklevel=3)
@@ -195,8 +200,43 @@ class Snapshots:
         failpoint("capture.ready")
         return Taken(step, copied - copying, self._clock.monotonic() - began, size, setup_s=prepared - planned)
 
+    def trail(self, recorded: Recorded, *, is_polite: bool) -> TrailingSnapshot | None:
+        """Begin a memory-only snapshot that is copied behind the next step. Returns None if no slot is free.
+
+        Raises:
+            UnbrokenError: The agent is lost.
+        """
+        self.settle()
+        failpoint("capture.begin")
+        if not self._has_opened_frozen:
+            self._frozen.open()
+            self._has_opened_frozen = True
+        slot = pick(self._slots, self._is_needed)
+        if slot is None:
+            return None
+        self._forget(slot)
+        self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
+        self._trailing = TrailingSnapshot(
+            recorded,
+            slot,
+            self._pages[slot],
+            self._frozen,
+            generation=self._generation,
+            device=self._device,
+            is_polite=is_polite,
+            layout_for=partial(self._layout_for, memory_only=True),
+            publish=partial(self._publish, slot, memory_only=True),
+        )
+        return self._trailing
+
     def settle(self, *, wait: bool = True) -> bool:
-        """Collect the outcome of a background copy. If it failed, warn, stop overlapping copies, and return False."""
+        """Collect the outcome of a background copy. If it failed, warn, stop overlapping copies, and return False.
+
+        With `wait`, a trailing snapshot is completed too. Its owner reads the outcome.
+        """
+        if wait and self._trailing is not None:
+            self._trailing.work.catch_up(to_the_end=True)
+            self._trailing = None
         background = self._background
         if background is None or not (wait or background.result.done()):
             return True
@@ -224,11 +264,34 @@ class Snapshots:
     def _fill(
         self, slot: Slot, index: SlotIndex, items: Sequence[Item], staged: Mapping[Piece, Hashes], *, overlap: bool, memory_only: bool
     ) -> None:
+        self._forget(slot)
+        copied, targets = threading.Event(), begin_slot(slot, index, self._frozen.id)
+        capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
+
+        def finish() -> None:
+            self._publish(slot, index, {**staged, **capture.finish()}, memory_only=memory_only)
+
+        if overlap and self._device is not None:
+            self._background = BackgroundCopy(index.step, self._device, finish, copied)
+            self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
+        else:
+            finish()
+
+    def _layout_for(self, items: Sequence[Item], *, memory_only: bool) -> SlotLayout:
+        layout = self._layouts.get(memory_only)
+        if layout is None or not layout.fits(items, self.replicas):
+            layout = self._layouts[memory_only] = SlotLayout(items, self._rank, self._world_size, self.replicas)
+        return layout
+
+    def _forget(self, slot: Slot) -> None:
+        """Call before a slot is overwritten."""
         self._awaited_until.pop(slot, None)
         if self._newest is not None and self._slots[self._newest.slot] is slot:
             self._newest = None
-        copied, targets = threading.Event(), begin_slot(slot, index, self._frozen.id)
-        capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
+
+    def _publish(self, slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes], *, memory_only: bool) -> None:
+        finish_slot(slot, index, hashes)
+        self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
         ready = Ready(
             generation=index.generation,
             step=index.step,
@@ -237,19 +300,8 @@ class Snapshots:
             milestone=index.milestone,
             memory_only=memory_only,
         )
-
-        def finish() -> None:
-            hashes = {**staged, **capture.finish()}
-            finish_slot(slot, index, hashes)
-            self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
-            self._link.send(ready)
-            self._newest = ready
-
-        if overlap and self._device is not None:
-            self._background = BackgroundCopy(index.step, self._device, finish, copied)
-            self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
-        else:
-            finish()
+        self._link.send(ready)
+        self._newest = ready
 
     def _prepare_pages(self) -> None:
         self._pages = {slot: SlotPages(slot, self._device) for slot in self._slots}
@@ -304,22 +356,40 @@ class Snapshots:
     def _is_needed(self, slot: Slot) -> bool:
         """Return True for a snapshot that a memory-only one must not replace.
 
-        The newest must get the time to be held and copied to a peer. It gives way only while the other slot is being written to storage.
+        The newest must get the time to be held and copied to a peer.
         """
         if self._is_outstanding(slot):
             return True
-        if self._newest is None or self._slots[self._newest.slot] is not slot:
+        is_newest = self._newest is not None and self._slots[self._newest.slot] is slot
+        return is_newest and not self._newest_gives_way()
+
+    def _newest_gives_way(self) -> bool:
+        """Return True for a memory-only snapshot that is incomplete, or that the agent does not hold because it is in the last slot."""
+        if self._newest is None or not self._newest.memory_only:
             return False
-        return not (self._newest.memory_only and self.is_writing())
+        is_in_last_slot = sum(map(self._is_being_written, self._slots)) >= len(self._slots) - 1
+        return is_in_last_slot or self._newest.step == self.incomplete_step
+
+    def _is_newest_on_its_way(self) -> bool:
+        """Return True until all nodes have the newest memory snapshot and its copies. If others overtook it, no copy might ever end."""
+        if self._newest is None or not self._newest.memory_only or self._newest_gives_way():
+            return False
+        slot = self._slots[self._newest.slot]
+        return slot.is_ready and not slot.held
+
+    def _is_storage_full(self) -> bool:
+        """Return True if one checkpoint is being written and another waits. A third would put more than `lose_at_most` at risk."""
+        return sum(map(self._is_being_written, self._slots)) >= NUM_SLOTS
 
     def _is_being_written(self, slot: Slot) -> bool:
         is_for_storage = slot in self._awaited_until or slot.step == self.unwritten_step
         return slot.held and is_for_storage and not self._link.knows_outcome(slot.step, slot.milestone)
 
-    def _wait_for_slot(self, wait_s: float, is_kept: Callable[[Slot], bool]) -> Slot | None:
+    def _wait_for_slot(self, wait_s: float, *, memory_only: bool) -> Slot | None:
+        is_kept = self._is_needed if memory_only else self._is_awaited
         end = self._clock.monotonic() + wait_s
         patience = Patience(self._link, self._clock, "for memory: earlier snapshots are still being written", wait_s)
-        while (slot := pick(self._slots, is_kept)) is None:
+        while (self._is_storage_full() and not memory_only) or (slot := pick(self._slots, is_kept)) is None:
             if self._clock.monotonic() >= end or self._link.lost is not None:
                 return None
             self._link.poll()

@@ -11,7 +11,7 @@ Hashing the large state at every boundary would cost too much. The evidence is t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
 import msgspec
@@ -70,14 +70,22 @@ class Division:
 
 
 class Boundary:
-    """Made by the training thread at a boundary. `verify` and `items` are for the rescue thread."""
+    """Made by the training thread at a boundary. Other threads may read it until the next update.
+
+    Attributes:
+        watched: The large tensors outside the optimizers, which the record holds by reference.
+        audit: The hashes at the boundary of the newest audit.
+        is_audited: That is this boundary.
+    """
 
     def __init__(self, division: Division, counters: Counters, optimizer_values: Values) -> None:
         self.step, self._division, self.outline = counters.step, division, division.outline
-        moving = self.outline.moving(counters)
+        self.audit: Mapping[str, Hashes] = {}
+        self.is_audited = False
+        self._moving = moving = self.outline.moving(counters)
         copied, watched = _divide(moving, division.rewritten)
         self._copied = [*division.copied, *copied]
-        self._watched = [*division.watched, *watched]
+        self.watched = [*division.watched, *watched]
         self._samplers = [division.sampler, Sampler(watched)]
         self._versions = self._read_versions()
         self._writes = self.outline.writes(optimizer_values)
@@ -97,43 +105,61 @@ class Boundary:
     def audited(self) -> dict[str, Item]:
         """Return the live pieces that an audit compares, by pointer."""
         rewritten = [item for item in self._copied if item.piece.pointer in self._division.rewritten]
-        return {item.piece.pointer: item for item in (*self._watched, *rewritten, *self.outline.optimizer_state())}
+        return {item.piece.pointer: item for item in (*self.watched, *rewritten, *self.outline.optimizer_state())}
 
-    def verify(self, audited: Mapping[str, Hashes], *, is_audited: bool) -> tuple[list[Item], dict[str, Hashes]]:
+    def keep(self) -> Callable[[], list[Item]]:
+        """Return a function that lists the pieces of this boundary's snapshot, with the recorded values in place of live ones.
+
+        Call this at the boundary. The function is for another thread.
+        """
+        # A large tensor stays a tensor, because its fingerprint depends on its device.
+        large = [item.data for item in self._copied if not isinstance(item.data, bytes) and item.nbytes >= LARGE_BYTES]
+        clones = {id(tensor): tensor.detach().clone() for tensor in large}
+
+        def items() -> list[Item]:
+            values: dict[int, torch.Tensor | bytes] = {
+                id(item.data): bytes(data or b"") for item, (_, data, _) in zip(self._copied, self._entries, strict=False)
+            }
+            values |= clones
+            live = self.outline.snapshot(self._moving)
+            return [Item(item.piece, values[id(item.data)], item.is_partial) if id(item.data) in values else item for item in live]
+
+        return items
+
+    def verify(self) -> tuple[list[Item], dict[str, Hashes]]:
         """Return the pieces that the record does not hold, and the hashes that they had at the boundary.
-
-        Args:
-            audited: The hashes at the boundary of the newest audit.
-            is_audited: That is this boundary.
 
         Raises:
             InDoubt: One of them may have been written since.
         """
         # The training thread may be running, so the evidence is read on both sides of the hashing.
-        touched = self._touched()
-        items = [*self._watched, *self.outline.optimizer_state()]
+        touched = self.touched()
+        items = [*self.watched, *self.outline.optimizer_state()]
         hashes = hash_items(items)
-        touched |= self._touched()
-
-        # A constant may be written with its own value, as DDP does when it broadcasts buffers.
-        checked = hashes if is_audited else touched
-        for pointer in sorted(checked):
-            if pointer not in audited or hashes[pointer].fingerprint != audited[pointer].fingerprint:
-                raise InDoubt(f"{pointer} has been written since the end of step {self.step}")
+        touched |= self.touched()
+        self.require_unchanged(touched, {pointer: found.fingerprint for pointer, found in hashes.items()})
         return items, hashes
+
+    def require_unchanged(self, touched: set[str], fingerprints: Mapping[str, bytes]) -> None:
+        """Raise InDoubt unless fingerprints that were read before `touched` are those of this boundary."""
+        # A constant may be written with its own value, as DDP does when it broadcasts buffers.
+        suspects = touched | (self.audit.keys() & fingerprints.keys()) if self.is_audited else touched
+        for pointer in sorted(suspects):
+            if pointer not in self.audit or fingerprints.get(pointer) != self.audit[pointer].fingerprint:
+                raise InDoubt(f"{pointer} has been written since the end of step {self.step}")
 
     def written_weights(self) -> set[str]:
         """Return the trained weights that an in-place operation has written, even if it has left their values unchanged."""
-        versions = zip(self._watched, self._read_versions(), self._versions, strict=True)
+        versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
         return {item.piece.pointer for item, (now, _), (before, _) in versions if now != before and item.piece.kind == "parameter"}
 
-    def _touched(self) -> set[str]:
+    def touched(self) -> set[str]:
         """Return the watched tensors that have been written or moved. Raises InDoubt if a value is seen to have changed."""
         if self.outline.writes(self.outline.optimizer_values()) != self._writes:
             raise InDoubt(f"the optimizer's state or a sharded weight has been written since the end of step {self.step}")
         if self._read_samples() != self._samples:
             raise InDoubt(f"weights have been written since the end of step {self.step}")
-        versions = zip(self._watched, self._read_versions(), self._versions, strict=True)
+        versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
         return {item.piece.pointer for item, now, before in versions if now != before}
 
     def _read_versions(self) -> list[tuple[int, int]]:

@@ -97,6 +97,7 @@ class Recorder:
         if is_audit_due:
             self._audited, self._is_auditing = hash_items(list(boundary.audited().values())), True
             self._audit_s = self._clock.monotonic() - marked_s
+        boundary.audit, boundary.is_audited = self._audited, self._is_auditing
         self.boundary = boundary
         return boundary
 
@@ -115,11 +116,6 @@ class Recorder:
             self._rewritten |= changed
         self._is_auditing, now_s = False, self._clock.monotonic()
         self._audit_due_s = now_s + (self._audit_s + now_s - began_s) / AUDIT_SHARE
-
-    def verify(self) -> tuple[list[Item], dict[str, Hashes]]:
-        """See `Boundary.verify`."""
-        assert self.boundary is not None
-        return self.boundary.verify(self._audited, is_audited=self._is_auditing)
 
     def _read(self, counters: Counters) -> Boundary:
         division = self._division

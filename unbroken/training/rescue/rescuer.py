@@ -76,10 +76,11 @@ class Rescuer:
         with self._gate:
             if self._duty is not None and checkpointer.counters.step:
                 self._duty.record(checkpointer, is_resumable=is_resumable)
-                checkpointer.memory_schedule.charge(self._budget.take_charge())
+                checkpointer.memory.schedule.charge(self._budget.take_charge())
             try:
                 yield
             finally:
+                checkpointer.memory.recorded = None
                 self._gate.notify_all()
 
     def forget_boundary(self) -> None:
@@ -116,6 +117,7 @@ class _Duty:
         self._context, self._generation, self.recorder, self._gate = context, plan.generation, recorder, gate
         self.pid = os.getpid()
         self.has_guardian = self.has_left = self._has_told = self._is_closed = False
+        self._has_seen_update = False
         self.reserve: Reserve | None = None
         self._checkpointer: Checkpointer | None = None
         self._counters, self._recorded_step, self._refusal = Counters(), -1, ""
@@ -139,6 +141,7 @@ class _Duty:
         counters = checkpointer.counters
         self._checkpointer, self._counters, self._recorded_step = checkpointer, counters, counters.step
         self.has_left, self._refusal = False, ""
+        has_seen_update, self._has_seen_update = self._has_seen_update, False
         wanted = checkpointer.wanted
         milestone = self._context.config.is_milestone(counters.step) or (wanted is not None and wanted.milestone)
         try:
@@ -147,9 +150,11 @@ class _Duty:
                 self.reserve = reserve_of(self._context.device)
             if is_resumable:
                 boundary = self.recorder.mark(counters)
-                checkpointer.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
+                checkpointer.memory.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
                 checkpointer.journal_metrics()  # the step will not be repeated
                 self._file.write(record)
+                if has_seen_update:  # an update that runs no hook, such as one in a CUDA graph, would not wait for a trailing snapshot
+                    checkpointer.memory.recorded = boundary
             else:
                 self._refuse("the step was skipped because of an anomaly")
         except Exception as error:  # noqa: BLE001  a snapshot reports what is wrong with the state
@@ -180,16 +185,20 @@ class _Duty:
         self._has_told = True
 
     def _before_update(self, *_: Any) -> None:
-        if self.recorder.boundary is None or self.pid != os.getpid():
+        if self.pid != os.getpid():
             return
         device = self._context.device
         if device.type == "cuda" and torch.cuda.is_current_stream_capturing():  # neither a wait nor an audit is allowed
             self.recorder.boundary = None
             return
+        self._has_seen_update = True
+        if self.recorder.boundary is None or self._checkpointer is None:
+            return
         if device.type != "cpu" and self._context.exchange.world_size > 1:
             # NCCL returns at once. Without this wait, the update would count as begun while the gradients wait for a dead peer.
             torch.accelerator.current_stream(device).synchronize()
             require_intact_groups(device)  # an abort ends the wait too
+        self._checkpointer.memory.before_update()
         with self._gate:
             try:
                 self.recorder.update_begins()
@@ -213,6 +222,8 @@ class _Duty:
             self._gate.wait_for(lambda: not self._is_about_to_arrive(step), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
+                    if self._checkpointer is not None and not self._checkpointer.memory.stop_trailing():
+                        raise InDoubt("its snapshot is blocked")  # and could still write into the slot that a rescue would get
                     if self.reserve is not None:  # the boundary has waited for the training stream, which may be blocked now
                         stack.enter_context(self.reserve.use())
                     donor = self._hold()
@@ -237,7 +248,7 @@ class _Duty:
         if checkpointer.integrity.is_suspect(boundary.step):
             raise InDoubt("it is suspected of corrupting data")
         failpoint("rescue.begin")
-        return Donor(self._context, self.link, boundary.step, boundary.outline, checkpointer.replicas, *self.recorder.verify())
+        return Donor(self._context, self.link, boundary.step, boundary.outline, checkpointer.replicas, *boundary.verify())
 
     def _answer_give(self, donor: Donor | None) -> None:
         give, fds = self.link.expect(Give, RESCUE_S)

@@ -9,7 +9,7 @@ from unbroken.core import rescues
 from unbroken.core.errors import EnvironmentChanged, StoreError
 from unbroken.core.events import ROLLBACK
 from unbroken.core.hosts import own_node_name
-from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
@@ -50,6 +50,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         )
     if context.exchange.rank != 0:
         return
+    if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off":
+        logger.info("A node has no memory for a third snapshot slot. A failure while a checkpoint is written may go back to it.")
     logger.info(_describe_start(context, plan))
     if plan.source != "fresh" and plan.last_step > plan.step:
         logger.info(f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step {plan.last_step}: {_why_repeated(context, plan)}.")

@@ -13,8 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
-
 from unbroken.agent.client import AgentClient
 from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
@@ -42,8 +40,7 @@ from unbroken.state.walks import unchanging, without_collections
 from unbroken.store.tiers.choose import absolute, local_folder, tier_at
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
-from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas
-from unbroken.training.outline import Outline
+from unbroken.training.memory_plan import MemoryPlan, RankMemory, future_moments, plan_memory, rank_memory, remote_replicas, with_third_slot
 from unbroken.training.protection import NO_MEMORY, UNSTORABLE, Protection
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.recovery.collective import as_step_lost, together
@@ -56,7 +53,7 @@ from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.grace import GraceCheck
 from unbroken.training.session.interval_tuner import SLOW_WRITE_S, IntervalTuner
 from unbroken.training.session.last_write import wait_later
-from unbroken.training.session.memory_schedule import MemorySchedule, idle_cores
+from unbroken.training.session.memory_snapshots import MemorySnapshots
 from unbroken.training.session.safeguard import REMEDY, has_turned_off
 from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
 from unbroken.training.step.exchange import ExchangeFailed
@@ -83,7 +80,7 @@ class Checkpointer:
     the state once. `reattach` opens a generation with another agent, and keeps the live state.
 
     Attributes:
-        outline: That of the newest step record. While it is current, memory snapshots need no traversal.
+        memory: The snapshots that are not persisted.
     """
 
     def __init__(self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]) -> None:
@@ -105,11 +102,7 @@ class Checkpointer:
         self._snapshots.persists_all = context.config.keep_best is not None
         if plan.source == "memory" and not plan.state_root:
             self._snapshots.unwritten_step = plan.step
-        cores = idle_cores(max(map(len, context.nodes.groups)) * torch.get_num_threads())
-        has_replicas = world_size > 1 and not context.state.is_sharded
-        self.memory_schedule = MemorySchedule(
-            context.config.snapshot_every, clock, num_nodes=len(context.nodes.groups), cores=cores, has_replicas=has_replicas
-        )
+        self.memory = MemorySnapshots(context, self._snapshots, counters, self._pieces, lambda taken: self._journal.captured(taken))  # noqa: PLW0108
         self.reporter = Reporter(context, plan, self._rank)
         self.integrity = IntegrityMonitor(context, plan, counters, lambda event: self._journal.write(event))  # noqa: PLW0108
         self.protection = Protection(context, plan.step)
@@ -118,14 +111,13 @@ class Checkpointer:
         self._timer = EvaluationTimer(context.watchdog.heartbeat, clock.monotonic())
         self._tuner = IntervalTuner(context, plan, counters, self._schedule, lambda event: self._journal.write(event))  # noqa: PLW0108
         self._grace = GraceCheck()
-        self.outline: Outline | None = None
         self._replay = (
             None if context.config.replay is None else ReplayChecker(context, context.config.replay, plan.step, generation.differences)
         )
         recomputes = self._rank == 0 and plan.source != "fresh" and plan.last_step > plan.step and not context.config.allow_lossy
         recomputes = recomputes and not is_inexact(generation.differences)  # another split must differ
         self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, plan) if recomputes else None
-        self._memory_step = self._milestone_step = -1
+        self._milestone_step = -1
         self._wanted: SaveRequest | None = None
         self._saved_step = -1 if plan.source == "fresh" else plan.step
         self._unconfirmed = (plan.step, False) if plan.source == "memory" else None  # the newest snapshot: (step, milestone)
@@ -160,13 +152,17 @@ class Checkpointer:
         parts = context.state.parts
         future = future_moments(parts.optimizers.values(), parts.engines.values()) if self._counters.step == 0 else []
         self._grace.expect(items, future)
-        other_nodes = [ranks for ranks in context.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s]
+        other_nodes = [ranks for ranks in context.nodes.groups if self._rank not in ranks and context.config.peer_mb_per_s != 0]
         remote = remote_replicas(self._rank, layouts, node_ranks) if other_nodes else None
         own = rank_memory(items, future, rank=self._rank, replicas=snapshots.replicas, gradient_bytes=gradient_bytes, remote=remote)
         held = context.link.ask(Status(), StatusReply)[0].facts.get("slots_bytes", 0)
         needs = context.exchange.share((own, available_memory_bytes() + held), tuple[RankMemory, int])
         peer_bytes = max((sum(needs[rank][0].copy_bytes for rank in ranks) for ranks in other_nodes), default=0)  # any may be the one
         snapshots.memory = plan_memory([needs[rank][0] for rank in node_ranks], min(needs[rank][1] for rank in node_ranks), peer_bytes)
+        if context.config.snapshot_every != "off":
+            larger = with_third_slot(snapshots.memory)
+            if all(context.exchange.share(larger is not None, bool)):  # the coordinator assumes that all ranks have as many
+                snapshots.memory = larger or snapshots.memory
         snapshots.reserve(own.slot_bytes, wait=self._plan.source == "fresh")  # a new run takes its first snapshot at once
         snapshots.pin_for(items)
         self.integrity.load()
@@ -189,6 +185,7 @@ class Checkpointer:
     def flags(self, stop: bool) -> Flags:
         """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
         boundary, link = self._counters.step + 2, self._context.link
+        self._context.saving.call(self.memory.collect)
         is_writing = self._snapshots.is_writing()
         if self._rank == 0 and self._context.config.is_paced and self._schedule.due_after(boundary):
             link.poll()  # a write that has just ended may lengthen the interval. The agent reports it before it releases the slot
@@ -202,7 +199,7 @@ class Checkpointer:
         began_s = self._clock.monotonic()
         snapshot_sum, replica_sum = self.integrity.terms(self._snapshots.fingerprints)  # a pass over the fingerprints, if they are new
         hidden = self._snapshots.take_hidden_cost()
-        self.memory_schedule.add_hidden(hidden.delay_s + self._clock.monotonic() - began_s, hidden.cpu_s)
+        self.memory.schedule.add_hidden(hidden.delay_s + self._clock.monotonic() - began_s, hidden.cpu_s)
         steering = self._tuner.steering
         return Flags(
             stop=stop,
@@ -213,7 +210,8 @@ class Checkpointer:
             replica_sum=replica_sum,
             verify_ppm=steering.verify_ppm if steering else 0,
             distrusted=steering.distrusted if steering else 0,
-            memory_deferred=self._context.saving.is_off or not (self.memory_schedule.can_afford() and self._snapshots.has_spare_slot()),
+            memory_deferred=self._context.saving.is_off or not self.memory.is_ready(),
+            memory_missing=self.memory.is_missing,
             storage_slow=self._rank == 0 and is_slow,
         )
 
@@ -273,7 +271,7 @@ class Checkpointer:
         milestone = self._context.config.is_milestone(self._counters.step)
         urgent = stop or last or milestone or self._wanted is not None
         is_lost = any(rank.agent_lost for rank in rank_flags)
-        is_memory_due = self.memory_schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
+        is_memory_due = self.memory.is_due(rank_flags)
         self._schedule.due |= self.integrity.take_snapshot_request()
         if stop or last or self.must_wait:  # the ranks meet at this boundary anyway
             with contextlib.suppress(ExchangeFailed):
@@ -594,27 +592,17 @@ class Checkpointer:
 
     def _capture_in_memory(self) -> None:
         self._settle(wait=True)
-        step, began_s = self._counters.step, self._clock.monotonic()
-        if step in (self._saved_step, self._memory_step) or not self._snapshots.has_spare_slot():
-            return
-        self.journal_metrics()
-        try:
-            pieces = self._outlined_pieces() or self._pieces()
-        except TypeError:  # the next checkpoint reports what cannot be stored
-            self.memory_schedule.failed()
-            return
-        if taken := self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=True, memory_only=True):
-            self._memory_step = step
-            self._record(taken, began_s)
-        elif self._snapshots.error:
-            self.memory_schedule.failed()
+        if self._counters.step != self._saved_step:
+            began_s = self._clock.monotonic()
+            self.journal_metrics()
+            self.memory.take(began_s)
 
     def _record(self, taken: Taken, began_s: float) -> float:
         """Journal a snapshot and account for its cost. Returns the stall, which includes the walk over the state."""
         stall_s = self._clock.monotonic() - began_s
         self._journal.captured(replace(taken, stall_s=stall_s))
         if taken.size_bytes:  # else a memory snapshot of this step was promoted, at no cost
-            self.memory_schedule.took(taken.step, stall_s - taken.setup_s)
+            self.memory.schedule.took(taken.step, stall_s - taken.setup_s)
         return stall_s
 
     def _replace_lost_agent(self, milestone: bool, *, wait: bool, may_defer: bool = False) -> bool:
@@ -681,15 +669,7 @@ class Checkpointer:
             return
         self._journal = self._journal.continued(self._context.link, self._plan)
         self._snapshots.move(self._context.link, self._plan.generation)
-        position[1], self.outline = self._plan.generation, None
-
-    def _outlined_pieces(self) -> list[Item]:
-        """Return the pieces without a traversal, or none if there is no current outline."""
-        outline = self.outline
-        if outline is None or not outline.is_current(outline.optimizer_values()):
-            self.outline = None
-            return []
-        return outline.snapshot(self._counters)
+        position[1], self.memory.outline = self._plan.generation, None
 
     @unchanging()
     def _pieces(self, *, cautious: bool = False) -> list[Item]:

@@ -6,14 +6,11 @@ the first boundary at which no rank has sent it. All ranks thus choose the same 
 
 from __future__ import annotations
 
-import math
-import os
 import statistics
 from collections import deque
 from collections.abc import Sequence
 from typing import Literal
 
-from unbroken.core import cgroups
 from unbroken.core.ports import Clock
 
 BUDGET = 0.01
@@ -24,6 +21,9 @@ RESERVED = 0.005
 
 FIRST_AFTER_S = 2.0
 """The training time before the first one, whose cost is not known yet."""
+
+FIRST_TRAILING_S = 0.01
+"""The assumed cost of the first snapshot that is copied behind a step."""
 
 GAP_PER_NODE_S = 0.01
 """The coordinator hears of each snapshot from every node. The time between two grows with the nodes, which bounds its load."""
@@ -44,12 +44,6 @@ def is_affordable(costs_s: Sequence[float], trained_s: float, num_nodes: int = 1
     return trained_s >= max(needed_s, GAP_PER_NODE_S * (num_nodes - 1))
 
 
-def idle_cores(busy_threads: int) -> float:
-    """Return how many cores share the background work. It is at least 1, in which case that work delays training in full."""
-    cores = min(len(os.sched_getaffinity(0)), cgroups.limits().processors or math.inf)
-    return max(1.0, cores - busy_threads)
-
-
 class MemorySchedule:
     """One rank's account of its snapshots, including those for checkpoints.
 
@@ -57,7 +51,7 @@ class MemorySchedule:
         every: The option `snapshot_every`. None chooses the boundaries automatically.
         clock: The source of the training time.
         num_nodes: The size of the job.
-        cores: See `idle_cores`.
+        cores: The number of cores that share the background work.
         has_replicas: Other ranks hold this rank's state.
     """
 
@@ -66,7 +60,8 @@ class MemorySchedule:
     ) -> None:
         self._every, self._clock = every, clock
         self._num_nodes, self._cores = num_nodes, cores
-        self._costs_s: deque[float] = deque(maxlen=_NUM_COSTS)
+        self._costs_s: dict[bool, deque[float]] = {trails: deque(maxlen=_NUM_COSTS) for trails in (False, True)}
+        self._has_trailed = False  # the last snapshot did
         self._ended_s = clock.monotonic()
         self._has_failed = False
         self._spent_s = 0.0
@@ -76,11 +71,12 @@ class MemorySchedule:
         """Take other protection's time out of the budget. No debt builds up, so snapshots return soon after that work has stopped."""
         self._spent_s = min(self._spent_s + seconds, self._max_spent_share * (self._clock.monotonic() - self._ended_s))
 
-    def can_afford(self) -> bool:
-        """Return True if this rank is ready for an automatic snapshot at the coming boundary."""
+    def can_afford(self, *, trails: bool = False) -> bool:
+        """Return True if this rank is ready for an automatic snapshot at the coming boundary, which `trails` the next step or not."""
         if self._every is not None or self._has_failed:
             return False
-        return is_affordable(self._costs_s, self._clock.monotonic() - self._ended_s, self._num_nodes, self._spent_s)
+        costs_s = self._costs_s[trails] or ([FIRST_TRAILING_S] if trails else [])
+        return is_affordable(costs_s, self._clock.monotonic() - self._ended_s, self._num_nodes, self._spent_s)
 
     def is_due(self, step: int, *, is_deferred: bool) -> bool:
         """Return True to take a snapshot at the boundary of `step`. `is_deferred` tells whether any rank could not afford one."""
@@ -88,11 +84,12 @@ class MemorySchedule:
             return not is_deferred
         return self._every != "off" and step % self._every == 0
 
-    def took(self, step: int, stall_s: float) -> None:
-        """Record a snapshot that has just ended."""
+    def took(self, step: int, stall_s: float, *, trails: bool = False) -> None:
+        """Record a snapshot whose stall has just ended."""
         self._ended_s, self._has_failed, self._spent_s = self._clock.monotonic(), False, 0.0
+        self._has_trailed = trails
         if step > 0:  # the initial state has no optimizer state, so it tells little about later ones
-            self._costs_s.append(stall_s)
+            self._costs_s[trails].append(stall_s)
 
     def failed(self) -> None:
         """Pause automatic snapshots until a checkpoint's has succeeded. It meets the same cause, and reports it."""
@@ -100,5 +97,5 @@ class MemorySchedule:
 
     def add_hidden(self, delay_s: float, cpu_s: float) -> None:
         """Add to the cost of the last snapshot: a later delay of training, and CPU time in the background."""
-        if self._costs_s:
-            self._costs_s[-1] += delay_s + cpu_s / self._cores
+        if costs_s := self._costs_s[self._has_trailed]:
+            costs_s[-1] += delay_s if self._has_trailed else delay_s + cpu_s / self._cores  # snapshots trail only while cores are free

@@ -15,7 +15,7 @@ from unbroken.data.loader import OrderedSource
 from unbroken.store.logs.log import Log, replay_of
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.batch_scaling import scaling_options
-from unbroken.training.config import RunConfig
+from unbroken.training.config import RunConfig, peer_bytes_per_s
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
@@ -174,7 +174,7 @@ def rules_of(config: RunConfig) -> Rules:
         keep=config.rules,
         full_steps=None if full is None else full.steps,
         full_s=None if full is None else full.seconds,
-        peer_bytes_per_s=config.peer_mb_per_s * 1e6,
+        peer_bytes_per_s=peer_bytes_per_s(config.peer_mb_per_s),
         persists_all=config.snapshot_every == "off",
         scrub_s=config.scrub_every,
         copy_to=config.copies_to or "",

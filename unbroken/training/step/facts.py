@@ -46,6 +46,7 @@ class Flags(Struct, frozen=True, array_like=True):
         shadow_sum: A term that cancels if shadows agree with the ranks that they mirror.
         memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary, or has no slot for it.
         storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set by rank 0.
+        memory_missing: The rank has no part of the newest memory snapshot, so the others need not keep theirs.
     """
 
     stop: bool = False
@@ -61,6 +62,7 @@ class Flags(Struct, frozen=True, array_like=True):
     shadow_sum: int = 0
     memory_deferred: bool = False
     storage_slow: bool = False
+    memory_missing: bool = False
 
 
 class RankFacts(Struct, frozen=True):

@@ -1,0 +1,125 @@
+"""Snapshots that trail a step. A failure after the update allows no rescue, so the run resumes from them."""
+
+import contextlib
+import threading
+
+import pytest
+import torch
+
+from tests.rigs.tiny_run import commits
+from tests.rigs.trailed_job import WIDTH, captured, plain, train
+from unbroken.core.ports import arm
+from unbroken.training.session import checkpointer, memory_schedule
+from unbroken.training.session.free_cores import FreeCores
+
+pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was interrupted")]
+
+
+@pytest.fixture(autouse=True)
+def disarmed():
+    yield
+    for name in ("trail.begin", "trail.copied", "drain.begin"):
+        arm(name, None)
+
+
+def test_a_failure_after_the_update_repeats_only_that_step(directory):
+    trailed = []
+    arm("trail.copied", lambda: trailed.append(1))
+    train(directory, fail_in=6)
+    assert len(trailed) >= 3
+    assert train(directory) == (5, plain())
+
+
+def swap_in(job):
+    job.kept = job.weight.detach().clone()
+    job.weight.data.copy_(torch.ones(WIDTH, WIDTH))
+
+
+def swap_out(job):
+    job.weight.data.copy_(job.kept)
+
+
+def change_one(job, tensor=None, by=1.0):
+    with torch.no_grad():
+        (job.weight if tensor is None else tensor)[1, 2] += by
+
+
+def free(job):
+    job.kept = job.weight.detach().clone()
+    job.weight.untyped_storage().resize_(0)
+
+
+def allocate(job):
+    job.weight.untyped_storage().resize_(job.kept.nbytes)
+    swap_out(job)
+
+
+WRITES = {
+    "one element of a weight": (change_one, None),
+    "one element of a moment": (lambda job: change_one(job, job.optimizer.state[job.weight]["exp_avg"]), None),
+    "one element of a frozen weight": (lambda job: change_one(job, job.model[4].weight), None),
+    "a weight through .data": (swap_in, None),
+    "a swap that is undone before the check": (swap_in, swap_out),
+    "memory that is freed": (free, allocate),
+}
+
+
+@pytest.mark.matrix(quick=3)
+@pytest.mark.parametrize("write", WRITES)
+def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
+    do, undo = WRITES[write]
+
+    def before(job, step):
+        if step != 5:
+            return
+        do(job)
+        arm("trail.copied", undo and (lambda: undo(job)))
+        trailing = job.run._loop._session.checkpointer.memory._trailing
+        with contextlib.suppress(Exception):  # lets the copy run while the write is in effect
+            job.release()
+            trailing.work.result.result(30)
+        arm("trail.copied", None)
+        if undo:
+            undo(job)
+
+    train(directory, before=before)
+    assert captured(directory)[-4:] == [3, 5, 6, 7]
+
+
+def test_a_state_that_outgrows_its_slots_gets_new_ones(directory):
+    def grow(job, step):
+        if step == 3:
+            job.extras["table"] = torch.ones(1000, 1000)
+
+    train(directory, after=grow)
+    assert captured(directory)[-5:] == [2, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_is_copied(directory, monkeypatch, has_room):
+    release, complete = threading.Event(), {}
+    if not has_room:
+        monkeypatch.setattr(checkpointer, "with_third_slot", lambda plan: None)
+    arm("drain.begin", lambda: release.wait(60))
+
+    def before(job, step):
+        complete[step] = max(slot.step for slot in job.run._loop._session.checkpointer._snapshots._slots if slot.is_ready)
+        if step == 6:
+            assert not commits(directory)
+            release.set()
+
+    try:
+        train(directory, before=before)
+    finally:
+        release.set()
+    assert (complete[5], complete[6]) == ((3, 4) if has_room else (0, 0))
+
+
+@pytest.mark.parametrize("are_free", [True, False])
+def test_automatic_snapshots_trail_only_while_cores_are_free(directory, monkeypatch, are_free):
+    trailed = []
+    monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: True)
+    monkeypatch.setattr(FreeCores, "exist", lambda self: are_free)
+    arm("trail.copied", lambda: trailed.append(1))
+    train(directory, snapshot_every="auto")
+    assert len(captured(directory)) > 3 and bool(trailed) == are_free

@@ -1,0 +1,147 @@
+"""Take a boundary's memory snapshot behind the next step.
+
+The step record has the small state by value, and evidence against writes to the large state. The training thread therefore only claims a
+slot. A thread lays it out, copies the large tensors, and marks it READY if the evidence still holds (I18).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import structs
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.ports import failpoint
+from unbroken.core.records import Piece, SlotIndex
+from unbroken.snapshot.capture.copying import SlotLayout, begin_slot
+from unbroken.snapshot.capture.device_copy import beside_training, follow_training
+from unbroken.snapshot.capture.frozen import FrozenSlot
+from unbroken.snapshot.capture.pinning import SlotPages
+from unbroken.snapshot.capture.trailing import Reading, Trailing, Work, places_in
+from unbroken.snapshot.slots import Hashes, Slot
+from unbroken.state.flatten import Item
+
+if TYPE_CHECKING:
+    import torch
+
+
+class Recorded(Protocol):
+    """A boundary with a step record. See `training.rescue.boundary.Boundary`."""
+
+    step: int
+    watched: list[Item]
+
+    def keep(self) -> Callable[[], list[Item]]: ...
+
+    def touched(self) -> set[str]: ...
+
+    def require_unchanged(self, touched: set[str], fingerprints: Mapping[str, bytes]) -> None: ...
+
+
+class Discarded(UnbrokenError):
+    """The snapshot cannot be completed in the background."""
+
+
+class NeedsSlots(Discarded):
+    """The state no longer fits its slots. Only the training thread can get others."""
+
+
+class TrailingSnapshot:
+    """One snapshot in progress. Make it in the training thread, at the boundary.
+
+    Args:
+        recorded: The boundary.
+        slot: A claimed slot, with its `pages`.
+        frozen: The slot of the frozen tensors.
+        layout_for: Returns the layout for the items.
+        publish: Marks the slot READY, given its index and hashes.
+
+    Attributes:
+        python_s: See `Reading.python_s`.
+        capture_s: The time from the boundary until the slot was READY.
+    """
+
+    def __init__(
+        self,
+        recorded: Recorded,
+        slot: Slot,
+        pages: SlotPages,
+        frozen: FrozenSlot,
+        *,
+        generation: int,
+        device: torch.device | None,
+        is_polite: bool,
+        layout_for: Callable[[Sequence[Item]], SlotLayout],
+        publish: Callable[[SlotIndex, Mapping[Piece, Hashes]], None],
+    ) -> None:
+        self.step = recorded.step
+        self.python_s = self.capture_s = 0.0
+        self.size_bytes = 0
+        self._recorded, self._slot, self._pages, self._frozen = recorded, slot, pages, frozen
+        self._generation, self._device = generation, device
+        self._layout_for, self._publish = layout_for, publish
+        self._began_s = time.monotonic()
+        list_items = recorded.keep()
+        follow_training(device)  # after `keep`, which queues copies
+        self.work = Trailing(self._take(list_items), device, is_polite=is_polite)
+
+    def _take(self, list_items: Callable[[], list[Item]]) -> Work:
+        failpoint("trail.begin")
+        began_s = time.thread_time()
+        items = list_items()
+        layout = self._layout_for(items)
+        self.python_s += time.thread_time() - began_s
+
+        staged: dict[Piece, Hashes] | None = {}
+        if layout.frozen or self._frozen.id:
+            reading = Reading([items[number] for number in layout.frozen], {}, self._device)
+            yield from self._read(reading)
+            staged = self._frozen.unchanged(reading.fingerprints)
+        if staged is None:
+            raise NeedsSlots("the frozen tensors have changed")
+        index, self.size_bytes = layout.place(items, staged.keys())
+        if self.size_bytes > self._slot.size_bytes:
+            raise NeedsSlots("the state has grown")
+        index = structs.replace(index, generation=self._generation, step=self.step, milestone=False)
+        if not self._pages.prepare() and self._device is not None:
+            raise Discarded("the slot is not pinned")
+
+        places = places_in(self._slot, index, begin_slot(self._slot, index, self._frozen.id))
+        reading = Reading([item for item in items if item.piece not in staged], places, self._device)
+        yield from self._read(reading)
+        failpoint("trail.copied")
+        fingerprints = {piece.pointer: found for piece, found in reading.fingerprints.items()}
+        yield from self._confirm(fingerprints, {piece.pointer: one.fingerprint for piece, one in staged.items()})
+        if self._device is not None:
+            yield True  # the update need not wait while the host hashes what has arrived
+
+        self._publish(index, staged | reading.hashes())
+        self.capture_s = time.monotonic() - self._began_s
+
+    def _confirm(self, copied: Mapping[str, bytes], staged: Mapping[str, bytes]) -> Work:
+        """Raise unless these fingerprints are those of the boundary.
+
+        A script may swap other weights in through `.data`, and swap them out again before the evidence is read. The weights are
+        therefore read a second time, between two looks at the evidence.
+        """
+        touched = self._touched()
+        again = Reading([item for item in self._recorded.watched if item.piece.pointer in copied], {}, self._device)
+        yield from self._read(again)
+        touched |= self._touched()
+        for piece, found in again.fingerprints.items():
+            if found != copied[piece.pointer]:
+                raise Discarded(f"{piece.pointer} was written while it was being copied")
+        self._recorded.require_unchanged(touched, {**copied, **staged})
+
+    def _touched(self) -> set[str]:
+        began_s = time.thread_time()
+        with beside_training(self._device):
+            touched = self._recorded.touched()
+        self.python_s += time.thread_time() - began_s
+        return touched
+
+    def _read(self, reading: Reading) -> Work:
+        yield from reading.read()
+        self.python_s += reading.python_s

@@ -1,0 +1,53 @@
+"""Tell whether this process has CPU time to spare for work in the background."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import psutil
+
+from unbroken.core import cgroups
+from unbroken.core.ports import Clock
+
+MIN_IDLE_CORES = 0.25
+"""With fewer, a thread of low priority could be kept waiting while it holds the GIL."""
+
+PERIOD_S = 1.0
+
+
+class FreeCores:
+    """Measures the idle time of the cores that this process may use.
+
+    Attributes:
+        unclaimed: The cores beyond `busy_threads`. It is at least 1, in which case background work delays training in full.
+    """
+
+    def __init__(self, clock: Clock, *, busy_threads: int) -> None:
+        self._clock = clock
+        self._cpus = os.sched_getaffinity(0)
+        quota = cgroups.limits().processors or math.inf
+        self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
+        self._within_quota = quota - busy_threads if quota < len(self._cpus) else math.inf  # idle cores are of no use beyond it
+        self._looked_s, self._idle_s = clock.monotonic(), self._read_idle_s()
+        self._exist = False
+
+    def exist(self) -> bool:
+        """Return True if enough cores were idle in the last period."""
+        now_s = self._clock.monotonic()
+        if now_s - self._looked_s >= PERIOD_S:
+            idle_s = self._read_idle_s()
+            self._exist = min((idle_s - self._idle_s) / (now_s - self._looked_s), self._within_quota) >= MIN_IDLE_CORES
+            self._looked_s, self._idle_s = now_s, idle_s
+        return self._exist
+
+    def _read_idle_s(self) -> float:
+        """The time of low-priority threads, such as our own, counts as idle, unless training has a low priority too."""
+        try:
+            times = psutil.cpu_times(percpu=True)
+        except (OSError, psutil.Error):
+            return 0.0
+        if len(times) > max(self._cpus):  # else a container shows only its own cores, with other numbers
+            times = [times[cpu] for cpu in self._cpus]
+        counts_nice = os.getpriority(os.PRIO_PROCESS, 0) <= 0
+        return float(sum(one.idle + one.iowait + one.nice * counts_nice for one in times))

@@ -1,0 +1,176 @@
+"""Take the snapshots that stay in memory: behind the next step where that is possible, and otherwise at the boundary."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Callable, Sequence
+
+import torch
+
+from unbroken.agent.client import AgentLost
+from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.limits import TRAILING_WAIT_S
+from unbroken.core.log import logger
+from unbroken.state.tree import Item
+from unbroken.training.context import Counters, RunContext
+from unbroken.training.outline import Outline
+from unbroken.training.recovery.snapshots import Snapshots, Taken
+from unbroken.training.recovery.trailing import NeedsSlots, Recorded, TrailingSnapshot
+from unbroken.training.session.free_cores import FreeCores
+from unbroken.training.session.memory_schedule import MemorySchedule
+from unbroken.training.step.facts import Flags
+
+MAX_DISCARDS = 2
+PAUSE_S = 60.0
+"""After so many trailing snapshots in a row were discarded, snapshots are taken at the boundary for this long."""
+
+GIL_SHARE = 0.1
+"""The share of a background thread's Python time that counts as a delay. The training thread spends most of a long step outside Python."""
+
+
+class MemorySnapshots:
+    """One rank's memory-only snapshots. All ranks take them at the same boundaries, each in the way that suits it.
+
+    Args:
+        context: The session's context.
+        snapshots: The rank's slots.
+        counters: The progress of the loop.
+        walk: Returns the pieces of the state, from a full traversal.
+        journal: Journals a snapshot.
+
+    Attributes:
+        outline: That of the newest step record. While it is current, a snapshot needs no traversal.
+        recorded: The step record of the boundary in progress, if a snapshot may trail it.
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        snapshots: Snapshots,
+        counters: Counters,
+        walk: Callable[[], list[Item]],
+        journal: Callable[[Taken], None],
+    ) -> None:
+        self.outline: Outline | None = None
+        self.recorded: Recorded | None = None
+        self._snapshots, self._counters, self._clock = snapshots, counters, context.clock
+        self._walk, self._journal = walk, journal
+        self._is_automatic = context.config.snapshot_every is None
+        self._cores = FreeCores(context.clock, busy_threads=max(map(len, context.nodes.groups)) * torch.get_num_threads())
+        self.schedule = MemorySchedule(
+            context.config.snapshot_every,
+            context.clock,
+            num_nodes=len(context.nodes.groups),
+            cores=self._cores.unclaimed,
+            has_replicas=context.exchange.world_size > 1 and not context.state.is_sharded,
+        )
+        self._trailing: TrailingSnapshot | None = None
+        self._start_s = 0.0  # what starting it cost the training thread
+        self._due_step = -1
+        self._was_recorded = self._is_missing = self._needs_slots = False
+        self._num_discards = 0
+        self._paused_until_s = 0.0
+
+    @property
+    def is_missing(self) -> bool:
+        """True if this rank has no part of the newest memory snapshot."""
+        return self._is_missing
+
+    def is_ready(self) -> bool:
+        """Return True if this rank can afford a snapshot at the coming boundary, and has a slot for it."""
+        return self.schedule.can_afford(trails=self._was_recorded and self._may_trail()) and self._snapshots.has_spare_slot()
+
+    def is_due(self, rank_flags: Sequence[Flags]) -> bool:
+        """Return True to call `take` at this boundary. Call at every boundary."""
+        self._was_recorded = self.recorded is not None
+        if any(rank.memory_missing for rank in rank_flags):
+            self._snapshots.incomplete_step = self._due_step
+        return self.schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
+
+    def take(self, began_s: float) -> None:
+        """Take or begin a snapshot of this step, unless it would have to wait for a slot. The stall counts from `began_s`."""
+        step = self._counters.step
+        if step == self._due_step:
+            return
+        self.collect()
+        self._due_step, self._is_missing = step, True
+        if not self._snapshots.has_spare_slot():
+            return
+        if self.recorded is not None and self._may_trail() and not self._needs_slots:
+            self._trail(self.recorded, began_s)
+        else:
+            self._take_now(step, began_s)
+
+    def before_update(self) -> None:
+        """Return once the state may be written."""
+        if self._trailing is not None:
+            self._trailing.work.catch_up()
+
+    def collect(self) -> None:
+        """Account for a trailing snapshot that has ended. Call after each step, even if no optimizer has run."""
+        self.before_update()
+        trailing = self._trailing
+        if trailing is None or not trailing.work.result.done():
+            return
+        self._trailing = None
+        stall_s = self._start_s + trailing.work.delay_s
+        self.schedule.add_hidden(trailing.work.delay_s + GIL_SHARE * trailing.python_s, 0.0)
+        error = trailing.work.result.exception()
+        if error is None:
+            self._num_discards = 0
+            self._journal(Taken(trailing.step, trailing.capture_s, stall_s, trailing.size_bytes))
+            return
+
+        # A write during the step is the script's right, so this is no warning.
+        logger.debug(f"the memory snapshot of step {trailing.step} was discarded: {describe(error)}")
+        self._is_missing, self._needs_slots = True, isinstance(error, NeedsSlots)
+        self._num_discards += 1
+        if self._num_discards >= MAX_DISCARDS:
+            self._paused_until_s = self._clock.monotonic() + PAUSE_S
+
+    def stop_trailing(self) -> bool:
+        """Let a trailing snapshot finish, or else cancel it. Returns False if it is blocked. For the rescue thread."""
+        trailing = self._trailing
+        if trailing is None:
+            return True
+        concurrent.futures.wait([trailing.work.result], TRAILING_WAIT_S)
+        return trailing.work.cancel(TRAILING_WAIT_S / 2)
+
+    def _may_trail(self) -> bool:
+        """On busy cores, a copy in the background would cost more than one at the boundary."""
+        return self._clock.monotonic() >= self._paused_until_s and (self._cores.exist() or not self._is_automatic)
+
+    def _trail(self, recorded: Recorded, began_s: float) -> None:
+        try:
+            self._trailing = self._snapshots.trail(recorded, is_polite=self._cores.exist())
+        except AgentLost:  # the next step reports it
+            return
+        except (UnbrokenError, torch.OutOfMemoryError):
+            self._paused_until_s = self._clock.monotonic() + PAUSE_S
+            return
+        if self._trailing is not None:
+            self._is_missing, self._start_s = False, self._clock.monotonic() - began_s
+            self.schedule.took(recorded.step, self._start_s, trails=True)
+
+    def _take_now(self, step: int, began_s: float) -> None:
+        try:
+            pieces = self._outlined_pieces() or self._walk()
+        except TypeError:  # the next checkpoint reports what cannot be stored
+            self.schedule.failed()
+            return
+        taken = self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=True, memory_only=True)
+        if taken is not None:
+            self._is_missing = self._needs_slots = False
+            stall_s = self._clock.monotonic() - began_s
+            self._journal(Taken(step, taken.capture_s, stall_s, taken.size_bytes))
+            self.schedule.took(step, stall_s - taken.setup_s)
+        elif self._snapshots.error:
+            self.schedule.failed()
+
+    def _outlined_pieces(self) -> list[Item]:
+        """Return the pieces without a traversal, or none if there is no current outline."""
+        outline = self.outline
+        if outline is None or not outline.is_current(outline.optimizer_values()):
+            self.outline = None
+            return []
+        return outline.snapshot(outline.moving(self._counters))
