@@ -14,8 +14,10 @@ from typing import Any, TypeVar
 
 import obstore
 
+from unbroken.compat.python import finished
 from unbroken.core.errors import Permanent, StoreError, Transient
 from unbroken.core.ports import Buffer, Clock, SystemClock
+from unbroken.store.pipeline import ONE_S, Workers
 from unbroken.store.tiers.credentials import Credentials, Place, place_of
 from unbroken.store.tiers.responses import ANSWERS, explained, has_code
 
@@ -96,7 +98,10 @@ class Bucket:
 
     def upload(self, path: str, parts: Iterable[Buffer], mark: str) -> int:
         """Upload a large object, replacing any existing one, and return its size. If `parts` raises, nothing is stored."""
-        feed = _Feed(parts)
+        with Workers(1, "upload") as reader:
+            return self._upload(path, _Feed(parts, reader), mark)
+
+    def _upload(self, path: str, feed: _Feed, mark: str) -> int:
         try:
             self._call(
                 path,
@@ -223,9 +228,13 @@ class Bucket:
 
 
 class _Feed:
-    """Splits an upload into request-sized blocks, so that only those in flight are in memory. Records any error from the source."""
+    """Splits an upload into request-sized blocks, so that only those in flight are in memory. Records any error from the source.
 
-    def __init__(self, parts: Iterable[Buffer]) -> None:
+    `reader` runs the source. It may read another bucket, which obstore forbids in the thread that asks for the blocks.
+    """
+
+    def __init__(self, parts: Iterable[Buffer], reader: Workers) -> None:
+        self._reader = reader
         self.num_bytes = 0
         self.is_at_end = False
         self.error: BaseException | None = None
@@ -236,13 +245,13 @@ class _Feed:
 
     def __next__(self) -> memoryview:
         try:
-            piece = next(self._pieces)
-        except StopIteration:
-            self.is_at_end = True
-            raise
+            piece = finished(self._reader.submit(lambda: next(self._pieces, None)), ONE_S).result()
         except BaseException as error:  # kept as it is: what obstore makes of it on the way may be another kind
             self.error = error
             raise
+        if piece is None:
+            self.is_at_end = True
+            raise StopIteration
         self.num_bytes += len(piece)
         return piece
 
