@@ -11,6 +11,8 @@ syncs: count and locate the device synchronisations in `run.step()`.
 
 capture: time a 20 GB snapshot and its effect on training.
 
+counts: count the kernels, allocations and waits of a memory snapshot.
+
 restart: time each stage from a killed worker to the next step: by default, with `--standby context` and with `torch.compile`.
 
 Each part runs in its own process and saves its result at once, so one failure does not affect the others.
@@ -37,12 +39,13 @@ import torch
 from torch import nn
 
 import unbroken
+from bench.snapshot_counts import count
 
 LIMIT_S = 1200
 """Time limit for each part."""
 
 SITUATIONS = "tests/contract/test_device_jobs.py"
-PARTS = ("tests", "situations", "reduction", "syncs", "capture", "restart-plain", "restart-parked", "restart-compiled")
+PARTS = ("tests", "situations", "reduction", "syncs", "capture", "counts", "restart-plain", "restart-parked", "restart-compiled")
 EVERY, TURNS = 5, 3
 ROWS = 128
 """Repetitions of each sample on an accelerator, so that a step with 20 GB of state takes tenths of a second."""
@@ -158,6 +161,11 @@ def capture(device: torch.device, share: float) -> dict[str, Any]:
     }
 
 
+def counts(device: torch.device, share: float) -> dict[str, Any]:
+    """See `bench.snapshot_counts`."""
+    return {"skipped": "this is no accelerator"} if device.type == "cpu" else count(device)
+
+
 def _events(folder: str) -> list[dict[str, Any]]:
     lines = Path(folder, "runs/main/journal/00000000.jsonl").read_bytes().split(b"\n")[1:-1]
     return [json.loads(line)["record"] for line in lines]
@@ -251,7 +259,7 @@ def reduction(device: torch.device, share: float) -> dict[str, Any]:
     return {"failed": done.stderr[-2000:]} if done.returncode else json.loads(done.stdout)["results"][0]
 
 
-MEASUREMENTS = {"reduction": reduction, "syncs": syncs, "capture": capture}
+MEASUREMENTS = {"reduction": reduction, "syncs": syncs, "capture": capture, "counts": counts}
 
 
 def _told(options: argparse.Namespace) -> list[str]:
