@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import tempfile
+import threading
 import time
 from typing import Any
 
@@ -50,19 +51,36 @@ def count(device: torch.device, layers: int = 100, width: int = 256) -> dict[str
     model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(layers))).to(device)
     optimizer, at_boundary, behind = torch.optim.AdamW(model.parameters()), Counter(), Counter()
     model(torch.ones(1, width, device=device)).sum().backward()
+    is_copied = threading.Event()
+
+    def stop_counting() -> None:
+        behind.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+        is_copied.set()
+
     with tempfile.TemporaryDirectory() as folder:
         run = unbroken.follow(folder, model=model, optimizer=optimizer, snapshot_every="1 steps", lose_at_most="1h")
         steps = iter(run.steps(COUNTED_STEP + 1))
+
+        def step() -> None:
+            run.step(0.0)
+            next(steps, None)
+
         next(steps)
-        for step in range(1, COUNTED_STEP + 2):
-            time.sleep(1)  # stands for the forward and backward pass
+        for _ in range(COUNTED_STEP - 1):
             optimizer.step()
-            is_counted = step == COUNTED_STEP
-            arm("trail.begin", behind.__enter__ if is_counted else None)
-            arm("capture.copied", (lambda: behind.__exit__(None, None, None)) if is_counted else None)
-            with at_boundary if is_counted else Counter():
-                run.step(0.0)
-                next(steps, None)
+            step()
+            time.sleep(1)  # stands for the forward and backward pass
+        optimizer.step()
+        time.sleep(1)  # for the agent to free a slot
+        arm("trail.begin", behind.__enter__)
+        arm("capture.copied", stop_counting)
+        with at_boundary:
+            step()
+        assert is_copied.wait(600), "no snapshot trailed the step"
+        for name in ("trail.begin", "capture.copied"):
+            arm(name, None)
+        optimizer.step()
+        step()
     state_bytes = 3 * sum(one.nbytes for one in model.parameters())
     return {"parameters": layers, "state_bytes": state_bytes, "training_thread": at_boundary.counts, "background": behind.counts}
 

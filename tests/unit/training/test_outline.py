@@ -111,7 +111,7 @@ def test_memory_snapshots_neither_walk_the_state_nor_keep_replaced_tensors(direc
             monkeypatch.setattr(TrainingState, "collect", counted(TrainingState.collect))
             monkeypatch.setattr(optimizer_pieces, "_state_items", counted(optimizer_pieces._state_items))
         if step == STEPS - 1:
-            assert job.run._loop._session.checkpointer._memory_step > 1
+            assert job.run._loop._session.checkpointer._snapshots.fingerprints[0] > 1
             replaced.append(weakref.ref(moments(job)["exp_avg"]))
             moments(job)["exp_avg"] = torch.zeros(4, 4)
             assert (walks, replaced[0]()) == ([], None)
