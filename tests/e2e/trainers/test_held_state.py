@@ -1,6 +1,7 @@
 """What a trainer, its callbacks or its model hold beside the trained weights survives a restart, or is named."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,8 +11,12 @@ from tests.rigs.noisy_loaders import SLOW_DISK
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
 from tests.scripts import held_state as scripts
+from unbroken.core.ports import SystemClock
+from unbroken.state.training_state import Parts
 from unbroken.training.check import check
+from unbroken.training.own_loops.held import held_state
 from unbroken.training.own_loops.held.changes import Changes
+from unbroken.training.own_loops.held.walk import Roots
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
 
@@ -124,3 +129,15 @@ def test_check_names_a_tensor_that_is_not_saved_although_the_weights_agree(tmp_p
     monkeypatch.chdir(tmp_path)
     result = check(["-m", "tests.scripts.held_state", "accelerate", "LateAverage", "8", "run"], 4, print)
     assert result.verdict == "lost-state" and all("keeper.average" in name for name in result.variables)
+
+
+@pytest.mark.parametrize("is_attached", [True, False])
+def test_a_callbacks_own_counter_is_saved_only_for_a_script_that_does_not_know_of_restarts(monkeypatch, is_attached):
+    monkeypatch.setattr(held_state, "nearest_training", lambda: object() if is_attached else None)
+    model, callback = torch.nn.Linear(1, 1), SimpleNamespace(steps=0)
+    parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
+    held = held_state.HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+    held.begin()
+    callback.steps += 1
+    held.look({})
+    assert (b"Callback.steps" in held.record()) == is_attached

@@ -32,6 +32,7 @@ from unbroken.training.own_loops.held.placing import can_fill, copy_of, put, sou
 from unbroken.training.own_loops.held.record import Copy, Record, Saved, decode_record, saved_of
 from unbroken.training.own_loops.held.values import is_generator
 from unbroken.training.own_loops.held.walk import MODEL, TRAINER, Found, Roots, Slot, walk
+from unbroken.worker.attach.trainings import nearest_training
 
 MAX_NAMED = 4
 
@@ -52,6 +53,7 @@ class HeldState:
 
     def __init__(self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock) -> None:
         self._parts, self._roots, self._device, self._clock = parts, roots, device, clock
+        self._is_attached = nearest_training() is not None
         self._outputs: set[str] = set()
         """The lists that keep growing. Later walks leave them out."""
         self.optimized = _outside_models(parts)
@@ -223,7 +225,8 @@ class HeldState:
             if (is_same and name not in self._record.saved and name not in self._changes) or not self._can_restore(name, slot, {}):
                 continue
             had_tensors = name in self._changes or name in self._entry_forms or isinstance(slot.value, Optimizer)
-            is_safe = _is_training_state(slot, has_tensors=slot.owner in with_tensors or _is_scheduler(slot, found))
+            has_tensors = slot.owner in with_tensors or _is_scheduler(slot, found)
+            is_safe = _is_training_state(slot, has_tensors=has_tensors, is_attached=self._is_attached)
             if had_tensors or is_generator(slot.skeleton) or (is_safe and slot.owner not in incomplete):
                 changed[name] = slot
         return changed
@@ -347,14 +350,15 @@ def _is_covered(slot: Slot, covered: set[tensors.View | None]) -> bool:
     return all(tensors.view_key(tensor) in covered or not tensor.numel() for tensor in slot.tensors) and not slot.is_shard
 
 
-def _is_training_state(slot: Slot, *, has_tensors: bool) -> bool:
+def _is_training_state(slot: Slot, *, has_tensors: bool, is_attached: bool) -> bool:
     """Guess whether a value without tensors belongs to the training, and not to the process, as a start time or a log does."""
     kind = type(slot.value)
     if slot.owner == TRAINER:
         return kind is not bool  # a trainer's flags say what it has prepared
     if slot.owner == MODEL or (slot.owner.startswith(f"{MODEL}.") and not has_tensors):
         return kind in (bool, int, float)
-    return has_tensors or kind is int
+    # A script that calls unbroken knows about restarts. It may count per process, and has `extras` for the counters that it wants back.
+    return has_tensors or (kind is int and is_attached)
 
 
 def _is_scheduler(slot: Slot, found: Found) -> bool:
