@@ -18,8 +18,9 @@ from bench.nodes.meter import NODES_PER_RACK, RANKS_PER_NODE, TIMEOUT_S, Meter
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState, action_for
 from unbroken.cluster.leader.mailbox import VERSION, FollowerMailbox
-from unbroken.cluster.leader.membership import Membership, Rules
+from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import LeaderRole, poll_interval_s, serve
+from unbroken.cluster.leader.rules import Rules
 from unbroken.core.failures import Failure
 from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import SystemClock

@@ -8,7 +8,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import NodeState, TestResult
-from unbroken.cluster.leader.membership import Membership, Rules
+from unbroken.cluster.leader.membership import Membership
+from unbroken.cluster.leader.rules import Rules
 from unbroken.core.devices import after_moves
 from unbroken.core.failures import Failure
 from unbroken.core.isolation import excluded

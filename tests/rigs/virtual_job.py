@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
-from unbroken.cluster.leader.membership import Membership, Rules
+from unbroken.cluster.leader.membership import Membership
+from unbroken.cluster.leader.rules import Rules
 from unbroken.core.errors import Transient
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options

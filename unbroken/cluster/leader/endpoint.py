@@ -13,7 +13,7 @@ from torch.distributed.launcher.api import LaunchConfig
 
 import unbroken
 from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
-from unbroken.cluster.leader.membership import Rules
+from unbroken.cluster.leader.rules import Rules
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import TLS_VARIABLE, Timeouts, node_name, require_job_size, require_open_files
 from unbroken.core.os import hostname

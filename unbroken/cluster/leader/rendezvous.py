@@ -13,8 +13,9 @@ from unbroken.cluster.leader.endpoint import Endpoint, lease_at
 from unbroken.cluster.leader.job_state import JobState, Leader
 from unbroken.cluster.leader.mailbox import ERRORS, announce
 from unbroken.cluster.leader.meeting import Meeting
-from unbroken.cluster.leader.membership import BEAT_S, Membership
+from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
+from unbroken.cluster.leader.rules import BEAT_S
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.hosts import listen, own_addresses
 from unbroken.core.log import logger

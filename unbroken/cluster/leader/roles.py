@@ -23,7 +23,8 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState
 from unbroken.cluster.leader.mailbox import ERRORS, IDS, VERSION, FollowerMailbox, LeaderMailbox, announce
-from unbroken.cluster.leader.membership import BEAT_S, Membership, Rules
+from unbroken.cluster.leader.membership import Membership
+from unbroken.cluster.leader.rules import BEAT_S, Rules
 from unbroken.compat.pytorch import ADOPTED_SOCKET_OPTIONS
 from unbroken.core.hosts import Timeouts, is_loopback, listen
 from unbroken.core.os import raise_open_files_limit

@@ -14,7 +14,8 @@ from unbroken.cluster.leader import mailbox
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState
 from unbroken.cluster.leader.mailbox import FollowerMailbox, LeaderMailbox, announce
-from unbroken.cluster.leader.membership import Membership, Rules
+from unbroken.cluster.leader.membership import Membership
+from unbroken.cluster.leader.rules import Rules
 from unbroken.core import hosts
 from unbroken.core.restart_policy import Options
 from unbroken.store.logs.register import TierRegister

@@ -1,0 +1,105 @@
+"""What the leader knows, and all its decisions share: the launchers, which of them have ranks, and the state of the job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from unbroken.cluster.leader.job_state import JobState, NodeState
+from unbroken.cluster.leader.rules import Rules
+
+_CLOSED_BEATS = 3
+"""A closed connection alone stops the workers only after this much silence, because a firewall may have reset it."""
+
+
+@dataclass(eq=False)
+class Node:
+    """A launcher's latest state, when the leader first and last heard of it, and whether its connection has closed."""
+
+    state: NodeState
+    arrived_s: float
+    heard_s: float
+    is_closed: bool = False
+    is_tested: bool = False
+
+
+class Roster:
+    """The launchers of a job at the time `now_s`.
+
+    Attributes:
+        job: The state that the leader publishes next.
+        nodes: All launchers by id, including the leader's `own`.
+        members: Those that have ranks, by index.
+    """
+
+    def __init__(self, own: NodeState, rules: Rules, now_s: float) -> None:
+        self.job = JobState()
+        self.rules = rules
+        self.is_alone = rules.max_nodes == 1
+        self.now_s = now_s
+        self.own = Node(own, now_s, now_s)
+        self.nodes = {own.id: self.own}
+        self.members: dict[int, Node] = {}
+
+    def hear(self, now_s: float, states: Iterable[NodeState], closed: Iterable[str]) -> None:
+        """Take in the launchers' states, and the ids of those whose connection has just closed."""
+        # The others' silence means nothing if this node was frozen.
+        if now_s - self.now_s > self.rules.timeouts.suspect_s:
+            for node in self.nodes.values():
+                node.heard_s += now_s - self.now_s
+        self.now_s = now_s
+
+        for state in states:
+            if state.id not in self.nodes:
+                self.nodes[state.id] = Node(state, now_s, now_s)
+            node = self.nodes[state.id]
+            if state != node.state:
+                node.state, node.heard_s, node.is_closed = state, now_s, False
+        for name in closed:
+            self.nodes[name].is_closed = True
+
+    def is_suspect(self, node: Node) -> bool:
+        """A suspect node gets no ranks. It counts as lost if there is a second sign: workers failed, or a replacement has arrived."""
+        return node.is_closed or node.state.status == "left" or self.now_s - node.heard_s > self.rules.timeouts.suspect_s
+
+    def is_lost(self, node: Node, waiting: list[Node]) -> bool:
+        """Return True if the job should go on without this member."""
+        if not self.is_suspect(node):
+            return False
+        is_replaced = not self.rules.has_spares and bool(waiting)
+        limit_s = _CLOSED_BEATS * self.rules.beat_s if node.is_closed else self.rules.timeouts.node_s
+        return is_replaced or node.state.status == "left" or self.now_s - node.heard_s > limit_s
+
+    def status(self, node: Node) -> str:
+        """Return what the node does in the current round."""
+        if node.state.round > self.job.round and node.state.status != "running":  # a round of another leader
+            return "waiting"
+        return node.state.status if node.state.round == self.job.round else "starting"
+
+    def asked_to_end(self) -> NodeState | None:
+        """Return a member whose signal asks the whole job to end."""
+        return next((node.state for node in self.members.values() if node.state.signal and not node.state.is_leaving), None)
+
+    @property
+    def knows_spares(self) -> bool:
+        """False while spares may still be looking for a new leader."""
+        return self.now_s - self.own.arrived_s > 4 * self.rules.beat_s
+
+    def is_settled(self, nodes: Iterable[Node]) -> bool:
+        """Return True once these nodes have waited out the last call for further ones."""
+        return all(self.now_s - node.arrived_s >= self.rules.last_call_s for node in nodes)
+
+    @property
+    def others_have_left(self) -> bool:
+        """True when no other launcher still needs to read the job's state."""
+        return all(self.is_suspect(node) for node in self.nodes.values() if node is not self.own)
+
+    def reject(self, state: NodeState, why: str) -> None:
+        """Tell a launcher to exit."""
+        self.job = replace(self.job, rejected=self.job.rejected | {state.id: why})
+
+    def end(self, code: int, reason: str) -> None:
+        """Tell all launchers to exit."""
+        self.job = replace(self.job, phase="ended", exit_code=code, reason=reason, test=None, waiting=None)
