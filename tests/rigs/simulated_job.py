@@ -16,9 +16,10 @@ from unittest import mock
 
 from tests.rigs import virtual_job
 from unbroken.cluster.flags.command import parse
-from unbroken.cluster.launcher.loop import Launcher, Surroundings
+from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import Interrupted, SignalInbox
+from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import JobOfOne, Meeting
 from unbroken.cluster.pool.links import WorkerLinks

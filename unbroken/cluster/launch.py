@@ -20,10 +20,11 @@ from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.bulletin import Bulletin
-from unbroken.cluster.launcher.loop import Launcher, Surroundings
+from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import ALWAYS, Interrupted, SignalInbox, named
+from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.launcher.task_vote import OneJob, TaskOfItsOwn, TaskVote, process_state, voting
 from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState

@@ -1,0 +1,79 @@
+"""Hear the leader, and keep it up to date about this node's workers."""
+
+from __future__ import annotations
+
+import signal
+
+from unbroken.cluster.launcher.announcer import Announcer
+from unbroken.cluster.launcher.rounds import Rounds
+from unbroken.cluster.launcher.surroundings import Surroundings
+from unbroken.cluster.leader.job_state import JobState
+from unbroken.cluster.leader.meeting import Meeting
+from unbroken.cluster.leader.membership import remembered
+from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.failures import Failure
+from unbroken.core.pace import Pace
+
+
+class LeaderContact:
+    """One launcher's view of its leader.
+
+    Attributes:
+        history: The job's failures, oldest first.
+        has_reached: Whether the leader has ever answered.
+    """
+
+    def __init__(self, meeting: Meeting, pool: WorkerPool, rounds: Rounds, announcer: Announcer, around: Surroundings) -> None:
+        self._meeting = meeting
+        self._pool = pool
+        self._rounds = rounds
+        self._say_once = announcer.say_once
+        self._around = around
+        self._now = around.clock.monotonic
+        self._is_alone = pool.setup.config.max_nodes == 1
+        self._reached_s = self._now()
+        self.history: list[Failure] = []
+        self.has_reached = False
+
+    @property
+    def silent_s(self) -> float:
+        """How long the leader has not answered."""
+        return self._now() - self._reached_s
+
+    def reset_silence(self) -> None:
+        """Count the leader's silence from now."""
+        self._reached_s = self._now()
+
+    def hear(self) -> JobState | None:
+        """Return the job's state, or None if the leader cannot be reached."""
+        if (job := self._meeting.job()) is not None:
+            self.has_reached, self._reached_s = True, self._now()
+            if job.leader.term and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id:
+                self._say_once(f"{self._meeting.node} now leads the job")
+        return job
+
+    def note_failure(self, job: JobState) -> None:
+        """Take in the leader's verdict. Each failure passes here once, also the last one, with what follows in `job.reason`."""
+        node = self._meeting.node
+        if job.failure is not None and self.history[-1:] != [job.failure] and node.round >= 0:
+            self.history = remembered(self.history, job.failure)
+            if job.phase != "ended":
+                self._say_once(job.reason)
+
+    def publish_progress(self, end_signal: signal.Signals | None) -> None:
+        """Tell the leader of a stop signal, and of the run's folder once it is known."""
+        meeting, monitor = self._meeting, self._around.monitor
+        if end_signal is not None and not meeting.node.signal:
+            meeting.publish(signal=int(end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
+        if not self._is_alone and meeting.node.index == 0 and not meeting.node.run and monitor.progress().generation is not None:
+            meeting.publish(run=monitor.directory)
+
+    def publish_paces(self) -> None:
+        """Tell the leader how long the start has taken, and the ranks' speeds when they change."""
+        attempt, node = self._pool.links.attempt, self._meeting.node
+        if attempt.has_stepped and not node.start_s:
+            self._meeting.publish(start_s=self._now() - self._rounds.started_s)
+        paces = tuple(attempt.paces[rank] for rank in self._pool.assignment.ranks if rank in attempt.paces)
+        is_known = bool(node.paces) and all(map(Pace.is_close_to, paces, node.paces))
+        if len(paces) == len(self._pool.processes) and not is_known:
+            self._meeting.publish(paces=paces)

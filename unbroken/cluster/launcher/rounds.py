@@ -1,0 +1,87 @@
+"""Give this node's workers what a round needs: their ranks, devices and store."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from unbroken.cluster.launcher.announcer import Announcer
+from unbroken.cluster.leader.job_state import JobState
+from unbroken.cluster.leader.meeting import Meeting
+from unbroken.cluster.pool.torchrun import Assignment
+from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
+from unbroken.core.ports import Clock
+from unbroken.worker.link import REPLACED_VARIABLE, Notice
+
+
+class Rounds:
+    """This node's part in one round after the other.
+
+    Attributes:
+        job: The state under which workers were last started.
+        started_s: When that was.
+    """
+
+    def __init__(self, meeting: Meeting, pool: WorkerPool, announcer: Announcer, clock: Clock) -> None:
+        self._meeting = meeting
+        self._pool = pool
+        self._announcer = announcer
+        self._now = clock.monotonic
+        self._is_alone = pool.setup.config.max_nodes == 1
+        self._devices = pool.devices
+        self._stores: list[Any] = []
+        self._next_store: Any = None
+        self.job = JobState()
+        self.started_s = self._now()
+
+    def enter(self, job: JobState) -> tuple[Assignment, Notice | None]:
+        """Make `job` the current round. Returns this node's part, and the notice for the workers if the round starts only some ranks."""
+        meeting, index = self._meeting, job.index_of(self._meeting.node.id)
+        assert index is not None, "only members start workers"
+        name = meeting.node.host if self.job.members else meeting.endpoint.node_name(index)
+        fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0, "is_prepared": False}
+        meeting.publish(host=name, index=index, round=job.round, status="running", holds_run=index == 0, paces=(), start_s=0.0, **fresh)
+        self.job, self.started_s = job, self._now()
+        self._announcer.begin_round()
+        self._pool.links.launch.bad_step = job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
+        # Survivors may still use the store of the last round, and a script's own process group that of its first.
+        self._stores.append(self._next_store)
+        self._next_store = None
+        del self._stores[1:-2]
+        env = {REPLACED_VARIABLE: ",".join(map(str, job.lost))}
+        if job.leader.job:  # only on several nodes
+            os.environ[NODE_NAME_VARIABLE] = name
+            env[ROUND_VARIABLE] = f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}"
+        assignment = Assignment(
+            index=index,
+            num_nodes=len(job.members),
+            ranks=job.ranks_of(index),
+            world_size=job.world_size,
+            role_rank=job.members[index].role_rank,
+            role_size=job.members[index].role_size,
+            round=job.round,
+            store=job.store,
+            env=env,
+        )
+        if not job.lost:
+            return assignment, None
+        return assignment, Notice(attempt=job.round, lost=job.lost, store=job.survivors_store, env=assignment.round_variables())
+
+    def open_store(self) -> None:
+        """Open the store for the next round's workers. Each round has its own, so that no worker reads the address of a dead one."""
+        if not self._meeting.node.store_port:
+            self._next_store = self._meeting.open_store()
+            self._meeting.publish(store_port=self._next_store.port)
+
+    def place_workers(self, job: JobState) -> None:
+        """Choose the devices and the network interface of the workers that start next."""
+        devices = self._devices.moved(job.moves, self._meeting.node.id)
+        if devices != self._pool.devices:
+            self._pool.use(devices)
+        if not self._is_alone:
+            self._meeting.choose_interface(job)
+
+    def close_stores(self) -> None:
+        """Drop the stores of earlier rounds. Call only when no worker is left that uses them."""
+        self._stores.clear()

@@ -1,0 +1,55 @@
+"""Pass a stop signal on to the workers, and kill them when their grace period ends."""
+
+from __future__ import annotations
+
+import math
+import signal
+
+from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
+from unbroken.cluster.pool.replacement import WorkerReplacer
+from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.ports import stop_signals
+
+
+class StopRequest:
+    """Whether this launcher has been asked to end.
+
+    Attributes:
+        end_signal: The signal that has asked for it.
+        kill_at_s: When the workers' grace period ends.
+    """
+
+    def __init__(self, pool: WorkerPool, replacer: WorkerReplacer, around: Surroundings) -> None:
+        self._pool = pool
+        self._replacer = replacer
+        self._around = around
+        self._now = around.clock.monotonic
+        self.end_signal: signal.Signals | None = None
+        self.kill_at_s = math.inf
+
+    def obey(self) -> None:
+        """Forward the first signal and start the grace period. A second Ctrl-C, or the end of that period, kills the workers."""
+        now_s = self._now()
+        for sig in self._around.inbox.take():
+            if self.end_signal is None:
+                self._begin(sig)
+            elif sig == signal.SIGINT:
+                self.kill_at_s = now_s
+        if now_s >= self.kill_at_s or (self.end_signal is not None and self._replacer.is_stuck):
+            self.kill_at_s = now_s + LOOK_INTERVAL_S
+            self._pool.kill()
+
+    def recognise(self) -> None:
+        """Treat a worker killed by a stop signal, before it had a step to finish, as a request to stop the whole job."""
+        failed = set(self._pool.codes.values()) - {0}
+        asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
+        if asked and not any(code < 0 and -code not in asked for code in failed):
+            self._begin(asked[0])
+
+    def take_late(self) -> None:
+        """Note a signal that has come while the workers were stopped. There is nobody to forward it to."""
+        self.end_signal = self.end_signal or next(iter(self._around.inbox.take()), None)
+
+    def _begin(self, sig: signal.Signals) -> None:
+        self.end_signal = sig
+        self.kill_at_s = self._now() + self._pool.ask_to_end(sig, self._around.grace_s)

@@ -1,0 +1,37 @@
+"""What the parts of a launcher get from outside. Tests replace these."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from unbroken.cluster.launcher.bulletin import Bulletin
+from unbroken.cluster.launcher.node_tester import NodeTester
+from unbroken.cluster.launcher.progress import ProgressMonitor
+from unbroken.cluster.launcher.signals import SignalInbox
+from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.ports import Clock
+from unbroken.planner.launches import LaunchRecorder
+
+LOOK_INTERVAL_S = 1.0
+"""The longest wait between two steps of the loop."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Surroundings:
+    """The launcher's dependencies and settings.
+
+    Attributes:
+        say: Prints a line for the user.
+        grace_s: How long workers get to exit after a signal.
+        tester: Makes what runs node tests. Without it, the launcher takes part in none.
+    """
+
+    monitor: ProgressMonitor
+    launches: LaunchRecorder
+    inbox: SignalInbox
+    clock: Clock
+    say: Callable[[str], None]
+    grace_s: float
+    bulletin: Bulletin | None = None
+    tester: Callable[[WorkerPool, Clock], NodeTester] | None = None
