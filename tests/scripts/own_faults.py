@@ -16,9 +16,10 @@ from unbroken.core.attachment import attachment_in_force
 
 SHARED = [
     *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_report", "_applied", "_require_sound", "_require_open")),
-    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "_replace_lost_agent", "close")),
-    "training.session.checkpointer:Checkpointer._pieces",
-    "training.session.checkpointer:Checkpointer._drops_incomplete_snapshot",
+    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "close")),
+    "training.session.ending:Ending.replace_lost_agent",
+    "training.session.saver:Saver.pieces",
+    "training.session.saver:Saver.drops_incomplete_snapshot",
     "training.recovery.snapshots:Snapshots.take",
     "training.reporter:Reporter.send",
     "training.integrity.monitor:IntegrityMonitor.inspect",

@@ -9,11 +9,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from unbroken.training.session import checkpointer
+from unbroken.training.session import slot_planning
 
 if __name__ == "__main__":
     if sys.argv[2:]:
-        checkpointer.available_memory_bytes = lambda: int(sys.argv[2])
+        slot_planning.available_memory_bytes = lambda: int(sys.argv[2])
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(128, 128) for _ in range(4)))
     model[:2].requires_grad_(False)

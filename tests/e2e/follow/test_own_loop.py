@@ -176,6 +176,6 @@ def test_an_interrupt_waits_for_the_snapshot(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(AgentClient, "expect", interrupted)
     with pytest.raises(KeyboardInterrupt):
         loop.enter() if call == "boundary" else loop.save_now()
-    assert loop._session.checkpointer._saved_step == 0
+    assert loop._session.checkpointer._saver.saved_step == 0
     loop.close()
     assert newest(tmp_path / "run") == 0

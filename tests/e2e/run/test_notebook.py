@@ -237,5 +237,5 @@ def test_an_interrupt_waits_for_the_first_snapshot(directory: Path, monkeypatch:
     monkeypatch.setattr(AgentClient, "expect", interrupted)
     with pytest.raises(KeyboardInterrupt):
         next(iter(run))
-    assert run._session.checkpointer._saved_step == 0
+    assert run._session.checkpointer._saver.saved_step == 0
     run.close()

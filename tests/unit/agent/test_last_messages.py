@@ -8,12 +8,12 @@ import unbroken
 from tests.rigs import threaded_agents
 from unbroken.agent.coordinator import Coordinator
 from unbroken.core.messages import Status
-from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.step_journal import StepJournal
 
 
 def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_path, monkeypatch):
     is_held, may_go_on = threading.Event(), threading.Event()
-    holds, turn, journal_end = [], Coordinator._turn, Checkpointer._journal_end
+    holds, turn, journal_end = [], Coordinator._turn, StepJournal.end
 
     def held_turn(agent):
         turn(agent)
@@ -22,15 +22,15 @@ def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_pat
             assert may_go_on.wait(30)
             agent.stop()
 
-    def end_while_held(checkpointer):
+    def end_while_held(steps):
         holds.append(True)
-        checkpointer._context.link.send(Status())  # ends the agent's wait
+        steps._context.link.send(Status())  # ends the agent's wait
         assert is_held.wait(30)
-        journal_end(checkpointer)
+        journal_end(steps)
         may_go_on.set()
 
     monkeypatch.setattr(Coordinator, "_turn", held_turn)
-    monkeypatch.setattr(Checkpointer, "_journal_end", end_while_held)
+    monkeypatch.setattr(StepJournal, "end", end_while_held)
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = unbroken.follow(tmp_path / "run", model=model, optimizer=optimizer)

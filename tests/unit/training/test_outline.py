@@ -76,7 +76,7 @@ def pairs(monkeypatch):
 
     def comparing(self, *args, **options):
         if outlined := self.memory._outlined_pieces():
-            found.append((contents(outlined), contents(self._pieces())))
+            found.append((contents(outlined), contents(self._saver.pieces())))
         return boundary(self, *args, **options)
 
     monkeypatch.setattr(Checkpointer, "boundary", comparing)

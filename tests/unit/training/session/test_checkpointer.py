@@ -431,7 +431,7 @@ def test_I9_closing_alone_outlives_the_agent(make_rig: Callable[..., Checkpointe
     one.step()
     if is_taken:
         one.agent._answer = dying
-        one.checkpointer._snapshot(milestone=False, wait_s=1.0)
+        one.checkpointer._saver.snapshot(milestone=False, wait_s=1.0)
     one.agent.hang_up()
     one.checkpointer.close()
     assert [r.step for r in one.second.wait_for(Ready)] == [1]
@@ -519,8 +519,8 @@ def test_a_missed_snapshot_is_taken_as_soon_as_there_is_room() -> None:
 
 def test_auto_lengthens_the_interval_and_journals_why(make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch) -> None:
     one = make_rig(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
-    pieces = one.checkpointer._pieces
-    monkeypatch.setattr(one.checkpointer, "_pieces", lambda **_: one.clock.sleep(0.01) or pieces())
+    pieces = one.checkpointer._saver.pieces
+    monkeypatch.setattr(one.checkpointer._saver, "pieces", lambda **_: one.clock.sleep(0.01) or pieces())
     taken = []
     for _ in range(40):
         flags = one.checkpointer.flags(False)

@@ -9,7 +9,7 @@ import torch
 from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.ports import arm
-from unbroken.training.session import checkpointer, memory_schedule
+from unbroken.training.session import memory_schedule, slot_planning
 from unbroken.training.session.free_cores import FreeCores
 
 pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was interrupted")]
@@ -99,7 +99,7 @@ def test_a_state_that_outgrows_its_slots_gets_new_ones(directory):
 def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_is_copied(directory, monkeypatch, has_room):
     release, complete = threading.Event(), {}
     if not has_room:
-        monkeypatch.setattr(checkpointer, "with_third_slot", lambda plan: None)
+        monkeypatch.setattr(slot_planning, "with_third_slot", lambda plan: None)
     arm("drain.begin", lambda: release.wait(60))
 
     def before(job, step):

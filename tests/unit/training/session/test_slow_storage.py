@@ -12,7 +12,7 @@ import unbroken
 from unbroken.agent import persist, write_gate
 from unbroken.agent.write_gate import WriteGate
 from unbroken.planner.tuning import Observed, paced_interval_s
-from unbroken.training.session import checkpointer, last_write
+from unbroken.training.session import ending, last_write
 
 SEEN = Observed(stall_s=1.0, write_s=1.0, step_s=1.0, restarts=0, trained_s=3600.0, nodes=4)
 
@@ -91,13 +91,13 @@ def test_the_script_continues_during_the_last_write_and_its_exit_waits(tmp_path,
 
 
 def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpointer, "SLOW_WRITE_S", 0.0)
+    monkeypatch.setattr(ending, "SLOW_WRITE_S", 0.0)
     job = Job(tmp_path / "run", monkeypatch, write_s=0.1, held=[0])
     saved = []
 
     def let_time_pass(step):
         job.session.checkpointer._schedule.saved_s -= 100
-        saved.append(job.session.checkpointer._saved_step)
+        saved.append(job.session.checkpointer._saver.saved_step)
 
     job.train(6, lambda step: job.is_waiting.wait(30) and let_time_pass(step))
     last_write.wait_now(job.session.context.run_key)
@@ -116,7 +116,7 @@ def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_
 
     job.optimizer.register_step_post_hook(end_write_in_step_4)
     saved = set()
-    job.train(8, lambda step: saved.add(job.session.checkpointer._saved_step))
+    job.train(8, lambda step: saved.add(job.session.checkpointer._saver.saved_step))
     job.exit()
     assert saved == {0}
 
