@@ -21,6 +21,7 @@ MONITORING := chromium chromium-driver prometheus
 WORKERS ?= 2
 AREA ?= $(shell $(BIN)/python -m tests.tiers)
 PYTEST_ARGS ?=
+LEGS ?= torch-2.6 torch-2.8 conda lowest newest
 # Real and long tests often wait for other processes. A file stays on one worker and shares its fixtures.
 BY_FILE := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 DEMO_DIR ?= demo-run
@@ -123,9 +124,9 @@ test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swi
 bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
 	$(call record,stacks)
 
-test-versions: $(BASE) ## Run a smoke suite on conda's Python, the lowest declared versions and the newest ones. Needs micromamba and 15 GB.
+test-versions: $(BASE) ## Test on old and new versions of Python, torch and transformers. LEGS selects. Needs micromamba and 15 GB.
 	$(INSTALL) -c constraints.txt uv
-	for leg in conda lowest newest; do PATH="$$PATH:$(abspath $(BIN))" sh tests/versions/run.sh $$leg || exit 1; done
+	for leg in $(LEGS); do PATH="$$PATH:$(abspath $(BIN))" sh tests/versions/run.sh $$leg || exit 1; done
 
 check: $(STAMP) ## Format, lint, types, import order.
 	$(BIN)/ruff format --no-cache --check .

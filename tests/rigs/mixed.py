@@ -23,7 +23,7 @@ class MasterSGD(torch.optim.Optimizer):
                     continue
                 state = self.state[p]
                 if not state:
-                    state["master"], state["momentum"] = p.float(), torch.zeros_like(p, dtype=torch.float32)
+                    state["master"], state["momentum"] = p.float(), torch.zeros_like(p.float())
                 state["momentum"].mul_(0.9).add_(p.grad.float())
                 state["master"].sub_(group["lr"] * state["momentum"])
                 p.copy_(state["master"])

@@ -7,6 +7,8 @@ import signal
 import time
 from pathlib import Path
 
+from unbroken.core.os import pidfd
+
 TIMEOUT_S = 60.0
 """Only a failing test waits this long, so it is generous enough for a saturated machine."""
 
@@ -28,7 +30,7 @@ def wait_for_exit(*pids, timeout_s=TIMEOUT_S):
     deadline = time.monotonic() + timeout_s
     for pid in pids:
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd(pid)  # conda's Python lacks os.pidfd_open
         except ProcessLookupError:
             continue
         try:

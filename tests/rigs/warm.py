@@ -36,8 +36,12 @@ def server(paths: str) -> ForkServer:
     one = ForkServer(("torch", "torch._dynamo", "unbroken.training.run_loop.run", "unbroken.cluster.launch", "unbroken.cli.app"))
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = paths
-    with contextlib.chdir(CHECKOUT):
+    folder = os.getcwd()
+    os.chdir(CHECKOUT)  # Python 3.10 lacks contextlib.chdir
+    try:
         one.open()
+    finally:
+        os.chdir(folder)
     if before is None:
         del os.environ["PYTHONPATH"]
     else:

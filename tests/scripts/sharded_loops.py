@@ -25,6 +25,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
+import tests.rigs.cpu_fsdp  # noqa: F401
 import unbroken
 from tests.rigs.forked_ranks import raise_in_step, serve
 from unbroken.snapshot.capture import copying

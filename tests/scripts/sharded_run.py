@@ -27,6 +27,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.checkpoint import checkpoint
 
+import tests.rigs.cpu_fsdp  # noqa: F401
 import unbroken
 from tests.rigs.mixed import MasterSGD
 
@@ -85,7 +86,9 @@ def sharded(model: Model, kind: str) -> nn.Module:
     if kind != "tp":
         for module in (model.body, model.few) if {*wraps} - {"own"} else (model.body[0], model.body[3], model.few):
             fully_shard(module, mesh=mesh, reshard_after_forward=kind != "fsdp-keep")
-        fully_shard(model, mesh=mesh, ignored_params=None if "own" in wraps else {model.alone})
+        can_ignore = not torch.__version__.startswith("2.6.")
+        ignored = {"ignored_params": {model.alone}} if can_ignore and "own" not in wraps else {}
+        fully_shard(model, mesh=mesh, **ignored)
     return model
 
 

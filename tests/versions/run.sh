@@ -1,12 +1,15 @@
 #!/bin/sh
-# Install unbroken in another environment and run the smoke suite there: tests/versions/run.sh LEG [PYTEST ARGUMENTS]
-#   conda   conda-forge's Python 3.11, which lacks some system call wrappers, with the pinned packages
-#   lowest  Python 3.11 with the lowest version of each dependency that pyproject.toml allows
-#   newest  conda-forge's newest Python with the newest packages
-# Needs uv, and micromamba (or CONDA=conda). Each environment takes up to 8 GB and is reused until pyproject.toml changes.
+# Install unbroken in another environment and test it there: tests/versions/run.sh LEG [PYTEST ARGUMENTS]
+#   conda      conda-forge's Python 3.11, which lacks some system call wrappers, with the pinned packages
+#   lowest     Python 3.10 with the lowest version of each extra that pyproject.toml allows
+#   newest     conda-forge's newest Python with the newest packages
+#   torch-2.6  a job's environment, from torch-2.6.txt, in which the README's install must change no package
+#   torch-2.8  the same from torch-2.8.txt
+# Needs uv, and micromamba (or CONDA=conda). Each environment takes up to 8 GB and is reused until its requirements change.
 set -eu
 leg=$1
 shift
+here=tests/versions
 env=${VERSIONS_DIR:-$PWD/build/versions}/$leg
 python=$env/bin/python
 
@@ -14,30 +17,59 @@ conda_python() {
     test -x "$python" || "${CONDA:-micromamba}" create --quiet --yes --prefix "$env" --override-channels --channel conda-forge "$@"
 }
 
-if ! cmp -s pyproject.toml "$env/pyproject.toml"; then
+# Build a job's environment with this Python, and then install unbroken as the README says.
+join_job() {
+    rm -rf "$env"
+    conda_python "python=$1" "pytorch=${leg#torch-}.*=cpu*" pip
+    uv pip install --quiet --python "$python" --excludes tests/stacks/requirements/excluded.txt -r "$here/$leg.txt"
+    "$python" -m pip freeze --all >"$env/before.txt"
+    "$python" -m pip install --quiet .
+    "$python" -m pip freeze --all >"$env/after.txt"
+    if grep -vxFf "$env/after.txt" "$env/before.txt"; then
+        echo "The install has changed these packages." >&2
+        exit 1
+    fi
+    uv pip install --quiet --python "$python" --no-deps -e .
+}
+
+requirements() {
+    cat pyproject.toml
+    test ! -f "$here/$leg.txt" || cat "$here/$leg.txt"
+}
+
+if ! requirements | cmp -s - "$env/installed"; then
     case $leg in
     conda)
         conda_python python=3.11 pip
         "$python" -m pip install --quiet --no-compile -c constraints.txt -e '.[torch,safetensors,object]'
         ;;
     lowest)
-        uv venv --quiet --clear --python 3.11 "$env"
-        uv pip install --quiet --python "$python" --resolution lowest-direct -e . -r pyproject.toml \
-            --extra torch --extra safetensors --extra object --extra hf --extra lightning --extra loggers
+        rm -rf "$env"
+        conda_python python=3.10 'pytorch=2.6.*=cpu*'
+        # The leg torch-2.6 has the lowest versions of the other dependencies, some of which the trackers exclude.
+        uv pip install --quiet --python "$python" -e .
+        uv pip install --quiet --python "$python" --resolution lowest-direct --excludes tests/stacks/requirements/excluded.txt -r pyproject.toml \
+            --extra safetensors --extra object --extra hf --extra lightning --extra loggers
         ;;
     newest)
         conda_python python-gil
         uv pip install --quiet --python "$python" --upgrade -e '.[torch,safetensors,object]'
         ;;
+    torch-2.6) join_job 3.10 ;;
+    torch-2.8) join_job 3.12 ;;
     *)
-        echo "Unknown leg '$leg'. Use conda, lowest or newest." >&2
+        echo "Unknown leg '$leg'. Use conda, lowest, newest, torch-2.6 or torch-2.8." >&2
         exit 2
         ;;
     esac
-    uv pip install --quiet --python "$python" -c constraints.txt pytest pytest-timeout hypothesis psutil
-    cp pyproject.toml "$env"
+    uv pip install --quiet --python "$python" pytest pytest-timeout hypothesis
+    requirements >"$env/installed"
 fi
 
 "$python" -c 'import importlib.metadata as m, platform; print("Python", platform.python_version(), "torch", m.version("torch"))'
-test "$leg" = lowest || set -- -k "not extra" "$@"
-exec "$python" -m pytest -W default --disable-warnings tests/versions/smoke.py "$@"
+case $leg in
+lowest) set -- "$here/smoke.py" "$@" ;;
+torch-*) set -- "$here/smoke.py" "$here/trainer.py" "$here/jobs.py" -k "not extra" "$@" ;;
+*) set -- "$here/smoke.py" -k "not extra" "$@" ;;
+esac
+exec "$python" -m pytest -W default --disable-warnings "$@"

@@ -38,12 +38,15 @@ def test_a_killed_fsdp2_run_on_three_ranks_equals_one_process(directory: Path, t
 
 
 def test_a_run_resumes_with_tf32_and_is_exported(directory: Path, tmp_path: Path) -> None:
-    previous, torch.backends.cuda.matmul.fp32_precision = torch.backends.cuda.matmul.fp32_precision, "tf32"
+    matmul = torch.backends.cuda.matmul
+    name, value = ("fp32_precision", "tf32") if hasattr(torch.backends, "fp32_precision") else ("allow_tf32", True)
+    previous = getattr(matmul, name)
+    setattr(matmul, name, value)
     try:
         for steps in (1, 2):
             sharded_run.train(str(directory), steps, "plain")
     finally:
-        torch.backends.cuda.matmul.fp32_precision = previous
+        setattr(matmul, name, previous)
     assert unbroken.open(directory).certify().final_step == 2
     command("export", directory, "--to", tmp_path / "export")
     assert any("embedding.weight" in name for name in load_file(tmp_path / "export" / "model.safetensors"))
@@ -53,7 +56,7 @@ def test_follow_on_two_nodes_equals_plain_ddp(tmp_path: Path) -> None:
     kill = {"at": "step.forward", "step": 6, "rank": 3, "generation": 0}
     with Cluster(tmp_path, ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"], faults=[kill]) as cluster:
         assert [node.wait() for node in [cluster.start(0), cluster.start(1)]] == [0, 0]
-    assert (tmp_path / "launch-0" / "out").read_text().strip() == "same bits"
+    assert (tmp_path / "launch-0" / "out").read_text().splitlines()[-1] == "same bits"
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 11, "the loop's `break` was recognised"
 
 

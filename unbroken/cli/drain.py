@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
@@ -22,13 +23,20 @@ POLL_S = 0.2
 MAX_NAMED = 16
 
 
+class Scheduler(str, Enum):
+    """The choices of --cordon. Older versions of typer do not accept a Literal."""
+
+    SLURM = "slurm"
+    KUBERNETES = "kubernetes"
+
+
 def command(
     directory: Annotated[str, typer.Argument(metavar="DIR", help="Run folder, or health_dir if the job has no run in a folder.")],
     node: Annotated[str | None, typer.Argument(metavar="[NODE]", help="A node's name or index. Without it, list the nodes.")] = None,
     *,
     reason: Annotated[str, typer.Option(metavar="TEXT", help="Recorded in the journal and the scheduler.")] = "requested by the user",
     undo: Annotated[bool, typer.Option("--undo", help="Let the job, and the scheduler, use the node again.")] = False,
-    cordon: Annotated[Literal["slurm", "kubernetes"] | None, typer.Option(help="Also keep new jobs off the node.")] = None,
+    cordon: Annotated[Scheduler | None, typer.Option(help="Also keep new jobs off the node.")] = None,
     wait: Annotated[str, typer.Option(metavar="TIME", help="How long to wait for the move.")] = "10min",
     as_json: JsonOption = False,
 ) -> None:
@@ -44,7 +52,8 @@ def command(
             return
         name = _resolve(node, _roster(base), read_drains(base), must_exist=undo)
         with showing_progress(f"Waiting for {name}", as_json):
-            state, text = _undo(base, name, cordon) if undo else _drain(base, name, reason, cordon, wait_s)
+            scheduler = None if cordon is None else cordon.value
+            state, text = _undo(base, name, scheduler) if undo else _drain(base, name, reason, scheduler, wait_s)
         if as_json:
             print_json({"node": name, "state": state, "text": text})
         else:

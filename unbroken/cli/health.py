@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.table import Table
@@ -39,10 +40,16 @@ MAX_DEVICES_NAMED = 8
 DEFAULT_COSTS_S = (120.0, 600.0)
 DEFAULT_MODEL = Path("health-model.json")
 
+
+class TimeUnit(str, Enum):
+    """The choices of --time-unit. Older versions of typer do not accept a Literal."""
+
+    SECONDS = "seconds"
+    DAYS = "days"
+
+
 TelemetryArgument = Annotated[list[Path], typer.Argument(metavar="TELEMETRY...", help="CSV or Parquet files, or directories of them.")]
-TimeUnitOption = Annotated[
-    Literal["seconds", "days"] | None, typer.Option(help="Whether a time such as 45717 is in seconds or a spreadsheet's date.")
-]
+TimeUnitOption = Annotated[TimeUnit | None, typer.Option(help="Whether a time such as 45717 is in seconds or a spreadsheet's date.")]
 FailuresOption = Annotated[Path | None, typer.Option(metavar="FILE", help="A table with the time and node of each failure.")]
 
 
@@ -129,7 +136,7 @@ def train(
         from unbroken.health.learning.dataset import load_dataset
 
         with showing_progress("Reading telemetry", as_json):
-            data = load_dataset(telemetry, failures, time_unit)
+            data = load_dataset(telemetry, failures, time_unit.value if time_unit else None)
             trained = learning.train(data, threshold)
             score = learning.evaluate(trained, data)
         trained.save(model := out or model)
@@ -152,7 +159,7 @@ def evaluate(
         from unbroken.health.learning.dataset import load_dataset
 
         with showing_progress("Reading telemetry", as_json):
-            score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit))
+            score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit.value if time_unit else None))
         (print_json if as_json else _print_score)(score)
 
 

@@ -18,6 +18,8 @@ class Model(torch.nn.Module):
 parser = argparse.ArgumentParser()
 parser.add_argument("output_dir")
 parser.add_argument("trainings", type=int, nargs="?", default=1)
+parser.add_argument("--accumulation", type=int, default=1)
+parser.add_argument("--deepspeed")
 parser.add_argument("--local_rank", "--local-rank", type=int)
 given = parser.parse_args()
 
@@ -29,6 +31,7 @@ for number in range(given.trainings):
         f"{given.output_dir}/{number}",
         max_steps=12,
         per_device_train_batch_size=2,
+        gradient_accumulation_steps=given.accumulation,
         learning_rate=1e-2,
         eval_strategy="steps",
         eval_steps=5,
@@ -36,6 +39,7 @@ for number in range(given.trainings):
         use_cpu=True,
         disable_tqdm=True,
         report_to="none",
+        deepspeed=given.deepspeed,
     )
     trainer = Trainer(model, args, train_dataset=data, eval_dataset=data[:8])
     trainer.train()

@@ -29,6 +29,7 @@ PATCHES = {
     "safetensors.torch": ".own_checkpoints:patch_safetensors",
     "transformers.modeling_utils": ".outputs:patch_pretrained",
     "transformers.integrations.integration_utils": ".log_files:patch_trainer_folder",
+    "transformers.training_args": ".log_files:patch_trainer_folder",
     "lightning.fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",
     "lightning.fabric.loggers.tensorboard": ".log_files:patch_lightning_logger",
     "lightning.pytorch.loggers.tensorboard": ".log_files:patch_lightning_logger",

@@ -40,7 +40,9 @@ def patch_lightning_logger(module: ModuleType) -> None:
 
 def patch_trainer_folder(module: ModuleType) -> None:
     """Make the Trainer's TensorBoard callback stay in its first `runs/<time>_<host>`."""
-    new_folder: Callable[[], str] = module.default_logdir
+    new_folder: Callable[[], str] | None = vars(module).get("default_logdir")
+    if new_folder is None:  # this version has it in the other module
+        return
     vars(module)["default_logdir"] = lambda: _first_value(new_folder(), "folder")
 
 

@@ -9,6 +9,7 @@ For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME mak
 """
 
 import builtins
+import collections
 import functools
 import os
 import signal
@@ -150,7 +151,7 @@ def give_torchtitan_a_device(module):
 
 def run_deepspeed_on_cpus(module):
     """Compile no C++, and set up DeepSpeed's own collectives, which Accelerate does for GPUs only."""
-    module.ops.__compatible_ops__ = {}
+    module.ops.__compatible_ops__ = collections.defaultdict(bool)
     init = module.zero.Init.__init__
 
     def init_with_gloo(*args, **kwargs):
