@@ -159,6 +159,21 @@ def run_deepspeed_on_cpus(module):
         init(*args, **kwargs)
 
     module.zero.Init.__init__ = init_with_gloo
+    if (module.__version_major__, module.__version_minor__) < (0, 20):
+        gather_in_order(module.comm)
+
+
+def gather_in_order(comm):
+    """ZeRO 3 waits only for the last of several gathers. gloo may finish them in any order, so that even two plain runs differ."""
+    gather = comm.all_gather_into_tensor
+
+    def all_gather_into_tensor(*args, **kwargs):
+        handle = gather(*args, **kwargs)
+        if handle is not None:
+            handle.wait()
+        return handle
+
+    comm.all_gather_into_tensor = all_gather_into_tensor
 
 
 def give_torch_a_gpu(module):
