@@ -24,7 +24,7 @@ PASS_EVERYTHING_ON = {"ignore_unknown_options": True, "allow_interspersed_args":
 
 
 NOTHING_ATTACHED = (
-    "WARNING: the job has opened no run, so it had no snapshots. --attach needs the Hugging Face Trainer, Lightning or torchtitan, and "
+    "WARNING: the job has opened no run, so it had no snapshots. --attach needs a supported trainer, or --loops for a plain loop, and "
     "a command that keeps PYTHONPATH when it sets it (PYTHONPATH=src:$PYTHONPATH). See docs/attach.md"
 )
 

@@ -25,6 +25,8 @@ class Attachment(Struct, frozen=True, kw_only=True):
     Attributes:
         directory: The run folder of the first training.
         flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside the command.
+        loops: Also protect training loops that have no trainer.
+        arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part of the command.
         trainings_before: How many trainings the command had finished when that launcher started.
         slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A launcher for one node joins them.
@@ -33,6 +35,8 @@ class Attachment(Struct, frozen=True, kw_only=True):
 
     directory: str
     flags: dict[str, str] = {}
+    loops: bool = False
+    arguments: str = ""
     is_rank: bool = False
     trainings_before: int = 0
     slurm_nodes: int = 0

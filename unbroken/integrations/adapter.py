@@ -152,6 +152,9 @@ class Adapter:
     _continues_imports: ClassVar[bool] = False
     """Whether the subclass also takes over the data position of `start_from`."""
 
+    _checks_resume: ClassVar[bool] = False
+    """See `ExternalSource.checks_resume`."""
+
     _saved_attributes: ClassVar[Set[str]] = frozenset()
     """The attributes of `holds` that `rank_state` saves."""
 
@@ -439,6 +442,7 @@ class Adapter:
             resplit=self._resplit,
             mismatch=self._mismatch,
             max_steps=setup.max_steps,
+            checks_resume=self._checks_resume,
         )
         origin = setup.origin
         return OwnLoop(

@@ -20,6 +20,8 @@ class ExternalSource(ABC):
     """All DDP wrappers of the loop."""
     max_steps: int | None
     """The step at which the loop ends at the latest, as it counts them."""
+    checks_resume: bool = False
+    """Whether each step's digest covers the state after it. A restart then goes back far enough to compute a step again, if it can."""
 
     @abstractmethod
     def agree_on_length(self, exchange: Exchange) -> None:

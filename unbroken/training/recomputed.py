@@ -25,8 +25,11 @@ class RecomputedSteps:
             if not any(isinstance(record, EventRecord) and record.name == ROLLBACK.name for record in records):  # that is meant to differ
                 self._before = {record.step: record for record in records if isinstance(record, StepRecord) and record.step > plan.step}
 
-    def compare(self, step: int, applied: Applied) -> str:
-        """Describe the first difference, or return "". Later ones follow from it and are not reported."""
+    def __contains__(self, step: int) -> bool:
+        return step in self._before
+
+    def compare(self, step: int, applied: Applied, digested: str = "batch") -> str:
+        """Describe the first difference, or return "". Later ones follow from it. `digested` says what the units' digests cover."""
         before = self._before.pop(step, None)
         if before is None:
             return ""
@@ -36,4 +39,4 @@ class RecomputedSteps:
         self._before.clear()
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
-        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {'loss' if is_same_batch else 'batch'}"
+        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {'loss' if is_same_batch else digested}"

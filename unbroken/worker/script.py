@@ -108,8 +108,9 @@ def _run_script(path: str) -> None:
         runpy.run_path(path, run_name="__main__")
         return
     path = os.path.abspath(path)
+    importer = _loop_importer()
     with io.open_code(path) as file:
-        code = compile(file.read(), path, "exec")
+        code = (importer and importer.hooked_code(path)) or compile(file.read(), path, "exec")
     if not HAS_SAFE_PATH:
         sys.path[0] = os.path.dirname(os.path.realpath(path))
     module = ModuleType("__main__")
@@ -122,7 +123,14 @@ def _run_script(path: str) -> None:
 
 def _run_module(name: str) -> None:
     """Run a module as `python -m` does."""
+    if importer := _loop_importer():
+        importer.add_package(name)
     runpy.run_module(name, run_name="__main__", alter_sys=True)
+
+
+def _loop_importer() -> ModuleType | None:
+    """Return the module that rewrites training loops. The hooks have imported it if the job has `--loops`."""
+    return sys.modules.get("unbroken.integrations.loops.importer")
 
 
 def _report(error: BaseException) -> None:

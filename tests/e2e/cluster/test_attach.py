@@ -265,7 +265,7 @@ def test_other_python_processes_and_the_users_sitecustomize_are_unaffected(tmp_p
 def test_a_plain_loop_is_shown_the_five_lines_and_nothing_is_patched_without_the_flag(tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
     job = Job(tmp_path, ["loop.py"], attach=["--preload", ""]).finish()
-    assert job.errors.count(f"unbroken.follow({str(job.run)!r}") == 1 and "hooks: True" in job.output
+    assert job.errors.count(f"unbroken run --loops --json --attach {job.run} ") == 1 and "hooks: True" in job.output
     job = Job(tmp_path, ["python", "-m", "unbroken", "run", "--preload", "", "loop.py"]).finish()
     assert "hooks: False" in job.output and "follow(" not in job.errors
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import structs
 
@@ -19,34 +20,35 @@ from unbroken.store.tiers.choose import absolute
 MEETING = ("standalone", "nnodes", "node_rank", "master_addr", "master_port", "rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf")
 """The flags that say how the nodes meet."""
 
-_NOT_PASSED_ON = ("attach", "json", "module", "no_python", "run_path")
+_NOT_PASSED_ON = ("attach", "loops", "json", "module", "no_python", "run_path")
 _PYTHON = re.compile(r"python[\d.]*")
 _MAX_FIRST_LINE = 4096
 
 
-def attach(made: ArgumentParser, args: Namespace, given: Collection[str]) -> Attachment:
+def attach(made: ArgumentParser, args: Namespace, given: Collection[str], argv: Sequence[str]) -> Attachment:
     """Return the attachment, and rewrite `args` to start either the script's ranks or the command as one process.
 
     Args:
         made: The parser of `args`.
         args: The parsed flags.
         given: The names of those that the user gave.
+        argv: The command line that they were parsed from.
 
     Raises:
         ValueError: The folder is invalid, or there is no such program.
     """
     if not args.attach:
         raise ValueError("--attach needs a run folder")
-    directory = absolute(args.attach)
+    attachment = Attachment(directory=absolute(args.attach), loops=args.loops, arguments=shlex.join(argv))
     _drop_interpreter(args)
     is_script = args.no_python or args.module or args.training_script.endswith(".py")
     if is_script and _wants_ranks(given) and not _is_launcher(args):
-        return Attachment(directory=directory, is_rank=True)
+        return structs.replace(attachment, is_rank=True)
     flags = flags_of(made, args, [name for name in given if name not in _NOT_PASSED_ON])
     if not is_script:
         _find_program(args)
     vars(args).update(nnodes="1", nproc_per_node="1", node_rank=0, master_port=None, rdzv_endpoint="", rdzv_conf="", standalone=True)
-    return Attachment(directory=directory, flags=flags)
+    return structs.replace(attachment, flags=flags)
 
 
 def tasks_to_compare(args: Namespace, given: Collection[str]) -> Step | None:

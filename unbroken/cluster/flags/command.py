@@ -87,6 +87,12 @@ def parser() -> ArgumentParser:
         "The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
     )
     made.add_argument(
+        "--loops",
+        action="store_true",
+        help="With --attach, also protect a training loop that has no trainer, by rewriting it in memory and saving its variables. "
+        "Test the script first: unbroken check --attach DIR --loops ...",
+    )
+    made.add_argument(
         "--requeue",
         action="store_true",
         help="Under Slurm, requeue the job when it has stopped for its time limit or a preemption, but not after scancel.",
@@ -156,8 +162,10 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     args = made.parse_args(list(argv))
     given, log_dir = _given_flags(made, argv), args.log_dir
     try:
+        if args.loops and args.attach is None:
+            raise ValueError("--loops needs a run folder: add --attach DIR")
         attached_step = tasks_to_compare(args, given)
-        attachment = None if args.attach is None else attach(made, args, given)
+        attachment = None if args.attach is None else attach(made, args, given, argv)
         is_command = attachment is not None and not attachment.is_rank
         if is_command and attached_step is not None and max(attached_step.tasks) > 1:  # each task would start all of its node's ranks
             attached_step = None

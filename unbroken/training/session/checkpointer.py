@@ -162,6 +162,10 @@ class Checkpointer:
         """See `StepJournal.stepped`."""
         self._steps.stepped(attempt, applied, now_s)
 
+    def can_compare(self, step: int) -> bool:
+        """See `StepJournal.can_compare`."""
+        return self._steps.can_compare(step)
+
     def boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.
 

@@ -50,6 +50,11 @@ from unbroken.worker.preempt import StopRequest
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
 
+def has_open_session() -> bool:
+    """Return True while this process takes part in a run."""
+    return any(session.is_active for session in _open_sessions.values())
+
+
 @dataclass(frozen=True, kw_only=True)
 class DriverHooks:
     """The calls that a session makes to its loop driver.

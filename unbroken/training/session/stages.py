@@ -117,7 +117,7 @@ class Stages:
         context = self._context
         match cause:
             case Start() | Rejoin():
-                return self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to))
+                return self._leave_a_step(self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to)))
             case Rollback(at_most):
                 return self._ask(resume="must", at_most=at_most, from_copy=False)
 
@@ -130,6 +130,15 @@ class Stages:
         plan = ask_for_base()
         while plan.source == "memory" and not plan.state_root:
             plan = ask_for_base(at_most=plan.step - 1)
+        return plan
+
+    def _leave_a_step(self, plan: Plan) -> Plan:
+        """Pass over a memory snapshot of the last finished step, for a loop that checks its resume. A checkpoint is never passed over."""
+        source = self._context.source
+        is_wanted = isinstance(source, ExternalSource) and source.checks_resume
+        is_of_last_step = 0 < plan.step >= plan.last_step and plan.stored_generation == plan.generation - 1
+        if is_wanted and is_of_last_step and plan.source == "memory" and not plan.state_root:
+            return self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
         return plan
 
     def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:

@@ -10,6 +10,7 @@ from unbroken.core.inexact import is_inexact
 from unbroken.core.log import logger
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.context import RunContext
+from unbroken.training.external_source import ExternalSource
 from unbroken.training.recomputed import RecomputedSteps
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.saver import Saver
@@ -59,6 +60,10 @@ class StepJournal:
         saver.schedule.step_done()
         context.recording.call(lambda: self._compare_recomputed(applied))
 
+    def can_compare(self, step: int) -> bool:
+        """Return True on rank 0 if an earlier attempt has journaled this step, so that `stepped` compares the two."""
+        return self._recomputed is not None and step in self._recomputed
+
     def end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
         now_s = self._context.clock.monotonic()
@@ -76,7 +81,9 @@ class StepJournal:
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is None:
             return
-        difference = self._recomputed.compare(self._counters.step, applied)
+        source = self._context.source
+        digested = "batch or state" if isinstance(source, ExternalSource) and source.checks_resume else "batch"
+        difference = self._recomputed.compare(self._counters.step, applied, digested)
         if not difference:
             return
         self._saver.journal.event(DIVERGED.record(self._counters.step, {"reason": difference}))

@@ -81,6 +81,8 @@ def install() -> None:
     for entry in filter(None, os.environ.get(PLUGINS, "").split(",")):
         name, _, function = entry.partition("=")
         _plugins.setdefault(name, []).append(function)
+    if '"loops":true' in os.environ.get("UNBROKEN_ATTACHMENT", ""):  # a JSON parser is too slow to import here
+        _apply("unbroken.integrations.loops.importer:patch_interpreter", "the training loops", sys, is_needed=True)
     loaded = [name for name in {**PATCHES, **_plugins} if name in sys.modules]
     for name in loaded:
         _patch(name, sys.modules[name])

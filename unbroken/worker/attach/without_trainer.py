@@ -16,12 +16,15 @@ from unbroken.worker.link import Ask, tell
 
 NOT_ATTACHED = """\
 WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure reports, but no snapshots: a restart begins \
-at the script's first line, and is stopped if it does not load the checkpoints that the script has saved. Five lines protect it:
-    import unbroken
-    run = unbroken.follow({directory!r}, model=model, optimizer=optimizer, loader=loader)
-    for epoch in run.epochs(num_epochs):  # was: range(num_epochs)
-        for batch in run.batches():       # was: loader
-            run.step(loss)                # after optimizer.step()"""
+at the script's first line, and is stopped if it does not load the checkpoints that the script has saved. The first of these commands \
+tests in a few steps whether --loops resumes it exactly, and the second protects it:
+    unbroken check --loops {arguments}
+    unbroken run --loops {arguments}"""
+
+NOT_FOUND = """\
+WARNING: --loops has found no training loop around this optimizer step, so the job has no snapshots. The loop must be in the script or \
+one of its own modules, not in a generator, and must reach backward() and step() by name. Otherwise use unbroken.follow. See \
+docs/loops.md"""
 
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \
@@ -56,7 +59,7 @@ def patch_keras(module: ModuleType) -> None:
     module.BaseOptimizer.apply = apply_first
 
 
-def _warn_if_unprotected(warning: str = NOT_ATTACHED) -> None:
+def _warn_if_unprotected(warning: str = "") -> None:
     attachment = attachment_in_force()
     if attachment is None or has_trained() or _has_skipped:
         return
@@ -65,7 +68,7 @@ def _warn_if_unprotected(warning: str = NOT_ATTACHED) -> None:
     if launch is not None and launch.runs:  # opened by `follow`, `Run` or `dcp_memory`
         return
     if is_first:
-        logger.warning(warning.format(directory=attachment.directory))
+        logger.warning(warning or (NOT_FOUND if attachment.loops else NOT_ATTACHED.format(arguments=attachment.arguments)))
     stepped_unprotected()
 
 

@@ -1,0 +1,76 @@
+"""`unbroken run --attach --loops`: unchanged scripts without a trainer end in the plain command's bits after kills."""
+
+import os
+import random
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import unbroken
+from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.forked_ranks import ENGINES
+
+pytestmark = [pytest.mark.long, pytest.mark.defaults]
+
+LOOPS = UNMODIFIED / "loops"
+GPT, EPOCHS = LOOPS / "gpt_loop.py", LOOPS / "epoch_loop.py"
+ENV = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "60s"}
+
+CASES = {
+    "gpt": (3, [GPT, "out"]),
+    "fsdp2": (3, [GPT, "out", "fsdp2"]),
+    "accelerate": (3, [EPOCHS, "out", "accelerate", 0]),
+    "persistent workers": (2, [EPOCHS, "out", "ddp", 2]),
+    "fabric": (2, [EPOCHS, "out", "fabric", 0]),
+    "zero2": (2, [EPOCHS, "out", "zero2", 0]),
+    "zero3": (3, [EPOCHS, "out", "zero3", 0]),
+}
+
+
+def results(job):
+    found = {path.name: path.read_text() for path in job.folder.glob("out-*")}
+    assert found
+    return found
+
+
+def kill_from_outside(job, after_step, rng):
+    """Kill a random rank at whatever it does once the step is passed."""
+    job.wait_for(lambda: max(job.steps(), default=0) >= after_step, f"step {after_step}")
+    pid = int(rng.choice(sorted(job.folder.glob("worker-*"))).read_text().splitlines()[-1].split()[0])
+    os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, case):
+    num_ranks, script = CASES[case]
+    path, rng = [ENGINES] * case.startswith("zero"), random.Random(case)
+    torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", num_ranks]
+    plain = Job(tmp_path / "plain", [*torchrun, *script], env=ENV, path=path).finish()
+    flags = ["--loops", "--nproc-per-node", num_ranks]
+    job = Job(tmp_path / "job", script, attach=flags, env=ENV | {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": "0.1"}, path=path)
+    for step in (rng.randint(3, 5), rng.randint(9, 11), rng.randint(16, 18)):
+        kill_from_outside(job, step, rng)
+    assert results(job.finish()) == results(plain)
+    assert job.outcome["restarts"] == 3 and "Attached to the loop at" in job.errors
+    assert job.errors.count("Resumed from step") > job.errors.count("Resumed from step 0 "), "not every restart began anew"
+    certificate = unbroken.open(job.run).certify()
+    assert (certificate.grade, certificate.steps) == ("sequence", 24), certificate.differences
+
+
+def test_a_script_that_a_shell_starts_resumes_and_repeats_one_step(tmp_path):
+    plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
+    env = ENV | {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "SABOTAGE_STEP_S": "0.05"}
+    job = Job(tmp_path / "job", ["sh", "-c", f"python {GPT} out && true"], attach=["--loops"], kills="step:9:0", env=env).finish()
+    assert results(job) == results(plain)
+    assert job.steps().count(1) == 1 and job.steps().count(8) == 2, "step 8 had a snapshot, and is computed again as a check"
+    assert unbroken.open(job.run).certify().grade == "sequence"
+
+
+def test_an_unprotected_loop_is_given_two_commands_that_work(tmp_path):
+    job = Job(tmp_path, [GPT, "out"], attach=[]).finish()
+    check, run = (line.strip() for line in job.errors.splitlines() if line.startswith("    unbroken "))
+    assert run == f"unbroken run --loops --json --attach {job.run} -- {GPT} out"
+    done = subprocess.run(f"{sys.executable} -m {check}", shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout.split(":")[0]) == (0, "exact"), done.stdout + done.stderr

@@ -1,0 +1,84 @@
+"""Run the text of a training script in the test's process, as it is or as `--attach --loops` would, and make it fail at a step."""
+
+import os
+import random
+import sys
+import textwrap
+from types import ModuleType
+from unittest import mock
+
+import numpy as np
+import torch
+
+import unbroken
+from tests.scripts.unmodified.loops.common import Noisy, plain, small_model
+from unbroken.core.attachment import ATTACHMENT, Attachment
+from unbroken.integrations.loops import sites
+from unbroken.integrations.loops.importer import hooked_code
+from unbroken.worker.attach import trainings
+
+SETUP = """\
+import collections, copy, itertools, random, time
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+model = small_model()
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+def update(batch):
+    loss = (model(batch) - batch.roll(1, 1)).square().mean()
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    tick()
+    return loss
+"""
+
+
+class Crash(Exception):
+    pass
+
+
+class Script:
+    """`SETUP` and then `text`. The script calls `tick` after each update, and may leave further results in `result`."""
+
+    def __init__(self, folder, text):
+        self.folder, self.run, self.path = folder, folder / "run", folder / "train.py"
+        self.write(text)
+        self.num_updates = 0
+
+    def write(self, text):
+        self.path.write_text(SETUP + textwrap.dedent(text))
+
+    def plain(self):
+        return self._execute(compile(self.path.read_text(), self.path, "exec"), None, {})
+
+    def attached(self, fail_after=None, every=3):
+        """Return the results, or None if it has failed after so many updates of this start."""
+        attachment = Attachment(directory=str(self.run), loops=True, is_rank=True).encoded()
+        with mock.patch.dict(sites.SOURCES, clear=True), mock.patch.object(trainings, "_last_number", None):
+            code = hooked_code(str(self.path)) or compile(self.path.read_text(), self.path, "exec")
+            try:
+                return self._execute(code, fail_after, {ATTACHMENT: attachment, "UNBROKEN_LOSE_AT_MOST": f"{every} steps"})
+            except Crash:
+                return None
+
+    def certificate(self):
+        return unbroken.open(self.run).certify()
+
+    def _execute(self, code, fail_after, environment):
+        def tick():
+            self.num_updates += 1
+            if self.num_updates == fail_after:
+                raise Crash
+
+        self.num_updates = 0
+        torch.manual_seed(0), np.random.seed(0), random.seed(0)
+        module = ModuleType("script")
+        vars(module).update(__file__=str(self.path), tick=tick, small_model=small_model, Noisy=Noisy, folder=self.folder, result=None)
+        with mock.patch.dict(os.environ, environment):
+            sys.modules["script"] = module
+            try:
+                exec(code, vars(module))
+            finally:
+                del sys.modules["script"]
+        return plain([module.model.state_dict(), module.result])

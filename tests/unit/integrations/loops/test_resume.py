@@ -1,0 +1,216 @@
+"""Loops of many shapes resume to the bits of the plain script, without repeating more than the steps since the snapshot."""
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+
+SHAPES = {
+    "epochs in functions": """
+        class Meter:
+            def __init__(self):
+                self.total, self.start = 0.0, time.time()
+        def train(loader, epoch):
+            meter, scale = Meter(), torch.rand(())
+            for index, batch in enumerate(loader):
+                meter.total += update(batch * scale + index + epoch).item()
+            return meter.total
+        def main():
+            loader, history = DataLoader(Noisy(20), batch_size=4, shuffle=True), []
+            scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+            for epoch in range(3):
+                if epoch:
+                    scheduler.step()
+                history.append({"loss": train(loader, epoch), "validation": sum(model(one).sum().item() for one in loader)})
+            return history
+        result = main()
+    """,
+    "prefetched batch and averages": """
+        average, shadow = copy.deepcopy(model), {name: value.clone() for name, value in model.state_dict().items()}
+        batch, step, losses, best = torch.randn(4, 8), 0, [], None
+        while True:
+            losses.append(update(batch).detach())
+            batch, step = torch.randn(4, 8), step + 1
+            for mean, (name, value) in zip(average.parameters(), model.state_dict().items()):
+                mean.data.lerp_(value, 0.1)
+                shadow[name] = 0.9 * shadow[name] + 0.1 * value
+            if step == 2:
+                best = copy.deepcopy(model)
+            if step == 15:
+                break
+        result = [average.state_dict(), shadow, losses, best.state_dict()]
+    """,
+    "iterator that is made again": """
+        loader = DataLoader(Noisy(16), batch_size=4, shuffle=True)
+        batches = iter(loader)
+        for step in range(15):
+            noise = torch.randn(8)
+            try:
+                batch = next(batches)
+            except StopIteration:
+                batches = iter(loader)
+                batch = next(batches)
+            update(batch + noise)
+    """,
+    "generator over epochs": """
+        def endless(loader):
+            while True:
+                for batch in loader:
+                    yield batch * 2
+        batches = endless(DataLoader(Noisy(16), batch_size=4, shuffle=True))
+        step = 0
+        while step < 15:
+            update(next(batches) + next(batches))
+            step += 1
+    """,
+    "one generator for all epochs": """
+        def endless(loader):
+            while True:
+                yield from loader
+        batches = endless(DataLoader(Noisy(16), batch_size=4, shuffle=True, generator=torch.Generator().manual_seed(1)))
+        for epoch in range(3):
+            for _, batch in zip(range(5), batches):
+                update(batch)
+    """,
+    "generator without a loader": """
+        rows = torch.randn(16, 8)
+        def endless():
+            while True:
+                yield from rows[torch.randperm(16)].split(4)
+        for step, batch in enumerate(endless()):
+            update(batch)
+            if step == 14:
+                break
+    """,
+    "lists and permutations": """
+        rows, data, rng = torch.randn(8, 8), [torch.randn(4, 8) for _ in range(3)], np.random.default_rng(1)
+        for epoch in range(3):
+            random.shuffle(data)
+            for batch in data:
+                update(batch + rng.normal())
+            for indices in torch.randperm(8).split(4):
+                update(rows[indices])
+    """,
+    "progress bar and two loaders": """
+        from tqdm import tqdm
+        one, other = (DataLoader(Noisy(length), batch_size=4, shuffle=True) for length in (20, 24))
+        for epoch in tqdm(range(3), disable=True):
+            bar = tqdm(enumerate(zip(one, other)), disable=True)
+            for index, (first, second) in bar:
+                update(first + index * second)
+    """,
+    "loader for each epoch": """
+        for epoch in range(3):
+            loader = DataLoader(Noisy(16 + 4 * epoch), batch_size=4, shuffle=True)
+            for batch in loader:
+                update(batch)
+    """,
+    "accumulation in two optimizers": """
+        critic = torch.nn.Linear(8, 1)
+        slow, scaler = torch.optim.SGD(critic.parameters(), lr=0.1, momentum=0.9), torch.amp.GradScaler("cpu", growth_interval=2)
+        for index, batch in enumerate(DataLoader(Noisy(120), batch_size=4)):
+            scaler.scale(critic(model(batch)).square().mean()).backward()
+            if index % 8 == 7:
+                scaler.step(slow)
+                slow.zero_grad()
+            if index % 2:
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad(set_to_none=False)
+                tick()
+        result = [critic.state_dict(), scaler.get_scale()]
+    """,
+    "trainer class, closures and globals": """
+        calls = 0
+        def counter():
+            count = 0
+            def increment(seen=[]):
+                global calls
+                nonlocal count
+                calls, count = calls + 1, count + 2
+                seen.append(count)
+                return count + len(seen) + calls
+            return increment
+        class Trainer:
+            total = 0
+            def __init__(self):
+                self.increment, self.window, self.epoch = counter(), collections.deque(maxlen=3), 0
+            def fit(self):
+                while self.epoch < 3:
+                    self.epoch += 1
+                    for _ in range(5):
+                        Trainer.total += 1
+                        self.window.append(self.increment() / Trainer.total)
+                        update(torch.randn(4, 8) * sum(self.window) * self.epoch)
+        Trainer().fit()
+    """,
+    "file and cycle": """
+        (folder / "data").write_bytes(bytes(range(255)))
+        with open(folder / "data", "rb") as file:
+            rows = torch.randn(40, 8)
+            for batch in itertools.islice(itertools.cycle(DataLoader(rows, batch_size=4, shuffle=True)), 15):
+                update(batch * file.read(2)[0])
+    """,
+    "stream": """
+        class Stream(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                return (torch.full((8,), float(number)) + torch.randn(8) for number in range(20))
+        loader = DataLoader(Stream(), batch_size=4)
+        for epoch in range(3):
+            for batch in loader:
+                update(batch)
+    """,
+    "accelerate": """
+        from accelerate import Accelerator
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(Noisy(36), batch_size=4, shuffle=True))
+        for epoch in range(3):
+            for batch in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(batch).square().mean())
+                    optimizer.step()
+                    optimizer.zero_grad()
+                if accelerator.sync_gradients:
+                    tick()
+    """,
+}
+
+WITH_WORKERS = {
+    "persistent workers": """
+        loader, validation = (DataLoader(Noisy(n), batch_size=4, shuffle=True, num_workers=2, persistent_workers=True) for n in (28, 12))
+        result = []
+        for epoch in range(3):
+            for index, batch in enumerate(loader):
+                update(batch)
+                if index == 4:
+                    break
+            result.append([model(batch).sum().item() for batch in validation])
+    """,
+    "iterator over workers": SHAPES["iterator that is made again"].replace("shuffle=True", "shuffle=True, num_workers=2"),
+}
+
+
+@pytest.mark.matrix(quick=4)
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape):
+    script = Script(tmp_path, SHAPES[shape])
+    expected = script.plain()
+    assert script.attached(fail_after=8) is None
+    assert script.attached() == expected
+    assert "WARNING" not in capsys.readouterr().err
+    assert script.num_updates == 9, "it went on from step 6"
+    assert (script.certificate().grade, script.certificate().steps) == ("sequence", 15)
+    assert script.attached() == expected, "a finished run gives its variables to the rest of the script"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("every", [2, 5])
+@pytest.mark.parametrize("shape", SHAPES | WITH_WORKERS)
+def test_a_loop_resumes_from_any_step_and_again_after_that(tmp_path, capsys, shape, every):
+    script = Script(tmp_path, (SHAPES | WITH_WORKERS)[shape])
+    expected, results = script.plain(), []
+    while not any(results):
+        results.append(script.attached(every + 2 + 3 * (shape == "lists and permutations"), every))
+        assert len(results) < 15
+    assert len(results) > 1 and results[-1] == expected
+    assert "WARNING" not in capsys.readouterr().err
+    assert script.certificate().grade == "sequence"

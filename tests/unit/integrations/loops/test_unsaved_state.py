@@ -1,0 +1,115 @@
+"""A loop with state that cannot be seen or saved is refused or reported, and is never certified as exact (I24)."""
+
+import os
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+from unbroken.core.errors import Refused
+
+LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
+
+# The set-up, the value that goes into each batch, and the name that the first snapshot must give, if it can know one.
+HIDDEN = {
+    "counter in a file": ("path = folder / 'count'; path.touch()", "path.write_text(path.read_text() + 'x')", ""),
+    "counter in the environment": (
+        "import os; os.environ['HIDDEN'] = ''",
+        "len(os.environ.__setitem__('HIDDEN', os.environ['HIDDEN'] + 'x') or os.environ['HIDDEN'])",
+        "",
+    ),
+    "cache in C": ("import functools; cached = functools.cache(lambda key: torch.rand(()).item())", "cached(step % 2)", ""),
+    "entropy": ("import os", "os.urandom(1)[0] + os.urandom(4)[3] / 7 + os.urandom(2)[1] / 999", ""),
+    "running hash": ("import hashlib; running = hashlib.md5()", "(running.update(b'x') or running.digest()[0])", "running"),
+    "database": (
+        "import sqlite3; base = sqlite3.connect(':memory:'); base.execute('create table t (x)')",
+        "base.execute('insert into t values (1)').lastrowid",
+        "base",
+    ),
+    "memory map": ("cells = np.memmap(folder / 'cells', mode='w+', shape=1)", "int(cells.__iadd__(1)[0])", "cells"),
+    "queue of a thread": ("import queue; ready = queue.Queue(); [ready.put(n) for n in range(20)]", "ready.get()", "ready"),
+    "lines of a text file": (
+        "(folder / 'lines').write_text('\\n'.join(map(str, range(20)))); lines = open(folder / 'lines')",
+        "int(next(lines))",
+        "lines",
+    ),
+    "bound iterator": ("advance = itertools.count().__next__", "advance()", "advance.__self__"),
+    "generator that is made in the loop": ("numbers = None", "next(numbers := numbers or (n for n in range(20)))", "numbers"),
+}
+
+
+def script_with(folder, case):
+    setup, value, _ = HIDDEN[case]
+    return Script(folder, setup + LOOP.replace("hidden", value))
+
+
+@pytest.fixture(autouse=True)
+def clean_environment(monkeypatch):
+    monkeypatch.setitem(os.environ, "HIDDEN", "")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.matrix(quick=3)
+@pytest.mark.parametrize("fail_after", [8, 7], ids=["a step is repeated", "no step is repeated"])
+@pytest.mark.parametrize("case", HIDDEN)
+def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail_after):
+    script, name = script_with(tmp_path, case), HIDDEN[case][2]
+    script.attached(fail_after)
+    at_first_snapshot = capsys.readouterr().err
+    assert (f"WARNING: {name} cannot be saved" in at_first_snapshot) if name else ("WARNING" not in at_first_snapshot)
+    assert script.attached() is not None
+    assert "WARNING" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"
+
+
+def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
+    text = """
+        for step in range(15):
+            if step == 4:
+                optimizer = torch.optim.Adam(model.parameters())
+            update(torch.randn(4, 8))
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=8)
+    assert "WARNING: optimizer cannot be saved" in capsys.readouterr().err
+    script.attached()
+    assert script.certificate().grade == "inexact"
+
+
+def test_a_data_file_that_has_changed_is_reported(tmp_path, capsys):
+    script = Script(tmp_path, LOOP.replace("hidden", "int((folder / 'data').read_text())"))
+    (tmp_path / "data").write_text("1")
+    script.attached(fail_after=8)
+    (tmp_path / "data").write_text("2")
+    script.attached()
+    assert "step 7 was recomputed with a different batch or state" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"
+
+
+def test_an_edited_script_is_refused_until_the_user_accepts_it(tmp_path, monkeypatch):
+    script = Script(tmp_path, LOOP.replace("hidden", "1"))
+    script.attached(fail_after=8)
+    script.write("# A comment is no edit.\n" + LOOP.replace("hidden", "1"))
+    assert script.attached(fail_after=2) is None
+    script.write(LOOP.replace("hidden", "2"))
+    with pytest.raises(Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=continue"):
+        script.attached()
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "continue")
+    assert script.attached() is not None and script.num_updates == 9
+    assert script.certificate().grade == "inexact"
+
+
+@pytest.mark.long
+def test_a_restart_that_takes_another_way_is_refused(tmp_path):
+    text = """
+        for epoch in range(3):
+            if not (folder / "skip").exists():
+                for step in range(5):
+                    update(torch.randn(4, 8))
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=8)
+    (tmp_path / "skip").touch()
+    with pytest.raises(Refused, match="did not reach the loop in which step 6 was saved"):
+        script.attached()
+    (tmp_path / "skip").unlink()
+    assert script.attached() == script.plain(), "nothing was lost"

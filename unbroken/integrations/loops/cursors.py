@@ -1,0 +1,184 @@
+"""Count what the script takes from an iterator, so that a restart can take as much from a new one."""
+
+from __future__ import annotations
+
+import gc
+import io
+import itertools
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from unbroken.data.packing import fingerprint_of
+from unbroken.integrations.loops.digests import batch_digest
+from unbroken.integrations.loops.passes import LOADERS, Pass, Replay, Tracker
+
+MAX_DRAWS = 8
+"""For an iterator that uses the global generators, their state is saved for its first item and for this many of the latest (10 KB each)."""
+
+_MAX_MEMBERS = 200
+_END = object()
+
+
+class Cursor:
+    """Stands in for an iterator. Create it before the iterator, and then call `start`.
+
+    Attributes:
+        origin: What `iter()` was called on, if a restart may do so again.
+        is_left: The loop that has read from it has ended.
+        goal: During a restart, the result of `state` at the snapshot.
+    """
+
+    def __init__(self, origin: Any = None) -> None:
+        self.origin, self.count = origin, 0
+        self.goal: Mapping[str, Any] | None = None
+        self.is_left = False
+        self._iterator: Any = None
+        self._start, self._is_plain = LOADERS.streams.read(), False
+        self._draws: dict[int, dict[str, Any]] = {}
+        self._digest = ""
+        self._fetches: dict[Tracker, int] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_iterator"), name)
+
+    def __iter__(self) -> Cursor:
+        return self
+
+    def __next__(self) -> Any:
+        if self._is_plain or LOADERS.is_fetching:
+            item = next(self._iterator)
+        else:
+            with self.consuming():
+                item = self._next_recorded()
+        self.count += 1
+        return item
+
+    def start(self, iterable: Any) -> Cursor:
+        self._is_plain = type(iterable) in (range, list, tuple, itertools.count)
+        with self.consuming():
+            self._iterator = iter(iterable)
+        return self
+
+    @contextmanager
+    def consuming(self) -> Iterator[None]:
+        """Take the passes that the block begins or fetches from for this cursor's."""
+        consumers = LOADERS.consumers
+        consumers.append(self)
+        self.is_left = False
+        try:
+            yield
+        finally:
+            consumers.pop()
+
+    def _next_recorded(self) -> Any:
+        streams, fetches = LOADERS.streams, LOADERS.num_fetches
+        if self.goal is not None and self.count in self.goal["draws"]:
+            streams.write(self.goal["draws"][self.count])
+        before = streams.read()
+        item = next(self._iterator)
+        if LOADERS.num_fetches == fetches and not self._fetches:  # else the loader's tracker records all this
+            self._digest = batch_digest(item)
+            if fingerprint_of(before) != fingerprint_of(streams.read()):
+                first, *others = [*self._draws.items(), (self.count, before)]
+                self._draws = dict([first, *others[-MAX_DRAWS:]])
+        return item
+
+    # -- saving -----------------------------------------------------------------------------------------------------------------
+
+    def count_fetches(self, tracker: Tracker, number: int) -> None:
+        self._fetches[tracker] = self._fetches.get(tracker, 0) + number
+
+    def owned(self) -> list[Tracker]:
+        """Return the trackers whose newest pass is this cursor's."""
+        trackers = (tracker for tracker in self._fetches if tracker in LOADERS.trackers.values())
+        return [tracker for tracker in trackers if any(owner() is self for owner in tracker.owners)]
+
+    def state(self) -> dict[str, Any]:
+        owned = self.owned()
+        keeps_items = bool(owned) and any(type(member) is itertools.cycle for member in self.members())
+        loaders = [
+            {"fetches": fetches, "saved": tracker.state() if tracker in owned else None, "is_direct": is_direct and not keeps_items}
+            for tracker, fetches in self._fetches.items()
+            for is_direct in [fetches - self.count <= 1]
+        ]
+        return {"count": self.count, "start": self._start, "draws": self._draws, "digest": self._digest, "loaders": loaders}
+
+    def members(self) -> list[Any]:
+        """Return the iterators that this one reads from, as far as they can be found."""
+        found, seen = [self._iterator], set()
+        for member in found:
+            if isinstance(member, Pass | _BaseDataLoaderIter | io.IOBase) or len(found) > _MAX_MEMBERS:
+                continue
+            for child in () if type(member) is itertools.cycle else gc.get_referents(member)[:_MAX_MEMBERS]:
+                is_attributes = type(child) is dict and child is getattr(member, "__dict__", None)
+                if id(child) not in seen and (is_attributes or issubclass(type(child), Iterator | tuple | FrameType)):
+                    seen.add(id(child))
+                    found.append(child)
+        return found
+
+    # -- resuming ---------------------------------------------------------------------------------------------------------------
+
+    def aim(self, goal: Mapping[str, Any]) -> None:
+        """Begin to repeat the saved cursor. Call before `start`, if the iterator is still to be made."""
+        self.goal, self._start = goal, goal["start"]
+        if self._iterator is None:
+            LOADERS.streams.write(goal["start"])
+
+    def advance(self, count: int) -> None:
+        """Take items until `count` are taken, or the iterator ends."""
+        while self.count < count and next(self, _END) is not _END:
+            pass
+
+    def goal_for(self, tracker: Tracker) -> tuple[int, Mapping[str, Any] | None, bool] | None:
+        """Return how many fetches remain, the saved pass if that is this cursor's, and whether placeholders may be used."""
+        self.count_fetches(tracker, 0)
+        number = list(self._fetches).index(tracker)
+        if self.goal is None or number >= len(self.goal["loaders"]):
+            return None
+        saved = self.goal["loaders"][number]
+        return saved["fetches"] - self._fetches[tracker], saved["saved"], saved["is_direct"]
+
+    def arrive(self) -> bool:
+        """End the repetition. Returns False if it has led elsewhere."""
+        goal = self.goal
+        assert goal is not None
+        for tracker, saved in zip(self._fetches, goal["loaders"], strict=False):
+            if saved["saved"] is None:
+                continue
+            # The pass may have begun without a fetch, or the script has made its fetches before the loop.
+            tracker.replay = replay = tracker.replay or Replay(tracker, saved["saved"], is_direct=True)
+            replay.finish()
+            if (newest := tracker.newest_pass()) is not None:
+                newest.resume(replay)
+        has_same_fetches = list(self._fetches.values()) == [saved["fetches"] for saved in goal["loaders"]]
+        self.goal, self._draws = None, dict(goal["draws"])
+        return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
+
+
+def iterate(iterable: Any) -> Any:
+    """Return `iter(iterable)`, as a cursor if it reads training data."""
+    if LOADERS.is_fetching or not _is_loader(iterable):
+        return iter(iterable)
+    LOADERS.install()
+    return Cursor(iterable).start(iterable)
+
+
+def is_raw_iterator(value: Any) -> bool:
+    """Return True for an iterator whose position is not in its attributes, so that only a cursor can restore it."""
+    kind = type(value)
+    if issubclass(kind, Pass | _BaseDataLoaderIter):
+        return True
+    return issubclass(kind, Iterator) and not kind.__dictoffset__ and not issubclass(kind, io.IOBase) and not hasattr(kind, "__slots__")
+
+
+def _is_loader(value: Any) -> bool:
+    """Accelerate, Fabric and prefetchers hold the DataLoader in an attribute."""
+    if issubclass(type(value), Iterator):
+        return False
+    candidates = [value, *getattr(value, "__dict__", {}).values()]
+    return issubclass(type(value), IterableDataset) or any(isinstance(candidate, DataLoader) for candidate in candidates)

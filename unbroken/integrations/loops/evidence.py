@@ -1,0 +1,75 @@
+"""What a restart checks before it trusts a snapshot's variables: the source of the loops, and the numbers that the set-up has computed."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from unbroken.core.errors import Refused
+from unbroken.core.log import logger
+from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.saving import Capture
+from unbroken.integrations.loops.sites import SOURCES
+from unbroken.training.config import Options, configure
+from unbroken.training.own_loops.identity.job import WAYS_ON
+from unbroken.training.recovery.attempts import attempt
+from unbroken.worker.attach.wrapping import process_rank
+
+UNVERIFIED = "no step could be computed again, so state outside the script's Python objects was not checked. `unbroken check` tests it"
+
+_OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
+
+
+class _Stored(msgspec.Struct):
+    sources: dict[str, str]
+    numbers: dict[str, int]
+    is_verified: bool
+
+
+class Evidence:
+    """Create it when the loop begins."""
+
+    def __init__(self, known: Known) -> None:
+        with_loops = (source for source in SOURCES.values() if any(site.may_train_now() for site in source.sites.values()))
+        sources = {os.path.basename(source.path): source.digest for source in with_loops}
+        numbers = {name: value for name, value in known.variables.items() if type(value) is int and abs(value) < 1 << 63}
+        self._own = _Stored(sources, {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)}, False)
+
+    def state(self, now: Capture) -> dict[str, Any]:
+        """A restart takes the numbers that have not changed in training from its own set-up, so those are stored."""
+        numbers = {name: value for name, value in self._own.numbers.items() if now.data["frames"][0].get(name) == ["same"]}
+        return {"evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))}
+
+    def compare(self, rank_state: Mapping[str, Any], directory: str, step: int) -> str:
+        """Return why the resume may be inexact, or "".
+
+        Raises:
+            Refused: The user has started another script, and has not said that it continues the run.
+        """
+        before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
+        self._own.is_verified = before.is_verified
+        edited = [name for name, digest in before.sources.items() if self._own.sources.get(name) != digest]
+        if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
+            raise Refused(f"{listed(edited)} has changed since step {step} of {directory} was saved. {WAYS_ON.format(step=step)}")
+        changed = [name for name, value in before.numbers.items() if self._own.numbers.get(name, value) != value]
+        problem = f"{listed([*edited, *changed])} has changed since step {step}" if edited or changed else ""
+        if problem and process_rank() == 0:
+            logger.warning(f"WARNING: inexact resume: {problem}")
+        return problem
+
+    def unverified(self, *, is_recomputed: bool) -> str:
+        """Return why nothing vouches for this resume, or "". Call after its first step. One check is enough for a run."""
+        self._own.is_verified |= is_recomputed
+        if self._own.is_verified or process_rank():
+            return ""
+        logger.warning(f"WARNING: {UNVERIFIED}")
+        return UNVERIFIED
+
+
+def listed(names: Sequence[str], limit: int = 4) -> str:
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more

@@ -1,0 +1,43 @@
+"""Read and assign the variables of a running frame."""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import sys
+from collections.abc import Mapping
+from types import FrameType
+from typing import Any
+
+from unbroken.integrations.loops.liveness import EVERY, Names
+
+_HAS_COPY = sys.version_info < (3, 13)
+"""Until then, `f_locals` of a function is a copy of its variables."""
+
+
+def read(frame: FrameType, names: Names) -> dict[str, Any]:
+    """Return those of the variables that are bound, sorted by name."""
+    variables = frame.f_locals
+    found = {name: variables[name] for name in sorted(variables if EVERY in names else names) if name in variables}
+    _drop_copy(frame, variables)
+    return {name: value for name, value in found.items() if not name.startswith("__")}
+
+
+def write(frame: FrameType, values: Mapping[str, Any]) -> None:
+    variables = frame.f_locals
+    for name, value in values.items():
+        variables[name] = value
+    if _HAS_COPY and _is_function(frame):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    _drop_copy(frame, variables)
+
+
+def _drop_copy(frame: FrameType, variables: Any) -> None:
+    """The copy would keep a step's tensors alive during the next step. A debugger writes it back, so it must stay complete then."""
+    if _HAS_COPY and _is_function(frame) and sys.gettrace() is None and sys.getprofile() is None:
+        for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
+            variables.pop(name, None)
+
+
+def _is_function(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)

@@ -1,0 +1,95 @@
+"""What rewritten code calls. A hook does nothing in a loop that does not train, in another thread, and in a loader's worker."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any
+
+from unbroken.core.attachment import attachment_in_force
+from unbroken.integrations.loops.sites import SOURCES, Site
+
+if TYPE_CHECKING:
+    from unbroken.integrations.loops.run import LoopRun
+
+_run: LoopRun | None = None
+_owner = 0
+
+
+def loop(path: str, line: int) -> AbstractContextManager[None]:
+    """Return the context that encloses a loop."""
+    site = SOURCES[path].sites.get(line) if path in SOURCES else None
+    if site is None or not _is_wanted() or not site.is_training:
+        return contextlib.nullcontext()
+    return _Entered(site, sys._getframe(1))
+
+
+def over(line: int, iterable: Any) -> Any:
+    """Return what a `for` statement iterates over."""
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _is_wanted():
+        return iterable
+    return _run.over(iterable)
+
+
+def again(line: int) -> bool:
+    """Called before the condition of a `while` statement. Returns False to skip the loop of a run that is finished."""
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _is_wanted():
+        return True
+    return _run.next_iteration()
+
+
+def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
+    """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
+    if function is not iter or not _is_wanted() or (_run is None and not _has_training_loop()):
+        return function(iterable)
+    from unbroken.integrations.loops.cursors import iterate
+
+    return iterate(iterable)
+
+
+class _Entered:
+    def __init__(self, site: Site, frame: FrameType) -> None:
+        self._site, self._frame = site, frame
+        self._is_root = self._is_level = False
+
+    def __enter__(self) -> None:
+        global _run, _owner
+        if _run is not None:
+            _run.enter(self._site, self._frame)
+            self._is_level = True
+            return
+        from unbroken.integrations.loops.run import open_run
+
+        _run, _owner = open_run(self._site, self._frame), os.getpid()
+        self._is_root = _run is not None
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+        global _run
+        run = _run
+        del self._frame
+        if run is None or os.getpid() != _owner:
+            return
+        if self._is_root:
+            _run = None
+            run.end(error)
+        elif self._is_level:
+            run.leave_level()
+
+
+def _is_wanted() -> bool:
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if _run is not None:
+        return os.getpid() == _owner
+    data = sys.modules.get("torch.utils.data")
+    attachment = attachment_in_force()  # None inside a trainer
+    return data is not None and data.get_worker_info() is None and attachment is not None and attachment.loops
+
+
+def _has_training_loop() -> bool:
+    return any(site.may_train_now() for source in SOURCES.values() for site in source.sites.values())

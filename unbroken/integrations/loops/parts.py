@@ -1,0 +1,169 @@
+"""Choose the models, optimizers and schedulers among the known objects, and the tensors that `training.held` watches."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Set
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from unbroken.integrations.loops import holders
+from unbroken.integrations.loops.known import Known
+from unbroken.state import sharded
+from unbroken.state.deepspeed.engine import is_engine
+from unbroken.state.flatten import has_state
+from unbroken.state.optimizer_state import members
+from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
+from unbroken.training.own_loops.deepspeed_engines import layers_of
+
+MAX_SAMPLED, MAX_SAMPLED_VARIABLES = 256, 32
+"""About so many tensors are sampled in one step, which takes 1 ms."""
+
+
+class FoundParts:
+    """What the loop trains. All dicts are by a key for `Parts`.
+
+    Attributes:
+        engines: The DeepSpeed engines among the models. Each brings its own optimizer and scheduler.
+        wrappers: The DDP wrappers.
+    """
+
+    def __init__(self, known: Known) -> None:
+        self._known = known
+        modules = _distinct((path, _without_fabric(module)) for path, module in known.of_type(nn.Module))
+        sharded.reshard(modules)
+        engines = {path: module for path, module in modules.items() if is_engine(module) and module.optimizer is not None}
+        self.engines = list(engines.values())
+        optimizers = self._optimizers()
+        self.optimizers = _keyed(optimizers)
+        self.parameters = [parameter for one in optimizers.values() for group in one.param_groups for parameter in group["params"]]
+        self.models = _keyed(engines | _covering(modules, set(map(id, self.parameters))))
+        self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
+        self.schedulers = _keyed(self._schedulers(optimizers))
+        scalers = [scaler for _, scaler in known.of_type(torch.amp.GradScaler) if scaler.is_enabled()]
+        self.scaler, self.other_scalers = next(iter(scalers), None), {str(number): one for number, one in enumerate(scalers[1:])}
+
+        self._trained = {id(parameter) for model in self.models.values() for parameter in model.parameters()}
+        self._held_modules = {path: module for path, module in modules.items() if not self._is_trained(module)}
+        self._members = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
+        self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
+
+        self._layers = [_layers_with_state(module) for module in (*self.models.values(), *self._held_modules.values())]
+        self._all_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
+        num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters) + len(self._free)
+        self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
+
+    def is_update(self, optimizer: Optimizer) -> bool:
+        """Return False for an optimizer of something else, such as a probe or an adversarial input."""
+        if id(optimizer) in self._members:
+            return True
+        return not self.engines and any(id(parameter) in self._trained for group in optimizer.param_groups for parameter in group["params"])
+
+    def held(self, referenced: Set[str] | None) -> SimpleNamespace:
+        """Return the other modules, and the tensors that are still in use. `referenced` is that of the newest capture."""
+        free = {path: self._known.objects[path] for path in self._free if self._is_in_use(path, referenced)}
+        return SimpleNamespace(**self._held_modules, **free)
+
+    def state_tensors(self, turn: int, referenced: Set[str]) -> list[Any]:
+        """Return the tensors of the models, the optimizers and the held objects. Of many, each of `num_turns` gets an even share."""
+        share, found = slice(turn, None, self.num_turns), list[Any]()
+        for layers in self._layers:
+            for layer in layers[share]:
+                found += layer._parameters.values()
+                found += [buffer for name, buffer in layer._buffers.items() if name not in layer._non_persistent_buffers_set]
+        for optimizer in self._all_optimizers:
+            for parameter in [parameter for group in optimizer.param_groups for parameter in group["params"]][share]:
+                state = optimizer.state.get(parameter, {})
+                found += [state[name] for name in sorted(state, key=str)]
+        # The first ones are the variables themselves, which no other tensor stands for.
+        for path in (*self._free[:MAX_SAMPLED_VARIABLES], *self._free[MAX_SAMPLED_VARIABLES:][share]):
+            if self._is_in_use(path, referenced):
+                found.append(self._known.objects[path])
+        return found
+
+    def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
+        return referenced is None or path in referenced or _holds(*self._known.places[path], self._known.objects[path])
+
+    def _is_trained(self, module: nn.Module) -> bool:
+        parameters = set(map(id, module.parameters()))
+        is_wrapper = any(model in set(module.modules()) for model in self.models.values())
+        return is_wrapper and parameters <= self._trained
+
+    def _optimizers(self) -> dict[str, Optimizer]:
+        of_engines = {id(layer) for engine in self.engines for layer in (*layers_of(engine.optimizer, "optimizer"), engine.basic_optimizer)}
+        of_engines |= {id(engine.client_optimizer) for engine in self.engines}
+        found = _distinct((path, _without_wrapper(optimizer)) for path, optimizer in self._known.of_type(Optimizer))
+        inner = {id(member) for optimizer in found.values() for name, member in members(optimizer).items() if name}
+        return {path: one for path, one in found.items() if id(one) not in of_engines | inner and isinstance(one, Optimizer)}
+
+    def _schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
+        ours = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
+        of_engines = {id(engine.lr_scheduler) for engine in self.engines}
+        found = {}
+        for path, value in self._known.of_type(object):
+            is_torchs = issubclass(type(value), torch.optim.lr_scheduler.LRScheduler)
+            if not (is_torchs or (type(value).__module__.startswith(("timm.", "deepspeed.")) and "sched" in type(value).__module__)):
+                continue  # any other is an ordinary object
+            optimizer = _without_wrapper(vars(value).get("optimizer"))
+            if id(value) not in of_engines and has_state(value) and (id(optimizer) in ours or self.engines):
+                found[path] = value
+        return found
+
+
+def _layers_with_state(module: nn.Module) -> list[nn.Module]:
+    return [layer for layer in module.modules() if layer._parameters or layer._buffers]
+
+
+def _innermost(optimizer: Any) -> Optimizer:
+    """Return the torch optimizer inside DeepSpeed's."""
+    return [layer for layer in layers_of(optimizer, "optimizer") if isinstance(layer, Optimizer)][-1]
+
+
+def _covering(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
+    """Choose few and small modules that hold the optimized parameters. Of two with the same parameters, the outer one is the wrapper."""
+    parameters = {path: set(map(id, module.parameters())) for path, module in modules.items()}
+    chosen = {}
+    while optimized and modules:
+        path = max(modules, key=lambda one: (len(parameters[one] & optimized), -len(parameters[one]), len(list(modules[one].modules()))))
+        if not parameters[path] & optimized:
+            break
+        chosen[path], optimized = modules[path], optimized - parameters[path]
+    return chosen
+
+
+def _without_fabric(module: Any) -> Any:
+    return module._modules.get("_forward_module", module)
+
+
+def _without_wrapper(optimizer: Any) -> Any:
+    """Accelerate and Fabric wrap the optimizer in an object without state."""
+    names = {kind.__name__ for kind in type(optimizer).__mro__}
+    return optimizer.optimizer if names & {"AcceleratedOptimizer", "_FabricOptimizer"} else optimizer
+
+
+def _holds(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:
+    if holder is None:  # a variable has a key, and a function's default has none
+        return key is None
+    if isinstance(holder, (*holders.SEQUENCES, tuple)):
+        return key < len(holder) and holder[key] is value  # type: ignore[index]
+    entries = holder if type(holder) is dict else holders.entries_of(holder) or {}
+    return entries.get(key) is value
+
+
+def _distinct(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Keep the first path of each object."""
+    first: dict[int, tuple[str, Any]] = {}
+    for path, value in found:
+        first.setdefault(id(value), (path, value))
+    return dict(first.values())
+
+
+def _keyed(found: dict[str, Any]) -> dict[str, Any]:
+    if len(found) == 1:
+        return {"": next(iter(found.values()))}
+    return {path.replace(".", "_"): value for path, value in found.items()}

@@ -1,0 +1,346 @@
+"""Track the passes over DataLoaders, whichever code iterates over them: the loop itself, `enumerate`, a generator or a prefetcher.
+
+A restart cannot put such wrappers in position, so it runs them again up to the saved count. The loader below them does not load those
+batches. It goes straight to the last one that was fetched, and hands out a copy of that as a *placeholder* for each earlier one.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import threading
+import weakref
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, Protocol
+
+import torch
+from torch.utils.data import DataLoader
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.data.foreign import num_samples
+from unbroken.data.framework import FrameworkLoader
+from unbroken.integrations.loops.digests import batch_digest
+from unbroken.state.rng import Streams
+from unbroken.worker.attach.wrapping import process_rank
+
+_plain_iter: Any = DataLoader.__iter__
+_END = object()
+
+
+class Consumer(Protocol):
+    """A cursor, as a pass sees it."""
+
+    is_left: bool
+
+    def count_fetches(self, tracker: Tracker, number: int) -> None: ...
+
+    def goal_for(self, tracker: Tracker) -> tuple[int, Mapping[str, Any] | None, bool] | None: ...
+
+
+class Loaders:
+    """The process's trackers. `DataLoader.__iter__` is replaced while there may be any.
+
+    Attributes:
+        consumers: The cursors that are starting or fetching right now, from the outermost.
+        is_replaying: A restart has not reached its saved position yet.
+        digest, samples: Of the batches that cursors have fetched since `take`.
+    """
+
+    def __init__(self) -> None:
+        self.streams = Streams(0, torch.device("cpu"))
+        self.consumers: list[Consumer] = []
+        self.trackers: dict[int, Tracker] = {}
+        self.is_replaying = self.is_fetching = False
+        self.digest, self.samples = "", 0
+        self.mismatch = ""
+        self.num_fetches = 0
+        self._owner = 0
+
+    def install(self) -> None:
+        def tracked_iter(loader: Any) -> Any:
+            return self._iterate(loader)
+
+        if DataLoader.__iter__ is _plain_iter:
+            DataLoader.__iter__ = tracked_iter  # type: ignore[method-assign]
+        self._owner = os.getpid()
+
+    def remove(self) -> None:
+        """Leave the loaders as they were. Passes that are under way continue."""
+        DataLoader.__iter__ = _plain_iter  # type: ignore[method-assign]
+        for tracker in self.trackers.values():
+            tracker.placed.remove()
+        self.trackers, self.consumers, self.is_replaying, self.mismatch = {}, [], False, ""
+
+    def track(self, loader: Any, path: str = "") -> Tracker | None:
+        """Return the loader's tracker, or None if it cannot have one. One without a `path` was made during training."""
+        if id(loader) not in self.trackers:
+            # Tracking would replace workers that are running, which changes their random numbers.
+            if hasattr(loader, "state_dict") or loader._iterator is not None:
+                return None
+            self._forget_unused()
+            self.trackers[id(loader)] = Tracker(self, loader)
+        tracker = self.trackers[id(loader)]
+        tracker.path = tracker.path or path
+        return tracker
+
+    def take(self) -> tuple[str, int]:
+        taken, self.digest, self.samples = (self.digest, self.samples), "", 0
+        return taken
+
+    def _forget_unused(self) -> None:
+        for key, tracker in list(self.trackers.items()):
+            if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
+                self.trackers.pop(key).placed.remove()
+
+    def _iterate(self, loader: Any) -> Any:
+        is_ours = os.getpid() == self._owner and threading.current_thread() is threading.main_thread() and not self.is_fetching
+        tracker = (self.track(loader) if self.consumers else self.trackers.get(id(loader))) if is_ours else None
+        if tracker is None:
+            return _plain_iter(loader)
+        if not self.consumers and not self.is_replaying and tracker.open_pass() is not None:  # an evaluation in the middle of an epoch
+            return _plain_iter(loader)
+        return Pass(tracker)
+
+
+LOADERS = Loaders()
+
+
+class Tracker:
+    """One loader and its newest pass.
+
+    Attributes:
+        fetched: The batches of that pass.
+        length: The batches of the last pass that reached its end.
+    """
+
+    def __init__(self, loaders: Loaders, loader: Any) -> None:
+        self.loaders, self.loader, self.path = loaders, loader, ""
+        self.placed = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
+        self.fetched = self.length = self._number = 0
+        self.owners: list[weakref.ref[Any]] = []
+        self._pass: weakref.ref[Pass] | None = None
+        self._latest: dict[str, Any] = {"digest": "", "chain": "", "streams": {}}
+        self._restored: Mapping[str, Any] | None = None
+        self.replay: Replay | None = None
+
+    @property
+    def name(self) -> str:
+        return self.path or f"a loader of {type(self.loader.dataset).__name__}"
+
+    def open_pass(self) -> Pass | None:
+        """Return the newest pass if it is still in use. A variable may keep one whose loop has ended early."""
+        newest, owners = self.newest_pass(), [owner() for owner in self.owners]
+        is_left = bool(owners) and all(owner is None or owner.is_left for owner in owners)
+        return None if newest is None or newest.has_ended or is_left else newest
+
+    def newest_pass(self) -> Pass | None:
+        return self._pass() if self._pass else None
+
+    def begin(self, new: Pass) -> Iterator[Any]:
+        self.placed.begin(self._number, self.loaders.streams)
+        self._number, self.fetched, self._restored = self._number + 1, 0, None
+        self._latest = {"digest": "", "chain": "", "streams": {}}
+        self.adopt(new)
+        batches: Iterator[Any] = _plain_iter(self.loader)
+        return batches
+
+    def adopt(self, newest: Pass) -> None:
+        self._pass = weakref.ref(newest)
+
+    def record(self, batch: Any) -> None:
+        """Note a fetch of the newest pass."""
+        loaders = self.loaders
+        self.fetched += 1
+        if not loaders.consumers:
+            return
+        digest = batch_digest(batch)
+        self._latest = {"digest": digest, "chain": text_digest(self._latest["chain"], digest), "streams": loaders.streams.read()}
+        loaders.digest = text_digest(loaders.digest, digest)
+        loaders.samples += num_samples(batch)
+
+    def state(self) -> dict[str, Any]:
+        if self._restored is not None:
+            return dict(self._restored)
+        if self.open_pass() is None:  # persistent workers have prefetched for a pass that was left early
+            self.placed.end_epoch()
+        counts = {"number": self._number, "fetched": self.fetched, "length": self.length}
+        return {"place": self.placed.state(), **counts, **self._latest}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore a loader between two passes."""
+        self.placed.restore(saved["place"])
+        self._restored, self._number, self.length = saved, saved["number"], saved["length"]
+
+    def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
+        """Return the saved pass without its first `skip` batches."""
+        self._number, self.fetched, self.length = saved["number"], saved["fetched"], saved["length"]
+        self._latest = {key: saved[key] for key in self._latest}
+        self.placed.enter(self._number - 1, streams, saved["place"], skip)
+        return islice(_plain_iter(self.loader), self.placed.unskipped, None)
+
+
+class _LateStreams(Streams):
+    """A positioned loader restores the generators that it was entered with at its first new fetch, which a script may make at any time.
+
+    So it gets a state that is brought up to date before each fetch.
+    """
+
+    def __init__(self, streams: Streams) -> None:
+        super().__init__(streams.seed, streams.device)
+        self._shared = super().read()
+
+    def read(self) -> dict[str, Any]:
+        self._shared.update(super().read())
+        return self._shared
+
+
+class Replay:
+    """The saved pass of a loader, on its way to the saved position.
+
+    Args:
+        is_direct: Its consumer holds at most the last batch. Otherwise the whole pass is loaded again.
+    """
+
+    def __init__(self, tracker: Tracker, saved: Mapping[str, Any], *, is_direct: bool) -> None:
+        self._tracker, self.saved = tracker, saved
+        self._first = max(0, saved["fetched"] - 1) if is_direct else 0
+        self.streams = _LateStreams(tracker.loaders.streams)
+        self.batches = tracker.enter(saved, self._first, self.streams)
+        self._chain, self._loaded, self._is_done = "", 0, False
+        self._held: Any = self._load() if saved["fetched"] else None
+        self.placeholder = copy.deepcopy(self._held)  # a consumer may write to it
+
+    def batch(self, number: int) -> Any:
+        """Return a batch that had been fetched before the snapshot."""
+        if number < self._first:
+            return self.placeholder
+        batch = self._held if number == self._first else self._load()
+        if number == self.saved["fetched"] - 1:
+            self.finish()
+        return batch
+
+    def finish(self) -> None:
+        """Leave the generators as they were after the last fetch, because a consumer may have drawn from them next."""
+        if not self._is_done:
+            self._is_done, streams = True, self._tracker.loaders.streams
+            self._tracker.placed.catch_up(streams, self.saved["streams"] or streams.read(), self.saved["place"])
+        self._held = self.placeholder = None
+
+    def _load(self) -> Any:
+        batch = next(self.batches, None)
+        digest = batch_digest(batch)
+        self._chain = text_digest(self._chain, digest)
+        self._loaded += 1
+        is_last = self._first + self._loaded == self.saved["fetched"]
+        is_same = digest == self.saved["digest"] if self._first else self._chain == self.saved["chain"]
+        if is_last and not is_same:
+            self._tracker.loaders.mismatch = f"{self._tracker.name} did not repeat its batches"
+        return batch
+
+
+class Pass:
+    """Stands in for a DataLoader's iterator."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self._tracker, self._loaders = tracker, tracker.loaders
+        self._fetched, self.has_ended = 0, False
+        self._replay: Replay | None = None
+        self._placeholder: Any = _END
+        self._batches: Iterator[Any] | None = None
+        if self._loaders.is_replaying:  # what it is shows at its first fetch
+            self._is_replayed = True
+            if tracker.open_pass() is None or self._loaders.consumers:
+                tracker.adopt(self)
+        else:
+            self._is_replayed = False
+            self._batches = tracker.begin(self)
+        self._count(0)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_batches"), name)
+
+    def __iter__(self) -> Pass:
+        return self
+
+    def __len__(self) -> int:
+        return len(self._tracker.loader)
+
+    def __next__(self) -> Any:
+        loaders = self._loaders
+        was_fetching, loaders.is_fetching = loaders.is_fetching, True
+        try:
+            batch = self._replayed() if loaders.is_replaying and loaders.consumers else _END
+            if batch is _END:
+                batch = self._fetch()
+        except StopIteration:
+            self.has_ended = True
+            raise
+        finally:
+            loaders.is_fetching = was_fetching
+        self._fetched += 1
+        self._count(1)
+        return batch
+
+    def resume(self, replay: Replay) -> None:
+        """Continue as the saved pass."""
+        self._replay, self._batches, self._is_replayed = replay, replay.batches, False
+        self._tracker.adopt(self)
+
+    def _count(self, number: int) -> None:
+        for consumer in self._loaders.consumers:
+            consumer.count_fetches(self._tracker, number)
+        self._loaders.num_fetches += number
+        if self._tracker.newest_pass() is self:
+            self._tracker.owners = list(map(weakref.ref, self._loaders.consumers))
+
+    def _fetch(self) -> Any:
+        tracker = self._tracker
+        if self._batches is None:  # made before the saved position, and not the saved pass
+            self._batches = _plain_iter(tracker.loader)
+        if self._replay is not None:
+            self._replay.streams.read()
+        is_tracked = tracker.newest_pass() is self and not self._is_replayed
+        batch = next(self._batches, _END)
+        if batch is _END:
+            tracker.length = self._fetched
+            raise StopIteration
+        if is_tracked:
+            tracker.record(batch)
+        return batch
+
+    def _replayed(self) -> Any:
+        """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real one."""
+        tracker = self._tracker
+        goal = next(filter(None, (consumer.goal_for(tracker) for consumer in self._loaders.consumers)), None)
+        if goal is None:
+            return _END
+        remaining, saved, is_direct = goal
+        if saved is not None and tracker.replay is None:
+            tracker.replay = Replay(tracker, saved, is_direct=is_direct)
+        replay = tracker.replay if saved is not None else None
+        if replay is None or self._replay is None:
+            self._is_replayed = True
+            has_room = self._fetched < self._length(saved)
+            # Only an endless pass, which several epochs share, is entered beyond its first batch.
+            is_saved_pass = replay is not None and 0 < remaining <= replay.saved["fetched"] and (has_room or not self._fetched)
+            is_saved_pass &= replay is not None and (not self._fetched or self._fetched + remaining == replay.saved["fetched"])
+            if replay is None or not is_saved_pass:
+                return self._earlier_batch(replay, has_room=has_room)
+            self.resume(replay)
+            self._fetched = replay.saved["fetched"] - remaining
+        return replay.batch(self._fetched) if self._fetched < replay.saved["fetched"] else _END
+
+    def _earlier_batch(self, replay: Replay | None, *, has_room: bool) -> Any:
+        if not has_room:
+            raise StopIteration
+        if self._placeholder is _END:
+            has_one = replay is not None and replay.placeholder is not None
+            self._placeholder = replay.placeholder if replay is not None and has_one else next(_plain_iter(self._tracker.loader))
+        return self._placeholder
+
+    def _length(self, saved: Mapping[str, Any] | None) -> float:
+        length = self._tracker.placed.length
+        if length is not None:
+            return length
+        return float(saved["length"] if saved is not None and saved["length"] else "inf")

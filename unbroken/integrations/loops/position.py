@@ -1,0 +1,164 @@
+"""A rank's position in its loops: what a snapshot stores about it, and the way back there after a restart.
+
+A restart enters each level again. An outer level skips to its saved iteration, gets the variables that it had then, and runs the code
+before the next level, which may create things that no snapshot holds. The innermost level skips its finished iterations, and gets the
+variables of the snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import torch
+
+from unbroken.core.errors import Damaged
+from unbroken.data import packing
+from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.levels import Level, Stack
+from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.restoring import Restorer
+from unbroken.integrations.loops.saving import Capture, lost_of
+
+
+class SavedCapture(msgspec.Struct):
+    """`cursors` has the number of each cursor's state, and `tensors` the range of its tensors."""
+
+    data: dict[str, Any]
+    cursors: list[int]
+    tensors: tuple[int, int]
+
+
+class SavedLevel(msgspec.Struct):
+    """See `Level`. `cursor` is the number of a cursor's state."""
+
+    key: str
+    ordinal: int
+    cursor: int | None
+    first: int | None
+    top: SavedCapture | None
+    top_streams: bytes
+
+
+class Position(msgspec.Struct):
+    """The stored form, as MessagePack. Without levels it is before the loop, or after it if `is_finished`.
+
+    Attributes:
+        cursors, loaders: Packed. Those loaders are by path, and between two passes.
+        lost: What has changed and is not saved.
+    """
+
+    levels: list[SavedLevel]
+    is_finished: bool
+    now: SavedCapture
+    cursors: bytes
+    loaders: bytes
+    lost: list[str]
+
+
+def position_of(known: Known, levels: list[Level], now: Capture, *, is_finished: bool) -> tuple[Position, list[torch.Tensor]]:
+    """Describe the position between two iterations of the innermost level, and return it with its tensors."""
+    cursors: dict[Cursor, int] = {}
+    tensors: list[torch.Tensor] = []
+
+    def saved(capture: Capture) -> SavedCapture:
+        tensors.extend(capture.tensors)
+        numbers = [cursors.setdefault(cursor, len(cursors)) for cursor in capture.cursors]
+        return SavedCapture(capture.data, numbers, (len(tensors) - len(capture.tensors), len(tensors)))
+
+    saved_levels, lost = [], list(known.lost)
+    remade: set[int] = set()
+    for level in levels:
+        remade |= level.remade.keys() | set(map(id, level.cursor.members() if level.cursor is not None else ()))
+        number = None if level.cursor is None else cursors.setdefault(level.cursor, len(cursors))
+        top = None
+        if level is not levels[-1] and level.top is not None:
+            top = saved(level.top)
+            lost += lost_of(level.top, remade)
+        saved_levels.append(SavedLevel(level.site.key, level.ordinal, number, level.first, top, _packed(level.top_streams)))
+    saved_now = saved(now)
+    lost += lost_of(now, remade)
+
+    owned = {tracker for cursor in cursors for tracker in cursor.owned()}
+    others = [tracker for tracker in LOADERS.trackers.values() if tracker not in owned]
+    lost += [f"the position in {tracker.name}" for tracker in others if tracker.open_pass() is not None and not is_finished]
+    loaders = {tracker.path: tracker.state() for tracker in others if tracker.path}
+    states = [cursor.state() for cursor in cursors]
+    return Position(saved_levels, is_finished, saved_now, _packed(states), _packed(loaders), sorted(set(lost))), tensors
+
+
+class Way:
+    """The way back to a saved position.
+
+    Attributes:
+        missing: What could not be restored.
+    """
+
+    def __init__(self, known: Known, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
+        try:
+            self.position = msgspec.msgpack.decode(stored, type=Position)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise Damaged("/loader/position", f"is not valid: {error}") from error
+        self._known, self._tensors, self._device = known, tensors, device
+        self._goals = packing.decode(self.position.cursors)
+        self._aimed: dict[int, Cursor] = {}
+        self.missing: list[str] = []
+        LOADERS.is_replaying = True
+
+    def leads_through(self, depth: int, level: Level) -> bool:
+        levels = self.position.levels
+        return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (level.site.key, level.ordinal)
+
+    def ends_at(self, depth: int) -> bool:
+        return depth == len(self.position.levels) - 1
+
+    def aim(self, depth: int, level: Level) -> None:
+        """Call before the level's iterable is evaluated."""
+        saved = self.position.levels[depth]
+        level.first = saved.first
+        if level.cursor is not None and saved.cursor is not None:
+            level.cursor.aim(self._goals[saved.cursor])
+            self._aimed[saved.cursor] = level.cursor
+
+    def skip_iterations(self, depth: int, level: Level) -> None:
+        """Skip the finished iterations. That of an outer level has begun, and is not skipped."""
+        if level.cursor is not None and level.cursor.goal is not None:
+            level.cursor.advance(level.cursor.goal["count"] - (not self.ends_at(depth)))
+
+    def restore_top(self, depth: int, stack: Stack) -> None:
+        """Return to the beginning of an outer level's iteration."""
+        saved = self.position.levels[depth]
+        assert saved.top is not None
+        self._restore(saved.top, stack)
+        LOADERS.streams.write(packing.decode(saved.top_streams))
+
+    def arrive(self, stack: Stack) -> None:
+        """Restore the variables of the snapshot, and the loaders."""
+        self._restore(self.position.now, stack)
+        arrivals = [cursor.arrive() for cursor in self._aimed.values()]
+        if not all(arrivals):
+            LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
+        self._restore_loaders(packing.decode(self.position.loaders))
+        LOADERS.is_replaying = False
+        LOADERS.take()
+
+    def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
+        for tracker in LOADERS.trackers.values():
+            if tracker.path in saved:
+                tracker.restore(saved[tracker.path])
+            tracker.replay = None
+
+    def _restore(self, saved: SavedCapture, stack: Stack) -> None:
+        capture = {"data": saved.data, "cursors": saved.cursors, "tensors": self._tensors[slice(*saved.tensors)]}
+        restorer = Restorer(self._known, capture, self._goals, self._aimed, self._device)
+        stack.write(restorer.restore(stack.read()))
+        self.missing += restorer.missing
+
+
+def _packed(value: Any) -> bytes:
+    data = packing.encode(value)
+    if data is None:
+        raise TypeError("the state of a loader is not plain data")
+    return data

@@ -1,0 +1,78 @@
+"""Add hooks to a file's syntax tree. Every statement keeps its line and its columns, and the file on disk is not touched.
+
+for batch in loader:    ->    with hooks.loop(path, line):
+                                  for batch in hooks.over(line, loader):
+
+while condition:        ->    with hooks.loop(path, line):
+                                  while hooks.again(line) and condition:
+
+it = iter(loader)       ->    it = hooks.iterator(iter, loader)
+"""
+
+from __future__ import annotations
+
+import ast
+from types import CodeType
+
+from unbroken.integrations.loops.sites import SOURCES, Source, own_nodes
+
+# Imported at each call, so that the script gets no new variable, and its functions also work in a process that receives them by value.
+_HOOKS = "__import__('unbroken.integrations.loops.hooks', fromlist=('loop',))"
+
+
+def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
+    """Compile a file of the project. Returns None if it needs no hook, or if the ordinary compiler should report its errors."""
+    try:
+        source = SOURCES[path] = Source(path, ast.parse(text, path))
+        assignments = (node for scope in source.ordinary for node in own_nodes(scope) if isinstance(node, ast.Assign))
+        iterators = {(node.lineno, node.col_offset) for node in assignments if _is_iter_call(node.value)}
+        if not source.sites and not iterators:
+            return None
+        tree = _Rewriter(source, iterators).visit(ast.parse(text, path))  # the analysis keeps the first tree
+        return compile(tree, path, "exec", dont_inherit=True)
+    except (SyntaxError, ValueError, RecursionError):  # also for blocks that are now nested too deeply
+        return None
+
+
+class _Rewriter(ast.NodeTransformer):
+    def __init__(self, source: Source, iterators: set[tuple[int, int]]) -> None:
+        self._source, self._iterators = source, iterators
+
+    def visit_For(self, node: ast.For) -> ast.stmt:
+        self.generic_visit(node)
+        if node.lineno not in self._source.sites:
+            return node
+        node.iter = _call("over", node.iter, node.lineno, node.iter)
+        return self._enclosed(node, node.iter)
+
+    def visit_While(self, node: ast.While) -> ast.stmt:
+        self.generic_visit(node)
+        if node.lineno not in self._source.sites:
+            return node
+        node.test = ast.copy_location(ast.BoolOp(ast.And(), [_call("again", node.test, node.lineno), node.test]), node.test)
+        return self._enclosed(node, node.test)
+
+    def visit_Assign(self, node: ast.Assign) -> ast.stmt:
+        if (node.lineno, node.col_offset) in self._iterators and isinstance(node.value, ast.Call):
+            node.value = _call("iterator", node.value, node.value.func, *node.value.args)
+        return node
+
+    def _enclosed(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
+        context = _call("loop", header, self._source.path, loop.lineno)
+        return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
+
+
+def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:
+    function = ast.parse(f"{_HOOKS}.{hook}", mode="eval").body
+    constants = [ast.Constant(argument) for argument in arguments if not isinstance(argument, ast.expr)]
+    call = ast.Call(function, list(constants), [])
+    for node in ast.walk(call):
+        ast.copy_location(node, place)
+    call.args += [argument for argument in arguments if isinstance(argument, ast.expr)]
+    return call
+
+
+def _is_iter_call(node: ast.expr) -> bool:
+    if not isinstance(node, ast.Call) or getattr(node.func, "id", "") != "iter":
+        return False
+    return len(node.args) == 1 and not node.keywords and not isinstance(node.args[0], ast.Starred)

@@ -1,0 +1,365 @@
+"""The adapter for a script's own loops. A step ends when a loop that has made an update begins its next iteration."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from types import FrameType
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.errors import Refused
+from unbroken.core.log import logger
+from unbroken.data import packing
+from unbroken.data.split import SplitChange
+from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.loops import frames
+from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.digests import Sampler
+from unbroken.integrations.loops.evidence import Evidence, listed
+from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
+from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.levels import Level, Stack
+from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.parts import FoundParts
+from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.position import Way, position_of
+from unbroken.integrations.loops.saving import capture
+from unbroken.integrations.loops.sites import Site
+from unbroken.training.session.session import has_open_session
+from unbroken.worker.attach.trainings import training
+from unbroken.worker.attach.wrapping import process_rank
+
+LOST = (
+    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the start of each epoch, "
+    "keep its state in Python attributes, or use unbroken.follow"
+)
+NOT_REACHED = (
+    "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore the script and its arguments, or use "
+    "a new run folder with UNBROKEN_START_FROM={directory}"
+)
+
+
+def open_run(site: Site, frame: FrameType) -> LoopRun | None:
+    """Open a run as the outermost training loop is entered. Returns None if this loop gets none."""
+    if has_open_session():  # the script uses `follow` or `Run`
+        return None
+    root = Level(site, frame, 0, 0)
+    variables = frames.read(frame, root.live_around)
+    known = Known(variables, frame.f_globals if isinstance(site.scope, ast.Module) else None)
+    frames.write(frame, {name: value for name, value in known.variables.items() if value is not variables[name]})
+    parts = FoundParts(known)
+    if not parts.models:  # each iteration builds its own, as in a cross-validation. The loops inside it get the runs
+        return None
+    with contextlib.ExitStack() as exits:
+        directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
+        exits.callback(LOADERS.remove)
+        run = LoopRun(root, known, parts, directory)
+        if not run.start():
+            return None
+        run.exits = exits.pop_all()
+    return run
+
+
+class LoopRun(Adapter):
+    """One training: the outermost training loop, and those that run inside it."""
+
+    _checks_resume = True
+
+    def __init__(self, root: Level, known: Known, parts: FoundParts, directory: str) -> None:
+        # A rescue would leave no step to compute again. Steps cannot be left out, because the script decides what an iteration does.
+        super().__init__(None, directory, rescue=False, skip_bad_steps=0)
+        self.exits = contextlib.ExitStack()
+        self._known, self._found, self._evidence = known, parts, Evidence(known)
+        self._levels = [root]
+        self._num_unfollowed = 0
+        """The running loops inside the innermost level that are no levels."""
+        self._way: Way | None = None
+        self._live: Names | None = None
+        """The variables of the innermost frame that a snapshot needs. None where none can be taken."""
+        self._has_begun = self._is_finished = False
+        self._num_updates = self._saved_updates = 0
+        self._stepped: set[int] = set()
+        self._referenced: set[str] | None = None
+        self._told: set[str] = set()
+        self._problem = ""
+        self._samplers = [Sampler() for _ in range(parts.num_turns)]
+
+    # -- what the adapter asks for ----------------------------------------------------------------------------------------------
+
+    def describe(self) -> TrainingSetup:
+        found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
+        return TrainingSetup(
+            model=found.models,
+            optimizer=found.optimizers,
+            scheduler=found.schedulers,
+            scaler=found.scaler,
+            wrapper=found.wrappers or None,
+            extras=dict(found.other_scalers),
+            settings={"loader": "loops", "world_size": world_size},
+            batches_per_step=world_size,
+            dataset=next((loader.dataset for loader in self._known.loaders.values()), None),
+        )
+
+    def holds(self) -> Mapping[str, Any]:
+        return {"script": self._found.held(self._referenced)}
+
+    def rank_state(self) -> dict[str, Any]:
+        if self._live is None:  # the run is being opened
+            return {}
+        now = capture(self._known, Stack(self._levels, self._live).read())
+        self._referenced = now.referenced
+        levels = self._levels if self._has_begun and not self._is_finished else []
+        position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
+        self._warn_of(position.lost)
+        gradients = gradient_state(self._found.optimizers.values(), self._stepped)
+        return {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients} | self._evidence.state(now)
+
+    def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
+        raise Refused(
+            f"with --loops, a run resumes only on its {change.before['world_size']} ranks, because each has variables of its own. "
+            f"Use a new run folder with UNBROKEN_START_FROM={self.directory}"
+        )
+
+    def _mismatch(self) -> str:
+        of_loaders = (tracker.placed.mismatch() for tracker in LOADERS.trackers.values())
+        problem = self._problem or next(filter(None, of_loaders), "")
+        return problem or self._evidence.unverified(is_recomputed=self.own_loop.recomputes_step)
+
+    # -- the hooks --------------------------------------------------------------------------------------------------------------
+
+    def start(self) -> bool:
+        """Open the run, and enter the outermost loop. Returns False if the job trains without a run."""
+        LOADERS.install()
+        for path, loader in self._known.loaders.items():
+            LOADERS.track(loader, path)
+        if not self.open():
+            return False
+        LOADERS.streams = self.own_loop.streams
+        root = self._levels[0]
+        try:
+            if self.is_resumed:
+                self._begin_way()
+            if self._way is None or not self._way.position.levels:
+                self._begin_training(root.live_after if self._is_finished else root.live_around)
+            self._enter(root)
+        except BaseException:
+            self.abandon()
+            raise
+        self._wrapping.callback(register_optimizer_step_post_hook(self._optimizer_stepped).remove)
+        return True
+
+    def enter(self, site: Site, frame: FrameType) -> None:
+        """Enter a training loop inside the outermost one."""
+        outer = self._levels[-1]
+        if self._num_unfollowed or outer.top is None or self.own_loop.safeguard.is_off:
+            self._num_unfollowed += 1
+            return
+        level = Level(site, frame, outer.num_entered, self._updates())
+        outer.num_entered += 1
+        if self._way is not None and not self._way.leads_through(len(self._levels), level):
+            self._num_unfollowed += 1  # it had ended before the snapshot. It trains again, and that is undone
+            return
+        self._levels.append(level)
+        with self.own_loop.safeguard.guard():
+            stack = Stack(self._levels, level.live_around)
+            stack.count_iterators()
+            level.remade = {id(value): value for value in capture(self._known, stack.read()).unsaved.values()}
+        self._enter(level)
+
+    def is_innermost(self, frame: FrameType, line: int) -> bool:
+        level = self._levels[-1]
+        return level.frame is frame and level.site.node.lineno == line
+
+    def over(self, iterable: Any) -> Iterator[Any]:
+        level = self._levels[-1]
+        assert level.cursor is not None
+        LOADERS.consumers.remove(level.cursor)
+        if type(iterable) is range:
+            level.first = iterable.start if level.first is None else level.first
+            iterable = range(level.first, iterable.stop, iterable.step)
+        return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
+
+    def next_iteration(self) -> bool:
+        """Called before each iteration of the innermost level, and once more if it runs out. Returns False to skip the loop."""
+        level = self._levels[-1]
+        if self._is_finished:
+            return False
+        if self._way is not None:
+            self._follow_way(self._way, level)
+        elif self._updates() > max(self._saved_updates, level.updates_before):
+            self._finish_step(level.live_at_head)
+        if self._way is None and not self._is_in_step:
+            self.before_fetch()
+            self._stepped.clear()
+            self.own_loop.computing()
+        level.num_entered = 0
+        if level.site.has_inner:
+            self.own_loop.safeguard.call(lambda: self._remember_top(level))
+        return True
+
+    def leave_level(self) -> None:
+        if self._num_unfollowed:
+            self._num_unfollowed -= 1
+            return
+        level = self._levels.pop()
+        for cursor in (level.cursor, *level.remade.values()):
+            if type(cursor) is Cursor:
+                cursor.is_left = True
+        if level.cursor in LOADERS.consumers:  # its iterable could not be evaluated
+            LOADERS.consumers.remove(level.cursor)
+        if self._way is None:
+            self.boundary()  # only tells the watchdog that an evaluation may follow
+
+    def end(self, error: BaseException | None) -> None:
+        """Leave the outermost loop, and close the run."""
+        if error is not None:
+            self._fail(error)
+            return
+        try:
+            self._finish()
+        except BaseException as late:
+            self._fail(late)
+            raise
+        self.exits.close()
+
+    def _fail(self, error: BaseException) -> None:
+        """Leave without saving, because the error may have come in the middle of a step."""
+        if isinstance(error, Exception):
+            self.leave(error)
+        if not isinstance(error, Exception) or not dist.is_initialized():  # the script may catch it, and train again
+            self.abandon()
+        self.exits.__exit__(RuntimeError, RuntimeError(), None)  # so that the training does not count as finished
+
+    # -- saving -----------------------------------------------------------------------------------------------------------------
+
+    def _enter(self, level: Level) -> None:
+        if isinstance(level.site.node, ast.For):
+            level.cursor = Cursor()
+        if self._way is not None:
+            self._way.aim(len(self._levels) - 1, level)
+        if level.cursor is not None:  # `enumerate(loader)` begins a pass before `over` sees it
+            LOADERS.consumers.append(level.cursor)
+
+    def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._found.is_update(optimizer):
+            self._num_updates += 1
+            self._stepped.add(id(optimizer))
+
+    def _updates(self) -> int:
+        return self._num_updates + sum(int(engine.global_steps) for engine in self._found.engines)
+
+    def _remember_top(self, level: Level) -> None:
+        level.top = capture(self._known, Stack(self._levels, level.live_at_head).read())
+        level.top_streams = self.own_loop.streams.read()
+
+    def _finish_step(self, live: Names) -> None:
+        """Journal the step with a digest of its batches and of all state after it. A snapshot may follow."""
+        self._live, self._saved_updates = live, self._updates()
+        batches, samples = LOADERS.take()
+        self.begin_batch([batches, self.own_loop.safeguard.call(self._state_digest)], samples)
+        self.end_batch(_loss_of(self._levels[-1]))
+        self.end_step()
+
+    def _state_digest(self) -> str:
+        assert self._live is not None
+        brief = capture(self._known, Stack(self._levels, self._live).read(), is_brief=True)
+        turn = self.own_loop.completed % self._found.num_turns
+        lasting = self._samplers[turn].digest(self._found.state_tensors(turn, brief.referenced))
+        rates = [group.get("lr") for optimizer in self._found.optimizers.values() for group in optimizer.param_groups]
+        streams = self.own_loop.streams.read() | {"python": None}  # libraries draw from that one in their threads
+        others = packing.fingerprint_of([list(map(str, rates)), streams]) or b""
+        return text_digest(msgspec.msgpack.encode(brief.data), Sampler().digest(brief.tensors), lasting, others)
+
+    def _finish(self) -> None:
+        if self._way is not None:
+            raise self._not_reached(self._way)
+        self._is_finished, self._live = True, self._levels[0].live_after
+        if self._updates() > self._saved_updates:
+            self._finish_step(self._live)
+        self.boundary(last=True)
+        self.close()
+
+    def _warn_of(self, lost: Sequence[str]) -> None:
+        new = [path for path in lost if path not in self._told]
+        self._told.update(new)
+        if new and process_rank() == 0:
+            logger.warning(f"WARNING: {LOST.format(listed(new, limit=20))}")
+
+    # -- resuming ---------------------------------------------------------------------------------------------------------------
+
+    def _begin_way(self) -> None:
+        saved = self.own_loop.rank_state
+        if "position" not in saved:
+            raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
+        self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed)
+        self._way = Way(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
+        self._is_finished = self._way.position.is_finished
+        for optimizer in self._found.optimizers.values() if self.own_loop.completed else ():
+            vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+        if self._way.position.levels and not self._way.leads_through(0, self._levels[0]):
+            raise self._not_reached(self._way)
+
+    def _follow_way(self, way: Way, level: Level) -> None:
+        depth = len(self._levels) - 1
+        if level.top is not None:  # its saved iteration has ended without the saved loop inside it
+            raise self._not_reached(way)
+        way.skip_iterations(depth, level)
+        if way.ends_at(depth):
+            self._begin_training(level.live_at_head)
+        else:
+            way.restore_top(depth, Stack(self._levels, level.live_at_head))
+
+    def _begin_training(self, live: Names) -> None:
+        """Undo what the repeated code has changed, and restore the variables. A new run takes its first snapshot."""
+        self._live = live
+        self.start_epoch()
+        self._has_begun, self._saved_updates = True, self._updates()
+
+    def _after_hooks(self) -> None:
+        way, self._way = self._way, None
+        if way is None:  # a new run with `start_from`
+            return
+        assert self._live is not None
+        stack = Stack(self._levels, self._live)
+        way.arrive(stack)
+        restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
+        self._referenced = capture(self._known, stack.read()).referenced
+        unrestored = sorted({*way.position.lost, *way.missing})
+        self._told.update(unrestored)
+        problems = [f"{listed(unrestored)} could not be restored" if unrestored else "", LOADERS.mismatch]
+        if problem := next(filter(None, problems), ""):
+            logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")
+        self._problem = self._problem or problem
+
+    def _not_reached(self, way: Way) -> Refused:
+        key = way.position.levels[-1].key
+        return Refused(NOT_REACHED.format(step=self.own_loop.completed, key=key, directory=self.directory))
+
+
+class _Iterations:
+    """What a `for` statement iterates over."""
+
+    def __init__(self, run: LoopRun, cursor: Cursor) -> None:
+        self._run, self._cursor = run, cursor
+
+    def __iter__(self) -> _Iterations:
+        return self
+
+    def __next__(self) -> Any:
+        self._run.next_iteration()
+        return next(self._cursor)
+
+
+def _loss_of(level: Level) -> torch.Tensor | None:
+    """Return the script's variable `loss`, which is that of the step's last micro-batch."""
+    loss = frames.read(level.frame, Names({"loss"})).get("loss")
+    return loss.detach().float().reshape(()) if type(loss) is torch.Tensor and loss.numel() == 1 else None

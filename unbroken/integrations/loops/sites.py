@@ -1,0 +1,224 @@
+"""Find the loops that train: those that reach a backward pass and an optimizer step, directly or through the project's functions.
+
+The decision is made from names in the source. All ranks therefore make the same one before the first iteration, when the run must be
+opened, and a restart can skip iterations without computing any.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import hashlib
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from types import CodeType
+
+from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope
+
+_BOTH = frozenset({"backward", "step"})
+_OPTIMIZER = re.compile(r"optim|(^|_)opts?($|_)", re.IGNORECASE)
+_NOT_AN_OPTIMIZER = re.compile(r"sched|(^|_)lr($|_)|env|prof|ema($|_)", re.IGNORECASE)
+_TRAINER = re.compile(r"train|runner|solver|agent|learner|engine|^self$", re.IGNORECASE)
+_TRAINS = re.compile(r"train|epoch|(^|_)fit($|_)", re.IGNORECASE)
+_DRIVER = re.compile(r"main|train|(^|_)(fit|run|loop|learn)($|_)", re.IGNORECASE)
+_COMPILER = re.compile(r"jit|compile|script|vectorize")
+
+
+@dataclass
+class Summary:
+    """What a function or a loop does itself.
+
+    Attributes:
+        marks: "backward" and "step".
+        names: The functions that it refers to. A method begins with a dot.
+    """
+
+    marks: set[str] = field(default_factory=set)
+    names: set[str] = field(default_factory=set)
+    sites: list[Site] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class Site:
+    """A `for` or `while` statement. `key` names it in a checkpoint, and survives edits of other lines."""
+
+    source: Source
+    scope: Scope
+    node: Loop
+    key: str
+    summary: Summary
+
+    @functools.cached_property
+    def is_training(self) -> bool:
+        """Read it only when the loop is entered, after the script's imports."""
+        return self.may_train_now()
+
+    def may_train_now(self) -> bool:
+        """Like `is_training`, but judged by the modules that have been imported so far."""
+        return _trains(_reached(self.summary, SOURCES.values()))
+
+    @functools.cached_property
+    def has_inner(self) -> bool:
+        """Whether another training loop may run inside this one."""
+        inner = (site for summary in _reached(self.summary, SOURCES.values()) for site in summary.sites)
+        return any(site is not self and site.is_training for site in inner)
+
+    @property
+    def place(self) -> str:
+        return f"{os.path.basename(self.source.path)}:{self.node.lineno}"
+
+
+class Source:
+    """One parsed file of the project.
+
+    Attributes:
+        sites: By line, the loops that may turn out to train. Only these are rewritten.
+        ordinary: The module and those of its functions that the interpreter runs as they are.
+    """
+
+    def __init__(self, path: str, tree: ast.Module) -> None:
+        self.path, self._tree = path, tree
+        self.functions: dict[str, list[Summary]] = defaultdict(list)
+        self.sites: dict[int, Site] = {}
+        self.ordinary: list[Scope] = []
+        self._imported = {(name.asname or name.name).partition(".")[0] for name in ast.walk(tree) if isinstance(name, ast.alias)}
+        self._summaries: dict[ast.AST, Summary] = {}
+        self._liveness: dict[Scope, Liveness] = {}
+        self._scopes: dict[int, Function] = {}
+        scopes = list(_scopes(tree, None))
+        for scope, owner in scopes:
+            if not isinstance(scope, ast.Module):
+                self.functions[f".{scope.name}" if owner else scope.name].append(self._summary(scope))
+                self._scopes[min([scope.lineno, *(one.lineno for one in scope.decorator_list)])] = scope
+        keys: Counter[str] = Counter()
+        for scope, owner in scopes:
+            if _is_ordinary(scope):
+                self.ordinary.append(scope)
+                self._add_sites(scope, owner, keys)
+
+    @functools.cached_property
+    def digest(self) -> str:
+        """Comments and layout do not change it."""
+        return hashlib.sha256("".join(map(_token, ast.walk(self._tree))).encode()).hexdigest()[:16]
+
+    def liveness(self, scope: Scope) -> Liveness:
+        if scope not in self._liveness:
+            self._liveness[scope] = Liveness(scope)
+        return self._liveness[scope]
+
+    def scope_of(self, code: CodeType) -> Scope | None:
+        return self._tree if code.co_name == "<module>" else self._scopes.get(code.co_firstlineno)
+
+    def _add_sites(self, scope: Scope, owner: ast.ClassDef | None, keys: Counter[str]) -> None:
+        name = getattr(scope, "name", "")
+        # A hook would break the graph of torch.compile, so loops that may be part of a model stay as they are unless they surely train.
+        is_in_model = owner is not None and any(getattr(member, "name", "") == "forward" for member in owner.body)
+        is_driver = not name or (bool(_DRIVER.search(name)) and "step" not in name)
+        for node in own_nodes(scope):
+            if not isinstance(node, ast.For | ast.While):
+                continue
+            summary = self._summary(node)
+            reached = list(_reached(summary, [self]))
+            may_train = is_driver or any(_TRAINS.search(called) for one in reached for called in one.names)
+            if not (_trains(reached) or (may_train and not is_in_model)):
+                continue
+            prefix = f"{os.path.basename(self.path)} {name}"
+            site = self.sites[node.lineno] = Site(self, scope, node, f"{prefix} {keys[prefix]}", summary)
+            keys[prefix] += 1
+            for outer, around in self._summaries.items():
+                if outer is not node and _contains(outer, node):
+                    around.sites.append(site)
+
+    def _summary(self, node: Function | Loop) -> Summary:
+        summary = self._summaries[node] = Summary()
+        for inner in ast.walk(node):
+            if isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Load):
+                summary.names.add(inner.id)
+            elif isinstance(inner, ast.Call):
+                summary.marks |= _marks(inner)
+                summary.names |= self._methods(inner)
+        return summary
+
+    def _methods(self, call: ast.Call) -> set[str]:
+        if not isinstance(call.func, ast.Attribute):
+            return set()
+        name, receiver = call.func.attr, last_name(call.func.value)
+        if receiver in self._imported:
+            return {name, f".{name}"}
+        sets_mode = name == "train" and not _TRAINER.search(receiver)
+        is_other_step = name == "step" and bool(_NOT_AN_OPTIMIZER.search(receiver))
+        return set() if sets_mode or is_other_step else {f".{name}"}
+
+
+SOURCES: dict[str, Source] = {}
+"""The project's files that this process has compiled, by path."""
+
+
+def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes of a scope in the order of the source, without those of the functions and classes in it."""
+    for child in ast.iter_child_nodes(scope):
+        yield child
+        if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda):
+            yield from own_nodes(child)
+
+
+def last_name(node: ast.AST) -> str:
+    """Return "b" for `a.b`, `b[0]` and `b()`."""
+    while isinstance(node, ast.Subscript | ast.Call):
+        node = node.value if isinstance(node, ast.Subscript) else node.func
+    return node.attr if isinstance(node, ast.Attribute) else getattr(node, "id", "")
+
+
+def _marks(call: ast.Call) -> frozenset[str]:
+    name = last_name(call.func)
+    if name == "backward":
+        return frozenset({name})
+    if name == "step" and isinstance(call.func, ast.Attribute) and not _NOT_AN_OPTIMIZER.search(last_name(call.func.value)):
+        return frozenset({name})
+    # DeepSpeed's pipeline engine, and helpers from a library, such as timm's `loss_scaler(loss, optimizer)`.
+    arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+    is_helper = name.endswith("scaler") or name.startswith("train")
+    if name == "train_batch" or (is_helper and any(_OPTIMIZER.search(last_name(argument)) for argument in arguments)):
+        return _BOTH
+    return frozenset()
+
+
+def _trains(summaries: Iterable[Summary]) -> bool:
+    return _BOTH.issubset(mark for summary in summaries for mark in summary.marks)
+
+
+def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
+    sources, todo, seen = list(sources), [start], set[str]()
+    for summary in todo:
+        yield summary
+        names = summary.names - seen
+        seen |= names
+        todo += [found for name in names for source in sources for found in source.functions.get(name, ())]
+
+
+def _scopes(node: ast.AST, owner: ast.ClassDef | None) -> Iterator[tuple[Scope, ast.ClassDef | None]]:
+    """Yield the module and each function, with the class that it is a method of."""
+    if isinstance(node, ast.Module | ast.FunctionDef):
+        yield node, owner
+    for child in own_nodes(node):
+        if isinstance(child, ast.FunctionDef | ast.ClassDef):
+            yield from _scopes(child, node if isinstance(node, ast.ClassDef) else None)
+
+
+def _is_ordinary(scope: Scope) -> bool:
+    """Return False for a generator, which leaves its loops in the middle, and for what a compiler reads."""
+    if isinstance(scope, ast.Module):
+        return True
+    is_compiled = scope.name == "forward" or any(_COMPILER.search(ast.unparse(decorator)) for decorator in scope.decorator_list)
+    return not is_compiled and not any(isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope))
+
+
+def _contains(outer: ast.AST, inner: ast.stmt) -> bool:
+    return isinstance(outer, ast.stmt) and outer.lineno <= inner.lineno <= (outer.end_lineno or 0)
+
+
+def _token(node: ast.AST) -> str:
+    return repr([type(node).__name__, *(value for _, value in ast.iter_fields(node) if isinstance(value, str | bytes | int | float))])
