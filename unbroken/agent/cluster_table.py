@@ -44,6 +44,7 @@ class ClusterTable(SlotTable):
     Attributes:
         inventories: The last inventory of each follower.
         to_hold: The snapshots that followers must protect.
+        inherited: The generation of a lost coordinator. A copy may stand in for this node's part of its snapshots.
     """
 
     def __init__(self, memory: NodeMemory) -> None:
@@ -56,6 +57,7 @@ class ClusterTable(SlotTable):
         self._clocks: dict[bool, list[ClockEntry]] = {}
         self._clocks_of: object = None
         self.to_hold: frozenset[SnapshotId] = frozenset()
+        self.inherited = -1
         self._requested: set[MemoryCut] = set()
         self._unconfirmed: set[MemoryCut] = set()
 
@@ -79,7 +81,7 @@ class ClusterTable(SlotTable):
         self._given_up &= self.inventories.snapshots.keys()
         for snapshot, choice in self._choices.items():
             is_remote = snapshot not in own and snapshot not in self._given_up
-            if is_remote and choice.parts and not choice.has_copy:
+            if is_remote and choice.parts and (not choice.has_copy or snapshot.generation == self.inherited):
                 found.append(MemoryCut(**snapshot._asdict(), slots=()))
         return sorted(found, key=SnapshotId.of, reverse=True)
 

@@ -81,6 +81,7 @@ class Coordinator(NodeAgent):
         self._answers |= {
             m.Retain: self._retain,
             m.Begin: self._begin,
+            m.Replan: self._replan,
             m.Bad: self._bad,
             m.Listen: self._listen,
             m.Opened: self._opened,
@@ -223,7 +224,11 @@ class Coordinator(NodeAgent):
         require_job_size(message.world_size)
         self._hear_followers()
         self._followers.retain(followers)
-        self._starts.begin(client, message)
+        self._starts.begin(client, message, followers)
+
+    def _replan(self, client: Client, message: m.Replan) -> None:
+        only_rank_0(client)
+        self._starts.replan(client, message)
 
     def _bad(self, client: Client, message: m.Bad) -> None:
         only_rank_0(client)

@@ -167,6 +167,18 @@ class RunFolder:
         start.plan = self._plan(start.request, start.choice, start.plan.last_step)
         return start.plan
 
+    def replan(self, memory: Sequence[MemoryCut]) -> Plan:
+        """Choose again, now that more memory snapshots are known."""
+        start = self._started()
+        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude)
+        start.plan = self._plan(start.request, start.choice, start.plan.last_step)
+        return start.plan
+
+    def take_over_journal(self) -> LiveJournal:
+        """Continue the newest generation's journal, which another agent has written. Raises Damaged or StoreError if that is impossible."""
+        newest = max(self.repository.log.state.generations, key=lambda generation: generation.number)
+        return LiveJournal.taken_over(self.repository.tier, self.lineage, newest)
+
     def planned(self) -> Choice | None:
         """What the plan in progress loads."""
         return self._start.choice if self._start is not None else None

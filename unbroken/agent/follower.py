@@ -97,7 +97,7 @@ class Follower(NodeAgent):
             say("lost the coordinator")
             self._disconnect()
             for client in [client for client in self._server if client.rank >= 0 and self._is_training]:
-                self._server.drop(client)
+                self._rescue.dismiss(client)
 
     def _run(self, task: Task) -> Done:
         return Done(task.round, task.node, report_of(task, self._memory, self._writer))

@@ -18,6 +18,7 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.persist import Outcome, Persister, PersistJob
 from unbroken.agent.receipts import ReceiptBox
+from unbroken.agent.succession import PromptSync
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import unprotected
@@ -60,6 +61,8 @@ class SnapshotRegistry:
         self.persister = Persister(folder, drained)
         self._journals: dict[int, LiveJournal] = {}
         self._current: LiveJournal | None = None
+        self._prompt_sync = PromptSync()
+        self._inherited_after = -1
         self._held: dict[Stamp, MemoryCut] = {}
         self._newest: MemoryCut | None = None  # the newest usable cut, which may not be held
         self._bases: set[tuple[int, int | None]] = set()
@@ -108,6 +111,7 @@ class SnapshotRegistry:
 
     def stop(self) -> bool:
         """Sync the journals and stop the persist thread. Returns False on timeout."""
+        self._prompt_sync.stop()
         if self._current is not None:
             self.persister.sync(self._current)
         stopped = self.persister.stop(0.0 if self._draining is not None else DRAIN_TIMEOUT_S)
@@ -137,10 +141,16 @@ class SnapshotRegistry:
         self.persister.sync(journal)
         self.settle()
 
+    def inherit(self, journal: LiveJournal, *, after_step: int) -> None:
+        """Use the snapshots of a lost coordinator's generation. Those up to `after_step` are committed or superseded."""
+        self._journals[journal.generation.number] = journal
+        self.table.inherited, self._inherited_after = journal.generation.number, after_step
+        self.settle()
+
     def forget(self) -> None:
         """The run is gone: nothing in memory belongs to what is in the folder now."""
         self.table.discard_after(-1)
-        self.witnessed = False
+        self.witnessed, self.table.inherited = False, -1
         self._current, self._journals = None, {}
         self._announced.clear()
         self._fates.clear()
@@ -171,6 +181,8 @@ class SnapshotRegistry:
         except StoreError as error:
             self._tell(Failed(step=self._current.last_applied, generation=self.generation, text=f"journal: {describe(error)}"))
         self._unsynced += len(records)
+        if self.table.inventories.by_agent and not is_object(self._folder.directory):
+            self._prompt_sync.request(self._current)
         events = {record.name for record in records if isinstance(record, EventRecord)}
         self._has_closed |= CLOSED.name in events
         # without "continued" on disk, the steps that it takes over from the previous journal would count as lost
@@ -295,6 +307,8 @@ class SnapshotRegistry:
             self._unprotected = structs.replace(self._unprotected, since=step)
 
     def _covered(self, cut: MemoryCut) -> bool:
+        if cut.generation == self.table.inherited and cut.step <= self._inherited_after:
+            return False
         journal = self._journals.get(cut.generation)
         return journal is not None and cut.step <= journal.last_applied
 
@@ -327,7 +341,7 @@ class SnapshotRegistry:
                 self.table.release(cut)
         self._held = wanted
         self.table.sweep(wanted.values(), self.world_size)
-        needed = {cut.generation for cut in wanted.values()} | {self.generation}
+        needed = {snapshot.generation for snapshot in self.table.to_hold} | {self.generation}
         self._journals = {number: journal for number, journal in self._journals.items() if number in needed}
 
     def _may_be_overwritten(self, cut: MemoryCut, *, has_one_slot_left: bool) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from msgspec import structs
 
@@ -10,11 +10,16 @@ from unbroken.agent.background import BackgroundTasks
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Client
+from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
+from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
-from unbroken.core.messages import Bad, Begin
+from unbroken.core.messages import Bad, Begin, Replan
 from unbroken.core.vector_clock import why_mixed
 from unbroken.store.copies.fetch import Found, bring_back, mend
+
+INVENTORY_WAIT_S = 2.0
+"""A follower reports its snapshots as it joins, so they arrive within a round trip."""
 
 
 class StartHandler:
@@ -27,14 +32,15 @@ class StartHandler:
         self._say = say
         self._tried: set[Key] = set()
         self._request = Begin(world_size=1, resume="auto")
+        self._followers: frozenset[str] = frozenset()
 
-    def begin(self, client: Client, message: Begin) -> None:
+    def begin(self, client: Client, message: Begin, followers: Iterable[str] = ()) -> None:
         """Send the restore plan, first downloading a newer checkpoint if only `copy_to` has it."""
         if self._folder.changed():
             self._say("the run folder was removed or replaced, so its memory snapshots are discarded")
             self._registry.forget()
         self._tried.clear()
-        self._request = message
+        self._request, self._followers = message, frozenset(followers)
         writing = self._registry.persisting
         if writing is not None and (message.followers or len(writing.slots) < writing.world_size) and writing not in self._cuts():
             self._tasks.ask(client, message, self._wait_for_commit, lambda client, message, _: self._plan(client, message))
@@ -44,6 +50,10 @@ class StartHandler:
             return
         url = message.rules.copy_to
         self._tasks.ask(client, message, lambda say: bring_back(self._folder, url, say), self._brought)
+
+    def replan(self, client: Client, message: Replan) -> None:
+        """Plan again, with the snapshots that a lost coordinator has left on the followers."""
+        self._tasks.ask(client, message, self._inherit, self._inherited)
 
     def bad(self, client: Client, message: Bad) -> None:
         """Plan again after a failed restore. Try to repair a disk checkpoint from `copy_to` before abandoning it."""
@@ -76,7 +86,30 @@ class StartHandler:
         clock = self._registry.table.clock()
         if message.at_most is None and any(entry.step > plan.step for entry in clock) and (mixed := why_mixed(clock)):
             plan = structs.replace(plan, notes=(*plan.notes, f"passed over: the newest memory snapshots are of different steps: {mixed}"))
-        client.send(plan)
+        is_successor = self._registry.last_applied is None and bool(self._followers) and message.from_peers
+        client.send(structs.replace(plan, is_provisional=is_successor and plan.source == "disk" and plan.last_step > plan.step))
+
+    def _inherit(self, say: Callable[[str], None]) -> LiveJournal | None:
+        """Return the lost coordinator's journal, if any follower has a snapshot for which it is needed."""
+        say("looking for memory snapshots on the other nodes")
+        clock, inventories = self._folder.clock, self._registry.table.inventories
+        deadline_s = clock.monotonic() + INVENTORY_WAIT_S
+        while not self._followers.issubset(inventories.by_agent.copy()) and clock.monotonic() < deadline_s:
+            clock.sleep(0.005)
+        if not inventories.snapshots:
+            return None
+        try:
+            return self._folder.take_over_journal()
+        except (OSError, UnbrokenError) as error:
+            self._say(f"the last journal cannot be continued, so the run resumes from a checkpoint: {describe(error)}")
+            return None
+
+    def _inherited(self, client: Client, message: Replan, journal: LiveJournal | None) -> None:
+        if journal is not None:
+            commits = self._folder.repository.log.state.commits
+            committed = (commit.step for commit in commits if commit.generation == journal.generation.number)
+            self._registry.inherit(journal, after_step=max(committed, default=journal.generation.base_step))
+        client.send(self._folder.replan(self._cuts()))
 
     def _brought(self, client: Client, message: Begin, found: Found) -> None:
         for note in found.notes:

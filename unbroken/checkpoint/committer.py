@@ -33,7 +33,7 @@ from unbroken.core.records import (
 from unbroken.store import paths
 from unbroken.store.commits.logged import event_of
 from unbroken.store.logs.fence import Share
-from unbroken.store.logs.journal import JournalWriter
+from unbroken.store.logs.journal import JournalTail, JournalWriter
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.packs.index import Layout, make_index, on_node, root_of
@@ -53,16 +53,32 @@ def root_record(step: int, state_root: str, rank_roots: Sequence[str]) -> RootRe
 
 
 class LiveJournal:
-    """The journal of one generation, which one thread may append to while another commits."""
+    """The journal of one generation, which one thread may append to while another commits.
+
+    Attributes:
+        may_have_successor: Another process may continue this journal, if it takes this one for dead.
+    """
 
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
         self.generation = generation
         self.last_applied = generation.base_step
+        self.may_have_successor = False
         self._tier = tier
         self._writer = JournalWriter(tier, lineage, generation.number, generation.nonce)
         self._lock = threading.Lock()
         self._failure: StoreError | None = None
         self._marks: dict[Record, tuple[str, int]] = {}
+
+    @classmethod
+    def taken_over(cls, tier: Tier, lineage: str, generation: Generation) -> LiveJournal:
+        """Continue the journal of a writer that is gone. Raises Damaged or StoreError unless it ends with an intact line."""
+        journal, tail = cls(tier, lineage, generation), JournalTail(tier, lineage, generation.number, generation.nonce)
+        for line in tail.read():
+            if isinstance(line.record, StepRecord):
+                journal.last_applied = line.record.step
+        journal._writer.take_over(tail)
+        journal.may_have_successor = True  # or its first writer is alive after all
+        return journal
 
     def add(self, records: Iterable[Record]) -> None:
         """Append records in order. Once a line has been lost, every call raises StoreError."""
@@ -89,7 +105,7 @@ class LiveJournal:
     def sync(self) -> None:
         """Make all lines durable."""
         self.check_folder()
-        self._writer.sync()
+        self._writer.sync(is_contested=self.may_have_successor)
 
     def check_folder(self) -> None:
         """Raise SaveFailed if the run folder was removed, so that it is not recreated."""

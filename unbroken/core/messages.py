@@ -122,6 +122,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     """The step that every rank loads. `source` "fresh" means nothing to load. For "memory", `slots` are those of rank 0's node.
 
     `last_step` is the newest step that the parent generation's journal holds: the one after it was lost in flight.
+    With `is_provisional`, the coordinator is new. Once the followers have joined, `Replan` may find a later step in their memory.
     """
 
     generation: int
@@ -136,6 +137,11 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     options: dict[str, Any] = msgspec.field(default_factory=dict)
     run_id: str = ""
     notes: tuple[str, ...] = ()
+    is_provisional: bool = False
+
+
+class Replan(Struct, frozen=True, tag="replan"):
+    """From rank 0, after a provisional `Plan`: all followers have joined."""
 
 
 class Wait(Struct, frozen=True, kw_only=True, tag="wait"):
@@ -390,6 +396,7 @@ Message = (
     | Retain
     | Plan
     | Wait
+    | Replan
     | Bad
     | Opened
     | NeedSlots

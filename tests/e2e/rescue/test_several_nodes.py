@@ -1,5 +1,7 @@
 """A node stands in for the ranks of the other one that have no replica there."""
 
+import time
+
 import pytest
 
 import unbroken
@@ -49,3 +51,22 @@ def test_I18_the_only_rank_of_the_coordinators_node_is_rescued_by_the_other_node
     assert [(one.resumed, one.stood_in_for) for one in restarts(folder / "run")] == [(3, [0])]
     certificate = unbroken.open(folder / "run").certify()
     assert certificate.grade == "sequence", certificate.problems
+
+
+@pytest.mark.parametrize(("layout", "env"), [("ddp", RESCUE_ALONE), ("fsdp", {"UNBROKEN_SNAPSHOT_EVERY": "1 steps"})])
+def test_I15_the_loss_of_node_0_costs_what_any_other_nodes_does(tmp_path, layout, env):
+    """Replicas are rescued, and shards come from the peer's copy. Only step 0 has a checkpoint."""
+    folder = tmp_path / "struck"
+    plan(folder, [Failure(0, 4, action="wait")])
+    with Cluster(tmp_path, [SCRIPT, folder, layout, 2], backend="static", env=env) as cluster:
+        first, second = cluster.start(0, *PRELOAD), cluster.start(1, *PRELOAD)
+        cluster.until((folder / "waiting").exists, "rank 0 is inside step 4")
+        time.sleep(2)
+        first.kill()
+        replacement = cluster.start(0, *PRELOAD)
+        assert (second.wait(), replacement.wait()) == (0, 0)
+    assert results(folder) == launch(tmp_path / "plain", layout, ranks=4, epochs=2, plain=True)
+    (restart,) = restarts(folder / "run")
+    assert restart.finished == 3 and restart.resumed >= (3 if layout == "ddp" else 1), "these steps are too short for a snapshot each"
+    archive = unbroken.open(folder / "run")
+    assert archive.certify().grade == "sequence" and archive.verify().ok

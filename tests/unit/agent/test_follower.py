@@ -138,6 +138,23 @@ def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(tmp
                 os.kill(agent.pid, signal.SIGKILL)
 
 
+def test_with_three_slots_a_node_keeps_at_most_two_copies(tmp_path, monkeypatch):
+    with run_folder(tmp_path, monkeypatch) as directory:
+        job = ThreeNodes(directory, 3)
+        job.start(rules=m.Rules(peer_bytes_per_s=1e9, persists_all=False))
+        try:
+            for rank in job.ranks:
+                rank.need_slots(num=3)
+            for _ in range(3):
+                slots = remember(job)
+                wait_until(lambda slots=slots: all(slot.held for slot in slots) and is_copied(job), "it is copied and held")
+            parts = [job.ranks[1].ask(m.FindSlots(generation=0, step=step), m.FindSlots).parts for step in (1, 2, 3)]
+            assert list(map(len, parts)) == [1, 2, 2]
+        finally:
+            for agent in job.agents[1:]:
+                os.kill(agent.pid, signal.SIGKILL)
+
+
 def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     stored = newest(job)
     assert [shard.node for shard in stored.layout(SHARD)] == [stored.layout(f"/stage{rank}")[0].node for rank in range(3)] == [0, 1, 2]

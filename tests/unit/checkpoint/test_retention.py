@@ -14,10 +14,12 @@ import torch
 from torch.utils.data import TensorDataset
 
 import unbroken
+from tests.rigs.fake_trainer import status
 from tests.rigs.persist_jobs import remove_withdrawn
 from tests.rigs.states import no_space, s, struck, whole
 from tests.rigs.store_run import WRITER, StillClock, start, steps
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
+from tests.rigs.waiting import wait_until
 from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import LayoutMismatch, Refused, SaveFailed
 from unbroken.core.intervals import parse_interval
@@ -89,7 +91,8 @@ def test_after_each_save_so_many_are_there_and_a_failed_save_leaves_them(tmp_pat
     with unbroken.Store(tmp_path, keep=3) as store:
         for k in range(1, 7):
             store.save(k, s(k), wait=True)
-            counts.append(len(held(tmp_path)))
+            wait_until(lambda: not status(str(tmp_path)).facts["removing"], "old packs are deleted", 60)
+        counts.append(len(held(tmp_path)))
         with struck(no_space), pytest.raises(SaveFailed, match="No space left"):
             store.save(7, s(7), wait=True)
         assert held(tmp_path) == [4, 5, 6]

@@ -87,6 +87,13 @@ class NodeRescue:
         while self._running is not None:
             yield POLL_S
 
+    def dismiss(self, client: Client) -> None:
+        """Drop a live rank's main connection. Its rescue thread stays, because the coordinator may have been lost with its ranks."""
+        rescuer = self._rescuers.pop(client.rank, None)
+        self._server.drop(client)
+        if rescuer is not None:
+            self._rescuers[client.rank] = rescuer
+
     def left(self, client: Client) -> None:
         """Handle a connection that has closed."""
         # Loader workers inherit a rank's sockets. Only the rank's main connection is certain to end with its process.
@@ -195,7 +202,7 @@ class NodeRescue:
         told = question.left_out.result() if question.left_out.done() else None
         if told is not None:
             return told
-        return () if 0 in guardian.kept else sorted(guardian.kept)  # the journal is lost with the coordinator
+        return sorted(guardian.kept)
 
     def _why_not_given(self, orders: Mapping[int, Sequence[int]], given: Mapping[int, Given], step: int) -> Iterator[str]:
         for donor, ranks in orders.items():

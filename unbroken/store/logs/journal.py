@@ -87,15 +87,24 @@ class JournalWriter:
             self.num_lines += 1
             self._waiting += b'{"chain":"%s","record":%s}\n' % (self.head.encode(), raw)
 
-    def sync(self) -> None:
-        """Everything added before is durable on return; one fsync, none when nothing waits. After an error the next call tries again."""
+    def take_over(self, tail: JournalTail) -> None:
+        """Continue after the lines that `tail` has read. Raises Permanent unless the file ends there."""
+        self.head, self.num_lines, self._durable_bytes = tail.end
+        self._waiting = bytearray()
+        self._compare_size()
+
+    def sync(self, *, is_contested: bool = False) -> None:
+        """Everything added before is durable on return; one fsync, none when nothing waits. After an error the next call tries again.
+
+        With `is_contested`, first check that no other writer has taken over.
+        """
         with self._syncing:
             with self._adding:
                 lines, self._waiting = self._waiting, bytearray()
             if not lines:
                 return
             try:
-                if not self._is_sure:
+                if is_contested or not self._is_sure:
                     self._compare_size()
                 self._is_sure = False
                 failpoint("store.journal.before_append")
@@ -131,6 +140,11 @@ class JournalTail:
         self._path = paths.journal(lineage, generation)
         self._chain = first_chain(generation, nonce)
         self._offset = self._number = 0
+
+    @property
+    def end(self) -> tuple[str, int, int]:
+        """The chain value, the number of records and the size in bytes, as of the last line that was read."""
+        return self._chain, self._number - 1, self._offset
 
     def read(self) -> Iterator[JournalLine]:
         """Yield new lines as `read_journal` does. After an early exit, the next call continues after the last line yielded."""

@@ -24,7 +24,7 @@ from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenErro
 from unbroken.core.hosts import ROUND_VARIABLE, own_node_name, require_job_size
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Opened, Plan, Resumed, SnapshotPart, Wait
+from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Opened, Plan, Replan, Resumed, SnapshotPart, Wait
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.choose import identity_of, unique_name_of
@@ -133,9 +133,9 @@ class Nodes:
             on_rank_0(self._exchange, partial(link.send, message))
         plan = self.request_plan(link, begin, elsewhere)
         self._join_agents(link)
-        return plan
+        return self.request_plan(link, Replan()) if plan.is_provisional else plan
 
-    def request_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str = "") -> Plan:
+    def request_plan(self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str = "") -> Plan:
         """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
         rank, reason = self._exchange.rank, ""
         deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
@@ -202,7 +202,7 @@ class Nodes:
             self._retired.remove(link)
             link.close()
 
-    def _ask_for_plan(self, link: AgentClient, question: Begin | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
+    def _ask_for_plan(self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
         try:
             answers: tuple[type[Plan], type[Wait]] = Plan, Wait
             found = link.expect(answers) if is_asked else link.ask(question, answers)
