@@ -1,0 +1,297 @@
+"""One small training under each stack that has an adapter. ADAPTER_STACK selects it, and the jobs come from `forked_ranks`.
+
+With arguments, `adapter_stacks.py FOLDER` trains once, as a command that knows nothing of unbroken.
+
+The model uses only element-wise operations and sums of two numbers, so its bits are the same on every CPU.
+"""
+
+import hashlib
+import importlib
+import json
+import os
+import pkgutil
+import random
+import runpy
+import sys
+import time
+import warnings
+from importlib import metadata
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader
+
+STEPS, STEPS_PER_EPOCH, OWN_CHECKPOINT = 12, 4, 4
+"""A step has two micro-batches of two samples on each rank. With `saves`, a stack writes its own checkpoint and ends at OWN_CHECKPOINT."""
+
+UNMODIFIED = Path(__file__).with_name("unmodified")
+
+on_forward = []
+
+
+class Rows(torch.utils.data.Dataset):
+    def __len__(self):
+        return 4 * STEPS_PER_EPOCH * dist.get_world_size()
+
+    def __getitem__(self, index):
+        return {"x": torch.tensor([index, 7 - index]) / 64 + torch.randint(4, (2,)) / 8}
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(2))
+        self.register_buffer("epochs", torch.zeros(()))
+
+    def begin_epoch(self):
+        """A restart inside an epoch runs this again, and must undo it."""
+        self.epochs += 1 + torch.randint(2, ()) * 0
+
+    def forward(self, x):
+        for action in on_forward:
+            action()
+        noise = torch.randint(4, x.shape) + random.randrange(4) + self.epochs
+        return {"loss": (self.weight * self.weight * x * noise).sum(0).sum() / 16}
+
+
+def sgd(net):
+    return torch.optim.SGD(net.parameters(), lr=0.125, momentum=0.5)
+
+
+def halving(optimizer):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5 ** (step // 5))
+
+
+def hugging_face(folder, saves, loads):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Hooks(TrainerCallback):
+        def on_epoch_begin(self, *_, **__):
+            net.begin_epoch()
+
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= saves and state.global_step == OWN_CHECKPOINT
+
+    net = Net()
+    optimizer = sgd(net)
+    options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_grad_norm": 0, "logging_steps": 1}
+    options |= {"save_strategy": "steps" if saves else "no", "save_steps": OWN_CHECKPOINT, "num_train_epochs": STEPS // STEPS_PER_EPOCH}
+    args = TrainingArguments(str(folder / "out"), report_to="none", use_cpu=True, disable_tqdm=True, ddp_backend="gloo", **options)
+    torch.serialization.register_package(0, lambda _: None, lambda storage, place: storage if place.startswith("cpu:") else None)
+    Trainer(net, args, train_dataset=Rows(), optimizers=(optimizer, halving(optimizer)), callbacks=[Hooks()]).train(loads or None)
+    return net
+
+
+def lightning(folder, saves, loads):
+    import lightning.pytorch as pl
+
+    class Module(pl.LightningModule):
+        def on_train_epoch_start(self):
+            self.net.begin_epoch()
+
+        def training_step(self, batch):
+            self.log("learning_rate", self.optimizers().param_groups[0]["lr"])
+            return self.net(**batch)
+
+        def configure_optimizers(self):
+            optimizer = sgd(self)
+            return [optimizer], [{"scheduler": halving(optimizer), "interval": "step"}]
+
+    module = Module()
+    module.net = Net()
+    options = dict.fromkeys(("enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
+    options |= {"devices": dist.get_world_size(), "strategy": "ddp", "accumulate_grad_batches": 2, "log_every_n_steps": 1}
+    epochs = (OWN_CHECKPOINT if saves else STEPS) // STEPS_PER_EPOCH
+    trainer = pl.Trainer(accelerator="cpu", max_epochs=epochs, logger=pl.loggers.CSVLogger(folder), **options)
+    trainer.fit(module, DataLoader(Rows(), 2, shuffle=True), ckpt_path=folder / "own.ckpt" if loads else None)
+    if saves:
+        trainer.save_checkpoint(folder / "own.ckpt")
+    return module.net
+
+
+def accelerate(folder, saves, loads):
+    """Such a loop opens its run itself, and has no checkpoints of its own to resume."""
+    from accelerate import Accelerator
+
+    from unbroken.integrations.accelerate import follow
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    net = Net()
+    optimizer = sgd(net)
+    model, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(Rows(), 2, shuffle=True))
+    run = None
+    if "UNBROKEN_ATTACHMENT" in os.environ:
+        options = {"start_from": str(folder / "weights.pt")} if loads else {}
+        run = follow(folder / "run", accelerator, model=model, optimizer=optimizer, loader=loader, **options)
+    for _ in (run.epochs if run else range)(STEPS // STEPS_PER_EPOCH):
+        net.begin_epoch()
+        for batch in run.batches() if run else loader:
+            with accelerator.accumulate(model):
+                loss = model(**batch)["loss"]
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            if run and run.step(loss):
+                run.log(learning_rate=0.125)
+    if saves:
+        torch.save(net.state_dict(), folder / "weights.pt")
+    return net
+
+
+def mmengine(folder, saves, loads, by_epoch=True):
+    from mmengine.hooks import Hook
+    from mmengine.model import BaseModel, MMDistributedDataParallel
+    from mmengine.optim import OptimWrapper
+    from mmengine.runner import Runner
+
+    class Model(BaseModel):
+        def forward(self, x, mode):
+            return {"part_loss": self.net(x)["loss"]}
+
+    class Hooks(Hook):
+        def before_train_epoch(self, runner):
+            model.net.begin_epoch()
+
+    os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"  # for mmengine's own checkpoint
+    model = Model()
+    model.net = Net()
+    steps = OWN_CHECKPOINT if saves else STEPS
+    sampler = {"type": "DefaultSampler" if by_epoch else "InfiniteSampler", "shuffle": True}
+    Runner(
+        MMDistributedDataParallel(model),
+        str(folder / "out"),
+        train_dataloader={"dataset": Rows(), "batch_size": 2, "sampler": sampler, "collate_fn": {"type": "default_collate"}},
+        train_cfg={"by_epoch": by_epoch} | ({"max_epochs": steps // STEPS_PER_EPOCH} if by_epoch else {"max_iters": 2 * steps}),
+        optim_wrapper=OptimWrapper(sgd(model), accumulative_counts=2),
+        param_scheduler={"type": "StepLR", "step_size": 10, "gamma": 0.5, "by_epoch": False},
+        default_hooks={"checkpoint": {"type": "CheckpointHook", "interval": -1, "by_epoch": by_epoch, "save_last": saves}},
+        custom_hooks=[Hooks(), {"type": "EMAHook", "momentum": 0.5}],
+        randomness={"seed": 0},
+        launcher="pytorch",
+        resume=loads,
+        log_level="ERROR",
+    ).train()
+    return model.net
+
+
+def mmengine_iterations(folder, saves, loads):
+    return mmengine(folder, saves, loads, by_epoch=False)
+
+
+def torchtitan(folder, saves, loads):
+    """A Llama's bits depend on the CPU, unless its weights are zero. ZERO_WEIGHTS makes them so."""
+    from titan_on_cpu import tiny
+
+    config = tiny()
+    config.dump_folder = str(folder / "out")
+    config.hf_assets_path = config.dataloader.dataset_path = str(titan_inputs(folder.with_name(f"inputs-{dist.get_rank()}")))
+    config.training.global_batch_size = 4 * dist.get_world_size()
+    config.training.steps = OWN_CHECKPOINT if saves else STEPS
+    config.checkpoint.enable, config.checkpoint.last_save_model_only = saves or loads, False
+    trainer = config.build()
+    (net,) = trainer.model_parts
+    if os.environ.get("ZERO_WEIGHTS"):
+        for parameter in net.parameters():
+            nn.init.zeros_(parameter)
+    net.register_forward_pre_hook(lambda *_: [action() for action in on_forward] and None)
+    sys.modules["torchtitan.trainer"].time = type("time", (), {"perf_counter": time.perf_counter, "sleep": lambda _: None})
+    trainer.train()
+    return net
+
+
+def titan_inputs(folder):
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    folder.mkdir(parents=True, exist_ok=True)
+    words = ["<s>", "</s>", *map(str, range(50))]
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
+    texts = (" ".join(str(n * k % 50) for k in range(9)) for n in range(400))
+    (folder / "train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    return folder
+
+
+def attach_to(directory):
+    """Do what `unbroken run --attach` does for a worker."""
+    from unbroken.core.attachment import ATTACHMENT, Attachment
+    from unbroken.worker.attach import import_hooks, plugins
+
+    os.environ[ATTACHMENT] = Attachment(directory=str(directory), is_rank=True).encoded()
+    plugins.export_plugins()
+    import_hooks.install()
+
+
+def wait_for_a_kill(folder, first):
+    """Show this process from its `first` forward pass on. Two steps later, wait."""
+    passes = []
+
+    def count():
+        passes.append(None)
+        if len(passes) == first:
+            (folder / "pid.new").write_text(str(os.getpid()))
+            (folder / "pid.new").rename(folder / "pid")
+        if len(passes) >= first:
+            time.sleep(0.01 if len(passes) < first + 4 else 120)
+
+    on_forward.append(count)
+
+
+def train(folder, *, attached=False, saves=False, loads=False, victim=None, first=0, version=None, without=None, env=None):
+    """Return the digest of the final weights, the warnings and the refusal, as JSON."""
+    folder = Path(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    os.environ |= {"UNBROKEN_LOSE_AT_MOST": "1 steps"} | (env or {})
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    random.seed(0)
+    if victim == dist.get_rank():
+        wait_for_a_kill(folder, first)
+    if version:
+        real = metadata.version
+        metadata.version = lambda package: version[1] if package == version[0] else real(package)
+    if without:
+        delattr(pkgutil.resolve_name(without[0]), without[1])
+    if attached:
+        attach_to(folder / "run")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            net = globals()[os.environ["ADAPTER_STACK"]](folder, saves, loads)
+        except Exception as error:
+            if not any(kind.__name__ == "Refused" for kind in type(error).__mro__):
+                raise
+            return json.dumps({"refusal": str(error)})
+    tensors = [tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in net.state_dict().values()]
+    digest = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in tensors)).hexdigest()
+    dist.barrier()
+    return json.dumps({"weights": digest, "warnings": [str(warning.message) for warning in caught]})
+
+
+def preload(stack):
+    if stack == "torchtitan":
+        runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))  # it gives torchtitan a device
+        sys.path.append(str(UNMODIFIED))
+        sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # they need Triton, and a dense model never calls them
+        importlib.import_module("titan_on_cpu").tiny()
+    modules = {"hugging_face": "transformers.trainer", "mmengine": "mmengine.runner", "mmengine_iterations": "mmengine.runner"}
+    importlib.import_module(modules.get(stack, stack))
+    importlib.import_module("unbroken.integrations.adapter")
+    if stack.startswith("mmengine"):
+        importlib.import_module("matplotlib.backends.backend_agg")
+    if stack in ("hugging_face", "accelerate"):  # each rank would import it, because it is among the engines
+        importlib.import_module("deepspeed")
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    result = train(sys.argv[1])
+    Path(sys.argv[1], f"result-{os.environ['RANK']}").write_text(json.loads(result)["weights"])
+elif __name__ == "__main__":
+    from tests.rigs.forked_ranks import serve
+
+    preload(os.environ["ADAPTER_STACK"])
+    serve(train)
