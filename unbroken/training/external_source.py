@@ -22,6 +22,8 @@ class ExternalSource(ABC):
     """The step at which the loop ends at the latest, as it counts them."""
     checks_resume: bool = False
     """Whether each step's digest covers the state after it. A restart then goes back far enough to compute a step again, if it can."""
+    origin: dict[str, Any]
+    """The loop's own checkpoint that it starts from, or {}."""
 
     @abstractmethod
     def agree_on_length(self, exchange: Exchange) -> None:

@@ -214,6 +214,8 @@ class Stages:
         self._newest_tried = plan.generation
         root = plan.state_root or generation.root
         differences, origin = generation.differences, generation.origin
+        if not origin and "started_from" in plan.options and isinstance(context.source, ExternalSource):
+            origin = context.source.origin  # a run without a snapshot must start from the same checkpoint again
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=root, differences=differences, origin=origin)
         context.nodes.open_generation(context.link, plan, opened)
         context.watchdog.start(context.link)
