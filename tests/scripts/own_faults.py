@@ -34,10 +34,10 @@ OPENING = [
 OWN = {
     "trainer": [
         "integrations.huggingface_loop:TrainerLoop.stepped",
-        "integrations.huggingface_loop:digest_later",
+        "integrations.adapter:digest_later",
         "training.own_loop:OwnLoop.unit",
     ],
-    "lightning": ["integrations.lightning:_updates", "integrations.lightning:digest_later", "training.own_loop:OwnLoop.computing"],
+    "lightning": ["integrations.lightning:_updates", "integrations.adapter:digest_later", "training.own_loop:OwnLoop.computing"],
 }
 
 

@@ -86,7 +86,8 @@ class TrainingSetup:
         wrapper: The DDP wrapper or the DeepSpeed engine around `model`, or a list of them.
         extras: Other state that is equal on all ranks, by name: objects with `state_dict`, generators or plain values.
         rank_extras: Like `extras`, for state that differs between ranks.
-        loader: The training DataLoader, for `start_epoch` to position. Leave it out if the adapter or the stack restores the position.
+        loader: The training DataLoader, for `start_epoch` to position. With it, the workers of all other loaders are resumed too.
+        restores_position: Whether the stack or the adapter positions `loader` itself.
         dataset: The training data. A sample of it tells this job from another one.
         data_name: A name that selects the data, for the same purpose.
         model_source: Where the model was loaded from, for the same purpose.
@@ -107,6 +108,7 @@ class TrainingSetup:
     extras: dict[str, Any] = field(default_factory=dict)
     rank_extras: dict[str, Any] = field(default_factory=dict)
     loader: Any = None
+    restores_position: bool = False
     dataset: Any = None
     data_name: str = ""
     model_source: str = ""
@@ -329,12 +331,10 @@ class Adapter:
 
         The last step of an epoch ends in the next call, so its snapshot includes the hooks at the end and at the start of an epoch.
         """
-        loader = self._loader
-        assert loader is not None, "describe() must return a loader, and open() must have succeeded"
         self.boundary()
         self.start_epoch(epoch, done)
-        length = loader.length
-        batches = loader.iterate()
+        length = self._tracked.length
+        batches = self._tracked.iterate()
         while True:
             if done != length:
                 self.before_fetch()
@@ -420,7 +420,8 @@ class Adapter:
         setup = self.describe()
         if setup.seed is not None:
             self._options.setdefault("seed", setup.seed)
-        if setup.loader is not None:
+        needs_position = setup.loader is not None and not setup.restores_position
+        if needs_position and self._loader is None:
             self._track_loader(setup.loader)
         try:
             self.own_loop = self._open_loop(setup)
@@ -430,7 +431,7 @@ class Adapter:
         self.is_open = True
         self._tolerate_errors()
         self._find_other_loaders(setup.loader)
-        if self.is_resumed or self.own_loop.start_from is not None:
+        if self.is_resumed:
             self._resume(setup)
 
     def _open_loop(self, setup: TrainingSetup) -> OwnLoop:
@@ -473,7 +474,7 @@ class Adapter:
 
     def _roots(self) -> Roots:
         in_loader = self._loader.member_ids() if self._loader else set()
-        return Roots(self.holds(), self._saved_attributes, in_loader)
+        return Roots(self.holds(), self._saved_attributes, in_loader | {id(self)})
 
     def _whole_rank_state(self) -> dict[str, Any]:
         state = self.rank_state()
@@ -484,22 +485,25 @@ class Adapter:
     # -- resuming ---------------------------------------------------------------------------------------------------------------
 
     def _resume(self, setup: TrainingSetup) -> None:
-        """Finish a restore or an import, and prepare for `rewind`."""
+        """Finish a restore, and prepare for `rewind`."""
         loop = self.own_loop
-        self._needs_rewind = True
-        self._restored_rng = loop.streams.read()
-        if loop.is_resumed:
-            self.load_rank_state(loop.rank_state)
-            self._evaluation.restore(loop.rank_state)
-            loop.streams.write(self._restored_rng)  # a loader may draw a seed when it gets its state
+        self._expect_rewind()
+        self.load_rank_state(loop.rank_state)
+        self._evaluation.restore(loop.rank_state)
+        loop.streams.write(self._restored_rng)  # a loader may draw a seed when it gets its state
         if loop.completed and loop.has_stages:
             for stage in _by_key(setup.model, "model").values():
                 undo_shape_inference(stage, loop.streams)
         if setup.has_start_hooks:
             self._remember()
 
+    def _expect_rewind(self) -> None:
+        """Make `rewind` return to the present state. A subclass calls it after an import whose position it takes over."""
+        self._needs_rewind = True
+        self._restored_rng = self.own_loop.streams.read()
+
     def _remember(self) -> None:
-        """Keep the present state for `rewind`. A subclass calls it if only the restored position tells whether hooks are repeated."""
+        """Copy the state for `rewind`. A subclass calls it if only the restored position tells whether hooks are repeated."""
         self._remembered = self.own_loop.hold()
 
     def _after_hooks(self) -> None:
@@ -512,7 +516,12 @@ class Adapter:
 
     # -- the loaders ------------------------------------------------------------------------------------------------------------
 
-    def _track_loader(self, loader: Any) -> FrameworkLoader:
+    @property
+    def _tracked(self) -> FrameworkLoader:
+        assert self._loader is not None, "describe() must return a loader, and open() must have succeeded"
+        return self._loader
+
+    def _track_loader(self, loader: Any) -> None:
         """Track the training loader, or one that replaces it."""
         previous = self._loader
         if previous is not None:
@@ -521,7 +530,6 @@ class Adapter:
         rank = dist.get_rank() if dist.is_initialized() else 0
         self._loader = FrameworkLoader(loader, seed, rank, previous, digest_of=content_digest)
         self._tolerate_errors()
-        return self._loader
 
     def _tolerate_errors(self) -> None:
         if self._loader is not None and self.is_open and self.own_loop.may_skip:

@@ -1,4 +1,4 @@
-"""What the callbacks for the Hugging Face Trainer and for Lightning share."""
+"""Helpers that the adapters share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FRAMEWORKS = ("lightning.", "pytorch_lightning.", "transformers.", "unbroken.")
 
 
 class CallbackOptions:
-    """The constructor of both callbacks, which document its arguments."""
+    """The constructor of the callbacks for the Hugging Face Trainer and for Lightning, which document its arguments."""
 
     def __init__(
         self,
@@ -55,6 +55,11 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
         for name in attributes:
             own.pop(name, None)
         own.update(before)
+
+
+def length_of(dataset: Any) -> int:
+    """Return the number of samples, or -1 for a stream."""
+    return len(dataset) if hasattr(dataset, "__len__") else -1
 
 
 def do_nothing(*_: Any, **__: Any) -> None:

@@ -21,10 +21,9 @@ from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface_legacy import LegacyLoop
 from unbroken.integrations.huggingface_loop import TrainerLoop
 from unbroken.integrations.huggingface_state import NEEDED
-from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.versions import require, require_hooks
 
-UNTESTED = (6,)
+UNTESTED = TrainerLoop.untested
 """The first version that is not tested."""
 
 require("transformers", UNTESTED, extra="hf")
@@ -95,15 +94,14 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         trainer = _trainer_of(self)
         _refuse(trainer)
         kind = LegacyLoop if _is_legacy(trainer) else TrainerLoop
-        loop = self._loop = kind(trainer, given["train_dataloader"])
         options = must_resume(self._options) if self._must_resume else self._options
-        if not try_to_open(self._directory, lambda: loop.open(self._directory, self._extras, options)):
-            loop.abandon()
+        self._loop = kind(trainer, self._directory, given["train_dataloader"], self._extras, options)
+        if not self._loop.open():
             self._loop = None
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.require_entered()
+            self._loop.require_started()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
@@ -112,11 +110,11 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any] | None = None, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.log(logs or {})
+            self._loop.logged(logs or {})
 
     def on_save(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:
-            self._loop.save(milestone=self._milestones)
+            self._loop.saved(milestone=self._milestones)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:

@@ -14,7 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
-from unbroken.integrations.huggingface_loop import TrainerLoop
+from unbroken.integrations.hooks import replaced
+from unbroken.integrations.huggingface_loop import TrainerLoop, numbers_in
 from unbroken.integrations.huggingface_state import WRAPPED, copied, filled
 
 
@@ -43,8 +44,8 @@ class LegacyLoop(TrainerLoop):
 
     _wrapped = WRAPPED[1:]
 
-    def __init__(self, trainer: Any, loader: Any) -> None:
-        super().__init__(trainer, loader)
+    def __init__(self, trainer: Any, *args: Any) -> None:
+        super().__init__(trainer, *args)
         self._engine = self_stepping_engine(trainer.accelerator)
         self._num_groups = self._num_trained = 0
         self._rest: list[Any] = []
@@ -54,41 +55,37 @@ class LegacyLoop(TrainerLoop):
 
     def _take_over_methods(self) -> None:
         super()._take_over_methods()
-        self._theirs["_run_epoch"] = self._rest_of_epoch
-        setattr(self._trainer, HOOK, self._run_epoch)
-
-    def _give_back(self) -> None:
-        vars(self._trainer).pop(HOOK, None)
-        super()._give_back()
+        self.original["_run_epoch"] = self._rest_of_epoch
+        self._wrapping.enter_context(replaced(self.trainer, **{HOOK: self._run_epoch}))
 
     def stepped(self) -> None:
-        if self._engine is None or self.own_loop.skips_step:
+        if self._engine is None or self.skips_step:
             self._end_step()
 
-    def log(self, logs: Mapping[str, Any]) -> None:
+    def logged(self, logs: Mapping[str, Any]) -> None:
         if not self._is_accumulating:
-            super().log(logs)
+            super().logged(logs)
             return
-        self.own_loop.log_anytime({name: value for name, value in logs.items() if isinstance(value, int | float)})
+        self.own_loop.log_anytime(numbers_in(logs))
 
-    def save(self, *, milestone: bool) -> None:
+    def saved(self, *, milestone: bool) -> None:
         if self._is_accumulating:
             self.own_loop.request_save(milestone=milestone, wait=False)
         else:
-            super().save(milestone=milestone)
+            super().saved(milestone=milestone)
 
     def _end_step(self) -> None:
-        is_unreduced = bool(self._rest) and isinstance(self._trainer.model_wrapped, DistributedDataParallel)
+        is_unreduced = bool(self._rest) and isinstance(self.trainer.model_wrapped, DistributedDataParallel)
         if is_unreduced:  # 4.46 reduces gradients only at the last batch of a group, so its replicas differ from now on
             self.own_loop.expect_differences()
         self._is_accumulating = False
         super().stepped()
 
-    def _rank_state(self) -> dict[str, Any]:
+    def _whole_rank_state(self) -> dict[str, Any]:
         group = {"groups": self._num_groups, "trained": self._num_trained, "rest": copied(self._rest)}
-        state = super()._rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
+        state = super()._whole_rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
         if self._needs_placing:  # the loader has not moved since the restart
-            state["place"] = self._saved_place()
+            state["place"] = self._saved_position()
         return state
 
     def _run_epoch(self, *, epoch: int, **given: Any) -> None:
@@ -102,13 +99,13 @@ class LegacyLoop(TrainerLoop):
     def _batches_done(self) -> int:
         self._needs_placing = False
         saved = self.own_loop.rank_state.get("group")
-        if saved is None or self._is_entered or not self._is_mid_epoch or self.own_loop.split_change is not None:
+        if saved is None or self._has_started or not self._is_mid_epoch or self.own_loop.split_change is not None:
             done = super()._batches_done()
-            self._num_groups, self._num_trained, self._rest = done // self._trainer.args.gradient_accumulation_steps, done, []
-            if self._omitted and hasattr(self._trainer, "_total_batched_samples"):
-                self._trainer._total_batched_samples = self._omitted
+            self._num_groups, self._num_trained, self._rest = done // self.trainer.args.gradient_accumulation_steps, done, []
+            if self._omitted and hasattr(self.trainer, "_total_batched_samples"):
+                self.trainer._total_batched_samples = self._omitted
             return done
-        self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self._trainer.args.device)
+        self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self.trainer.args.device)
         self._is_in_saved_group = bool(self._rest)
         self._num_groups, self._num_trained = saved["groups"] - self._is_in_saved_group, saved["trained"]
         return self._num_trained + len(self._rest)
@@ -120,12 +117,12 @@ class LegacyLoop(TrainerLoop):
             super()._place_loader(epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
-        return {"train_dataloader": _StandIn(self._loader) if self._done else None}
+        return {"train_dataloader": _StandIn(self._train_loader) if self._done else None}
 
     def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, **_: Any) -> None:
         rest_of_epoch(epoch, train_dataloader, self._num_groups, self._num_trained)
-        self._is_mid_epoch = False
-        if self._is_accumulating and self._trainer.control.should_training_stop:  # no update will use these gradients
+        self._is_replaying = False
+        if self._is_accumulating and self.trainer.control.should_training_stop:  # no update will use these gradients
             self._end_step()
 
     def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
@@ -135,14 +132,15 @@ class LegacyLoop(TrainerLoop):
         elif self._is_exhausted():  # the boundary waits for the hooks at the end of the epoch
             self._rest, self._num_items = [], None
             if self._batches is not None or not self._done:
-                self._rest, self._num_items = self._theirs["get_batch_samples"](
+                self._rest, self._num_items = self.original["get_batch_samples"](
                     self._batches or epoch_iterator, num_batches, *args, **given
                 )
         else:
             if self._needs_placing:
                 self._next_step()
-                self._needs_placing, self._streams_then = False, self.own_loop.streams.read()
-                super()._place_loader(self._progress.epoch)
+                self._needs_placing = False
+                self._restored_rng = self.own_loop.streams.read()
+                self._position_loader(self._progress.epoch, self._done, is_mid_epoch=True)
             batches, self._num_items = super()._get_batch_samples(epoch_iterator, num_batches, *args, **given)
             self._rest = list(batches)
         self._num_groups += 1
@@ -154,7 +152,7 @@ class LegacyLoop(TrainerLoop):
     def _is_exhausted(self) -> bool:
         """Up to 4.51, the Trainer asks for one more group after the last batch."""
         try:
-            return self._num_trained >= len(self._loader)
+            return self._num_trained >= len(self._train_loader)
         except TypeError:
             return False
 
@@ -167,9 +165,9 @@ class LegacyLoop(TrainerLoop):
             self._next_step()
         self._is_first_of_group, self._is_accumulating = False, True
         self._rest, self._num_trained = self._rest[1:], self._num_trained + 1
-        if not self.own_loop.skips_step:
+        if not self.skips_step:
             return batch
-        return super()._skip_step([batch], self._trainer.args.gradient_accumulation_steps)[0][0]
+        return super()._skip_step([batch], self.trainer.args.gradient_accumulation_steps)[0][0]
 
     def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
         return batches, None  # `_before_batch` skips them, because the step may end inside the group

@@ -1,9 +1,9 @@
-"""Connect one `train()` call of a Hugging Face Trainer to an `OwnLoop`."""
+"""Connect one `train()` call of a Hugging Face Trainer to a run."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from itertools import islice
 from typing import Any
@@ -14,19 +14,12 @@ from torch.utils.data import DataLoader
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
-from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.failed import loaded
-from unbroken.data.foreign import num_samples
-from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import do_nothing, has_user_hooks, replaced
+from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
-from unbroken.state.training_state import Parts
-from unbroken.training.own_loops.batch_digest import content_digest, digest_later
-from unbroken.training.own_loops.held.walk import Roots, named_by_class
-from unbroken.training.own_loops.identity.job import Job
-from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
-from unbroken.training.rewind import Rewind
+from unbroken.training.own_loops.held.walk import named_by_class
 from unbroken.training.session.safeguard import guarded
 
 _START_HOOKS = ("on_train_begin", "on_epoch_begin")
@@ -35,95 +28,79 @@ _OURS = "unbroken"
 """Stands where a Trainer expects the path of the checkpoint that it resumes from."""
 
 
-class TrainerLoop:
-    """Connects one `train()` call to an `OwnLoop`. Wraps methods of the Trainer between `open` and `close`."""
+class TrainerLoop(Adapter):
+    """The adapter for one `train()` call. It runs the epochs itself, because the Trainer does not know where the run resumes."""
 
+    package = "transformers"
+    untested = (6,)
+
+    _continues_imports = True
+    _saved_attributes = SAVED_BY_NAME
     _wrapped: tuple[str, ...] = WRAPPED
 
-    def __init__(self, trainer: Any, loader: Any) -> None:
-        self._trainer = trainer
-        self._loader = loader
+    def __init__(
+        self, trainer: Any, directory: str | os.PathLike[str], loader: Any, extras: dict[str, Any], options: dict[str, Any]
+    ) -> None:
+        super().__init__(trainer, directory, **_best(trainer.args) | options)
+        self._train_loader = loader
+        self._extras = extras
         self._progress = Progress(trainer)
-        self._theirs: dict[str, Callable[..., Any]] = {}
+        self._own = RankPart(trainer)
+        self._ignores_data_skip = trainer.args.ignore_data_skip
+        self._skipping = ExitStack()
+
         self._adopted: dict[str, Any] | None = None
-        self._evaluation = EvaluationLoaders()
-        self._is_entered = False
+        """The `trainer_state.json` of `start_from`."""
+        self._is_mid_epoch = False
+        """Whether this process starts inside an epoch."""
+        self._done = 0
         self._batches: Iterator[Any] | None = None
         """The rest of an epoch that is entered in its middle."""
-        self._done = 0
-        self._ignores_data_skip = trainer.args.ignore_data_skip
-        self._streams_then: dict[str, Any] = {}
-        self._rewind: Rewind | None = None
-        self._is_mid_epoch = False
-        """Whether the first batch of a partly finished epoch is still to come."""
-        self._skipping = ExitStack()
         self._omitted = 0
         """How many batches the next update lacks. After a change of the batch split, an epoch may resume inside an update."""
 
-    def open(self, directory: str | os.PathLike[str], extras: dict[str, Any], options: dict[str, Any]) -> None:
-        """Restore the run, or create it from the Trainer's state or from `start_from`."""
-        trainer, args = self._trainer, self._trainer.args
-        options = {"seed": args.seed} | _best(args) | options
-        self._placed = FrameworkLoader(self._loader, options["seed"], args.process_index, digest_of=content_digest)
-        own = self._own = RankPart(trainer, self._placed)
-        parts = Parts(
-            models={"": trainer.model},
-            optimizers={"": trainer.optimizer},
-            schedulers={"": trainer.lr_scheduler},
+    def describe(self) -> TrainingSetup:
+        trainer = self.trainer
+        step = trainer.state.global_step  # not 0 if the Trainer has resumed one of its own checkpoints
+        return TrainingSetup(
+            model=[trainer.model],
+            wrapper=[trainer.model_wrapped],
+            optimizer=[trainer.optimizer],
+            scheduler=[trainer.lr_scheduler],
             scaler=getattr(trainer.accelerator, "scaler", None),
-            extras={"trainer": self._progress} | extras,
+            extras={"trainer": self._progress} | self._extras,
+            loader=self._train_loader,
+            dataset=trainer.train_dataset,
+            model_source=str(getattr(trainer.model, "name_or_path", "")),
+            settings=_settings(trainer, self._train_loader),
+            batches_per_step=trainer.args.gradient_accumulation_steps * trainer.args.world_size,
+            max_steps=trainer.state.max_steps,
+            origin=Origin(f"checkpoint-{step}", "huggingface", step) if step else None,
+            seed=trainer.args.seed,
+            has_start_hooks=self._has_start_hooks(),
         )
-        per_step = args.gradient_accumulation_steps * args.world_size
-        facts = _facts(trainer, self._loader)
-        data = OwnLoopData(facts, per_step, self._rank_state, self._placed.inexact, self._resplit, self._placed.mismatch)
-        data.max_steps = trainer.state.max_steps
-        # If the Trainer has resumed one of its own checkpoints, a new run records it as its origin.
-        origin = {"source": f"checkpoint-{trainer.state.global_step}", "format": "huggingface", "step": trainer.state.global_step}
-        by_itself = origin | {"root": "", "taken": ["by the Trainer itself"]} if trainer.state.global_step else {}
-        job = Job(trainer.train_dataset, model_source=str(getattr(trainer.model, "name_or_path", "")))
-        try:
-            self.own_loop = OwnLoop(
-                directory,
-                parts=parts,
-                data=data,
-                wrapped=(trainer.model_wrapped,),
-                origin=by_itself,
-                goes_on=True,
-                holds=self._holds,
-                job=job,
-                **options,
-            )
-        except BaseException:  # raised again: the loader must be as it was
-            self._placed.remove()
-            raise
-        if self.own_loop.may_skip:
-            self._placed.tolerate_errors()
-        if self.own_loop.is_resumed:
-            own.restore(self.own_loop.rank_state)
-            self._evaluation.restore(self.own_loop.rank_state)
-        elif (spec := self.own_loop.start_from) is not None:
-            self._adopted = trainer_state(spec.source, spec.step)
-        self._streams_then = self.own_loop.streams.read()
-        if (self.own_loop.is_resumed or self._adopted) and has_user_hooks(trainer.callback_handler.callbacks, _START_HOOKS):
-            self._rewind = self.own_loop.hold()
-        self._control_then = dict(vars(trainer.control))
-        self._on_epoch_begin = trainer.callback_handler.on_epoch_begin
-        trainer.callback_handler.on_epoch_begin = lambda args, state, control, **_: control  # `_run_epoch` calls it instead
-        self._evaluation.find(self._loader)
-        self._take_over_methods()
 
-    def _take_over_methods(self) -> None:
-        trainer = self._trainer
-        for name in self._wrapped:
-            self._theirs[name] = getattr(trainer, name)
-            setattr(trainer, name, getattr(self, f"_{name.strip('_')}"))
+    def holds(self) -> Mapping[str, Any]:
+        trainer = self.trainer
+        return {
+            "trainer": trainer,
+            **named_by_class(trainer.callback_handler.callbacks),
+            "compute_loss_func": trainer.compute_loss_func,
+            **named_by_class(trainer.accelerator._custom_objects),
+        }
 
-    def require_entered(self) -> None:
+    def rank_state(self) -> dict[str, Any]:
+        return self._own.state()
+
+    def load_rank_state(self, saved: Mapping[str, Any]) -> None:
+        self._own.restore(saved)
+
+    def require_started(self) -> None:
         """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model on the wrong data."""
-        if not self._is_entered:
+        if not self._has_started:
             self.abandon()
             raise Refused(
-                f"{type(self._trainer).__name__}._inner_training_loop does not call self._run_epoch, so its data position cannot be "
+                f"{type(self.trainer).__name__}._inner_training_loop does not call self._run_epoch, so its data position cannot be "
                 "restored: call _run_epoch for each epoch, or protect the loop with unbroken.follow"
             )
 
@@ -131,246 +108,250 @@ class TrainerLoop:
         """Record an optimizer step."""
         self._skipping.close()
         self._progress.updates += 1
-        self.own_loop.step(skipped=bool(self._trainer.accelerator.optimizer_step_was_skipped))
+        self.end_step(skipped=bool(self.trainer.accelerator.optimizer_step_was_skipped))
 
     @guarded
-    def log(self, logs: Mapping[str, Any]) -> None:
+    def logged(self, logs: Mapping[str, Any]) -> None:
         """Record the numbers among the Trainer's logs."""
-        self.own_loop.log({name: value for name, value in logs.items() if isinstance(value, int | float)})
+        self.own_loop.log(numbers_in(logs))
 
-    @guarded
-    def save(self, *, milestone: bool) -> None:
-        """Request a snapshot at the end of this step."""
-        self.own_loop.save(milestone=milestone)
+    def saved(self, *, milestone: bool) -> None:
+        """Take a snapshot of the step that the Trainer has saved."""
+        self.save(milestone=milestone)
 
-    def close(self) -> None:
-        """Unwrap the Trainer and close the run."""
-        self._give_back()
-        self.own_loop.close()
+    def _has_start_hooks(self) -> bool:
+        return has_user_hooks(self.trainer.callback_handler.callbacks, _START_HOOKS)
 
-    def abandon(self) -> None:
-        """Unwrap the Trainer and close the run without saving, after an error."""
-        self._give_back()
-        if hasattr(self, "own_loop"):
-            self.own_loop.abandon()
+    def _open(self) -> None:
+        super()._open()
+        if (spec := self.own_loop.start_from) is not None:
+            self._adopted = trainer_state(spec.source, spec.step)
+        if self._adopted:
+            self._expect_rewind()
+            if self._has_start_hooks():
+                self._remember()
+        self._restored_control = dict(vars(self.trainer.control))
+        self._take_over_methods()
 
-    def _holds(self) -> Roots:
-        trainer = self._trainer
-        others = {"compute_loss_func": trainer.compute_loss_func} | named_by_class(trainer.accelerator._custom_objects)
-        objects = {"trainer": trainer} | named_by_class(trainer.callback_handler.callbacks) | others
-        return Roots(objects, SAVED_BY_NAME, self._placed.member_ids())
-
-    def _rank_state(self) -> dict[str, Any]:
-        return self._own.state() | self._evaluation.state()
+    def _take_over_methods(self) -> None:
+        # `_run_epoch` calls these hooks instead, because only it knows the epoch.
+        self.wrap(self.trainer.callback_handler, on_epoch_begin=lambda args, state, control, **_: control)
+        self.wrap(self.trainer, **{name: getattr(self, f"_{name.strip('_')}") for name in self._wrapped})
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
-        return self._placed.resplit(saved["place"], self._progress.epoch, self._progress.updates * change.before["accumulation"])
+        done = self._progress.updates * change.before["accumulation"]
+        return self._tracked.resplit(saved["place"], self._progress.epoch, done)
 
-    def _give_back(self) -> None:
-        self._skipping.close()
-        for name in self._theirs:
-            self._trainer.__dict__.pop(name, None)
-        vars(self._trainer.callback_handler).pop("on_epoch_begin", None)
-        self._theirs.clear()
-        self._evaluation.remove()
-        if hasattr(self, "_placed"):
-            self._placed.remove()
+    def _release(self) -> None:
+        self._skipping.close()  # it lies on top of what `wrap` has replaced
+        super()._release()
 
-    # -- in place of the Trainer's own ------------------------------------------------------------------------------------------
+    # -- the epochs -------------------------------------------------------------------------------------------------------------
 
     def _run_epoch(self, *, epoch: int, **given: Any) -> None:
-        """Run all remaining epochs. The Trainer's own counter, `epoch`, does not know where the run resumes."""
-        if self.own_loop.is_resumed:
-            self._resume(epoch, given["num_update_steps_per_epoch"])
+        """Run all remaining epochs, and then end the Trainer's own loop over them."""
+        if self.is_resumed:
+            self._continue_run(epoch, given["num_update_steps_per_epoch"])
         else:
-            self._start(epoch, given)
+            self._begin_run(epoch, given)
         while not self._is_over():
-            if self._is_entered:
+            if self._has_started:  # those of the first epoch have just run
                 self._call_epoch_hooks(self._progress.epoch)
-            self._pass(self._progress.epoch, given)
-        self._trainer.control.should_training_stop = True
+            self._train_epoch(self._progress.epoch, given)
+        self.trainer.control.should_training_stop = True
 
     def _is_over(self) -> bool:
-        state, progress = self._trainer.state, self._progress
-        counts_epochs = self._trainer.args.max_steps <= 0 or not self._own.step_offset
-        return progress.stopped or state.global_step >= state.max_steps or (counts_epochs and progress.epoch >= state.num_train_epochs)
+        state = self.trainer.state
+        if self._progress.stopped or state.global_step >= state.max_steps:
+            return True
+        # With `max_steps`, the Trainer derives the number of epochs from today's batch size, which earlier steps may not have had.
+        counts_epochs = self.trainer.args.max_steps <= 0 or not self._own.step_offset
+        return counts_epochs and bool(self._progress.epoch >= state.num_train_epochs)
 
     def _call_epoch_hooks(self, epoch: int) -> None:
-        trainer = self._trainer
-        trainer.control = self._on_epoch_begin(trainer.args, trainer.state, trainer.control)
+        trainer = self.trainer
+        trainer.control = self.original["on_epoch_begin"](trainer.args, trainer.state, trainer.control)
 
     def _repeat_hooks(self, epochs: range, updates_per_epoch: int) -> None:
         """Call the hooks of epochs that began before the checkpoint, then undo their effects on everything that it holds."""
-        state = self._trainer.state
-        position = state.epoch, state.global_step
+        state = self.trainer.state
+        restored_epoch = state.epoch
+        restored_step = state.global_step
         for epoch in epochs:
-            state.epoch, state.global_step = float(epoch), min(epoch * updates_per_epoch, position[1])
+            state.epoch = float(epoch)
+            state.global_step = min(epoch * updates_per_epoch, restored_step)
             self._call_epoch_hooks(epoch)
-        state.epoch, state.global_step = position
-        if state.global_step:  # a request to log, evaluate or save has been served
-            vars(self._trainer.control).update(self._control_then)
-        if self._rewind is not None:
-            self._rewind.apply()
-        self.own_loop.settle()
-        self.own_loop.streams.write(self._streams_then)
-        self._evaluation.restore(self.own_loop.rank_state)
+        state.epoch = restored_epoch
+        state.global_step = restored_step
+        if restored_step:  # a request to log, evaluate or save has been served
+            vars(self.trainer.control).update(self._restored_control)
+        self.rewind()
 
-    def _resume(self, first_epoch: int, updates_per_epoch: int) -> None:
+    def _continue_run(self, first_epoch: int, updates_per_epoch: int) -> None:
         """Continue from this run's checkpoint, up to and including the hooks of the current epoch."""
-        progress, change = self._progress, self.own_loop.split_change
-        self._is_mid_epoch = bool(progress.updates)
+        progress = self._progress
+        self._is_mid_epoch = progress.updates > 0
+        # The snapshot of step 0 follows the first epoch's hooks. One between two epochs precedes those of the next.
         has_begun = self._is_mid_epoch or not self.own_loop.completed
         self._repeat_hooks(range(min(first_epoch, progress.epoch), progress.epoch + has_begun), updates_per_epoch)
-        self._placed.restore(self.own_loop.rank_state["place"], is_resplit=change is not None)
-        if change is not None:
-            done = change.batches(progress.updates * change.before["accumulation"])
-            is_finished = done == change.now["batches"]
-            progress.updates, self._omitted = (updates_per_epoch, 0) if is_finished else divmod(done, change.now["accumulation"])
-            self._own.step_offset = self._trainer.state.global_step - progress.epoch * updates_per_epoch - progress.updates
+        if (change := self.own_loop.split_change) is not None:
+            self._convert_position(change, updates_per_epoch)
         self._own.shift_schedule()
         if not has_begun and not self._is_over():
             self._call_epoch_hooks(progress.epoch)
 
-    def _start(self, epoch: int, given: dict[str, Any]) -> None:
+    def _convert_position(self, change: SplitChange, updates_per_epoch: int) -> None:
+        progress = self._progress
+        done = change.batches(progress.updates * change.before["accumulation"])
+        if done == change.now["batches"]:
+            progress.updates = updates_per_epoch
+        else:
+            progress.updates, self._omitted = divmod(done, change.now["accumulation"])
+        self._own.step_offset = self.trainer.state.global_step - progress.epoch * updates_per_epoch - progress.updates
+
+    def _begin_run(self, epoch: int, given: dict[str, Any]) -> None:
         """Find the position of a new run: the beginning, or that of one of the Trainer's own checkpoints."""
-        progress, checkpoint, updates_per_epoch = self._progress, given["resume_from_checkpoint"], given["num_update_steps_per_epoch"]
+        progress = self._progress
         if self._adopted:
-            progress.take_over(self._adopted, updates_per_epoch)
-            self._repeat_hooks(range(progress.epoch + bool(progress.updates)), updates_per_epoch)
-            progress.take_over(self._adopted, updates_per_epoch)  # the rewind has reset it
-            if not progress.updates:
-                self._call_epoch_hooks(progress.epoch)
+            self._adopt(self._adopted, given["num_update_steps_per_epoch"])
         else:
             progress.epoch = epoch
-            self._call_epoch_hooks(progress.epoch)
-            if checkpoint is not None:
-                progress.updates = given["steps_trained_in_current_epoch"] // self._trainer.args.gradient_accumulation_steps
-                self._theirs["_load_rng_state"](checkpoint)
+            self._call_epoch_hooks(epoch)
+            if (checkpoint := given["resume_from_checkpoint"]) is not None:
+                progress.updates = given["steps_trained_in_current_epoch"] // self.trainer.args.gradient_accumulation_steps
+                self.original["_load_rng_state"](checkpoint)
         if progress.epoch or progress.updates:
             logger.warning(
-                f"Starting from the Trainer's step {self._trainer.state.global_step} (epoch {progress.epoch}, update {progress.updates}). "
+                f"Starting from the Trainer's step {self.trainer.state.global_step} (epoch {progress.epoch}, update {progress.updates}). "
                 "Its checkpoint holds no sum of the losses since its last log and no random state from the start of the epoch, "
                 "so the next logged loss and an unseeded sample order may differ."
             )
-        self._is_mid_epoch = bool(progress.updates)
-        self._streams_then = self.own_loop.streams.read()
+        self._is_mid_epoch = progress.updates > 0
 
-    def _enter(self, epoch: int) -> None:
-        self._is_entered = True
-        self._place_loader(epoch)
-        self.own_loop.enter()
+    def _adopt(self, state: Mapping[str, Any], updates_per_epoch: int) -> None:
+        """Take over the position of `start_from`."""
+        progress = self._progress
+        progress.take_over(state, updates_per_epoch)
+        self._repeat_hooks(range(progress.epoch + bool(progress.updates)), updates_per_epoch)
+        progress.take_over(state, updates_per_epoch)  # the rewind has reset it
+        if not progress.updates:
+            self._call_epoch_hooks(progress.epoch)
 
-    def _place_loader(self, epoch: int) -> None:
-        """Position the loader for this process's first epoch."""
-        streams, saved = self.own_loop.streams, self._saved_place()
-        if saved is not None and self._is_mid_epoch:
-            self._placed.enter(epoch, streams, saved, self._done)
-        else:
-            self._placed.begin(epoch, streams, skip=self._done)
+    def _train_epoch(self, epoch: int, given: dict[str, Any]) -> None:
+        trainer = self.trainer
+        self._done = self._batches_done()
+        try:
+            self._place_loader(epoch)
+            self._start()
+            self.original["_run_epoch"](**given | self._resuming_arguments(epoch, given), epoch=epoch)
+        except Exception as error:  # raised again: the others must not wait for this rank
+            self.leave(error)
+            raise
+        finally:
+            self._tracked.restore_rng()
+            self._batches = None
+            trainer.args.ignore_data_skip = self._ignores_data_skip
+        self._tracked.end_epoch()
 
-    def _saved_place(self) -> Mapping[str, Any] | None:
-        return self.own_loop.rank_state["place"] if self.own_loop.is_resumed else None
+        progress = self._progress
+        stops = bool(trainer.control.should_training_stop)
+        progress.stopped = stops and trainer.state.global_step < trainer.state.max_steps
+        if not stops or progress.updates >= given["num_update_steps_per_epoch"]:
+            progress.epoch = epoch + 1
+            progress.updates = 0
+        self.own_loop.boundary(last=stops)
 
     def _batches_done(self) -> int:
         """Return how many batches of the coming epoch have been fetched before."""
-        return int(self._progress.updates * self._trainer.args.gradient_accumulation_steps + self._omitted)
+        return int(self._progress.updates * self.trainer.args.gradient_accumulation_steps + self._omitted)
+
+    def _place_loader(self, epoch: int) -> None:
+        if self._has_started:
+            self._position_loader(epoch, 0, is_mid_epoch=False)
+        else:
+            self._position_loader(epoch, self._done, is_mid_epoch=self._is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
         """Prepare the Trainer's `_run_epoch` for a start after those batches, and return the arguments that change."""
-        done = self._done
-        place: dict[str, Any] = {
-            "resume_from_checkpoint": _OURS if done else None,
-            "epochs_trained": epoch,
-            "steps_trained_in_current_epoch": done,
-        }
-        if done:
-            # The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead.
-            place["train_dataloader"] = DataLoader[int](range(given["steps_in_epoch"]), generator=torch.Generator())  # type: ignore[arg-type]
-            self._trainer.args.ignore_data_skip = False
-            _set_epoch(self._loader, epoch)
-        return place
+        changed: dict[str, Any] = {"resume_from_checkpoint": None, "epochs_trained": epoch, "steps_trained_in_current_epoch": self._done}
+        if not self._done:
+            return changed
+        # The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead.
+        stand_in = DataLoader[int](range(given["steps_in_epoch"]), generator=torch.Generator())  # type: ignore[arg-type]
+        self.trainer.args.ignore_data_skip = False
+        _set_epoch(self._train_loader, epoch)
+        return changed | {"resume_from_checkpoint": _OURS, "train_dataloader": stand_in}
 
-    def _pass(self, epoch: int, given: dict[str, Any]) -> None:
-        progress, trainer = self._progress, self._trainer
-        self._done = self._batches_done()
-        try:
-            if self._is_entered:
-                self._placed.begin(epoch, self.own_loop.streams)
-            else:
-                self._enter(epoch)
-            self._theirs["_run_epoch"](**given | self._resuming_arguments(epoch, given), epoch=epoch)
-        except Exception as error:  # raised again: the others must not wait for this rank
-            self.own_loop.leave(error)
-            raise
-        finally:
-            self._placed.restore_rng()
-            self._batches, trainer.args.ignore_data_skip = None, self._ignores_data_skip
-        self._placed.end_epoch()
-        ends = trainer.control.should_training_stop
-        progress.stopped = bool(ends) and trainer.state.global_step < trainer.state.max_steps
-        if not ends or progress.updates >= given["num_update_steps_per_epoch"]:
-            progress.epoch, progress.updates = epoch + 1, 0
-        self.own_loop.boundary(last=bool(ends))
+    # -- the steps --------------------------------------------------------------------------------------------------------------
 
     def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
         """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
+        trainer = self.trainer
         self._next_step()
         if self._done and self._batches is None:
-            self._batches, self._trainer.args.ignore_data_skip = self._placed.iterate(), self._ignores_data_skip
-        source, count = self._batches or epoch_iterator, num_batches - self._omitted
-        if self.own_loop.skips_step:
+            self._batches = self._tracked.iterate()
+            trainer.args.ignore_data_skip = self._ignores_data_skip
+
+        source = self._batches or epoch_iterator
+        count = num_batches - self._omitted
+        if self.skips_step:
             dropped = list(islice(source, count))
             batches = self._skip_step(dropped, len(dropped))
         else:
-            batches = self._theirs["get_batch_samples"](map(loaded, source) if self.own_loop.may_skip else source, count, *args, **given)
-        self._placed.restore_rng()
-        if self._is_mid_epoch:
-            self._is_mid_epoch = False
-            self._placed.catch_up(self.own_loop.streams, self._streams_then, self._saved_place())
+            if self.own_loop.may_skip:
+                source = map(loaded, source)
+            batches = self.original["get_batch_samples"](source, count, *args, **given)
+        self.after_fetch()
+
         if self._omitted:  # the Trainer calls this hook only at the first batch of a whole update
-            trainer, self._omitted = self._trainer, 0
+            self._omitted = 0
             trainer.control = trainer.callback_handler.on_step_begin(trainer.args, trainer.state, trainer.control)
         return batches
 
     def _next_step(self) -> None:
-        self.own_loop.boundary()
-        self.own_loop.begin()
+        self._is_in_step = False  # the last fetch of a stream may have found no batch
+        self.before_fetch()
 
     def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
         """Let the Trainer count, log, evaluate and save as in any step, while nothing is computed and nothing moves."""
-        trainer, zero = self._trainer, torch.zeros((), device=self._trainer.args.device)
-        if batches:
-            self.own_loop.drop(batches)
-            loss = zero + _recent_loss(trainer) / num_batches
-            self._skipping.enter_context(replaced(trainer, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
-            self._skipping.enter_context(replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
-            self._skipping.enter_context(replaced(trainer.optimizer, step=do_nothing))
-            self._skipping.enter_context(replaced(trainer.lr_scheduler, step=do_nothing))
+        if not batches:
+            return [], None
+        self.drop(batches)
+        trainer = self.trainer
+        zero = torch.zeros((), device=trainer.args.device)
+        loss = zero + _recent_loss(trainer) / num_batches
+        self._skipping.enter_context(replaced(trainer, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
+        self._skipping.enter_context(replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
+        self._skipping.enter_context(replaced(trainer.optimizer, step=do_nothing))
+        self._skipping.enter_context(replaced(trainer.lr_scheduler, step=do_nothing))
         return [{} for _ in batches], None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
-        safeguard = self.own_loop.safeguard
-        digest, samples = safeguard.call(lambda: (digest_later(inputs), num_samples(inputs))) or ("", 0)
-        safeguard.call(self.own_loop.computing)
-        loss = self._theirs["training_step"](model, inputs, *args, **given)
-        safeguard.call(lambda: self.own_loop.unit(digest, samples, loss))
+        self.begin_batch(inputs)
+        loss = self.original["training_step"](model, inputs, *args, **given)
+        self.end_batch(loss)
         return loss
 
     def _load_rng_state(self, checkpoint: Any) -> None:
         if checkpoint != _OURS:
-            self._theirs["_load_rng_state"](checkpoint)
+            self.original["_load_rng_state"](checkpoint)
 
     def _evaluate(self, *args: Any, **given: Any) -> Any:
         """Skip `eval_on_start` after a restart: it would count against early stopping a second time."""
-        if self.own_loop.is_resumed and not self._is_entered:
+        if self.is_resumed and not self._has_started:
             return {}
-        return self._theirs["_evaluate"](*args, **given)
+        return self.original["_evaluate"](*args, **given)
 
     def _get_eval_dataloader(self, *args: Any, **given: Any) -> Any:
-        loader = self._theirs["get_eval_dataloader"](*args, **given)
-        for name, kept in getattr(self._trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
+        loader = self.original["get_eval_dataloader"](*args, **given)
+        for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
             self._evaluation.track(f"eval {name}", kept)
         return loader
+
+
+def numbers_in(logs: Mapping[str, Any]) -> dict[str, int | float]:
+    """Return the entries of a Trainer's log that are metrics."""
+    return {name: value for name, value in logs.items() if isinstance(value, int | float)}
 
 
 def _recent_loss(trainer: Any) -> float:
@@ -389,15 +370,18 @@ def _set_epoch(loader: Any, epoch: int) -> None:
 
 
 def _best(args: Any) -> dict[str, Any]:
-    if args.metric_for_best_model is None:
-        return {}
+    """Return the option that keeps the checkpoint which the Trainer would consider the best."""
     name = args.metric_for_best_model
-    return {"keep_best": f"{name if name.startswith('eval_') else f'eval_{name}'} {'max' if args.greater_is_better else 'min'}"}
+    if name is None:
+        return {}
+    mode = "max" if args.greater_is_better else "min"
+    return {"keep_best": f"eval_{name.removeprefix('eval_')} {mode}"}
 
 
-def _facts(trainer: Any, loader: Any) -> dict[str, Any]:
+def _settings(trainer: Any, loader: Any) -> dict[str, Any]:
     """Return the settings that determine the order of samples and how they are split into steps."""
-    args, dataset = trainer.args, trainer.train_dataset
+    args = trainer.args
+    num_samples = length_of(trainer.train_dataset)
     return {
         "loader": "transformers.Trainer",
         "batch": trainer._train_batch_size,
@@ -406,6 +390,6 @@ def _facts(trainer: Any, loader: Any) -> dict[str, Any]:
         "sampler_seed": args.seed if args.data_seed is None else args.data_seed,
         "sampling": str(getattr(args, "train_sampling_strategy", "random")),
         "drop_last": args.dataloader_drop_last,
-        "num_samples": len(dataset) if hasattr(dataset, "__len__") else -1,
-        "batches": len(loader) if hasattr(loader, "__len__") and hasattr(dataset, "__len__") else -1,
+        "num_samples": num_samples,
+        "batches": length_of(loader) if num_samples >= 0 else -1,
     }

@@ -10,8 +10,6 @@ from typing import Any
 
 import torch
 
-from unbroken.data.positioned import PositionedLoader
-
 COUNTED = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
 """Of a TrainerState: what training moves, the same on every rank. What the script's arguments say is not taken from a checkpoint."""
 
@@ -73,7 +71,9 @@ class Progress:
         for name, value in saved["state"].items():
             setattr(self._trainer.state, name, value)
         place = saved["place"]
-        self.epoch, self.updates, self.stopped = place["epoch"], place["updates"], place["stopped"]
+        self.epoch = place["epoch"]
+        self.updates = place["updates"]
+        self.stopped = place["stopped"]
         before = json.loads(saved["callbacks"])
         for name, callbacks in self._stateful().items():
             for callback, kept in zip(callbacks, before.get(name, []), strict=False):
@@ -126,11 +126,11 @@ class LogText:
 
 
 class RankPart:
-    """This rank's own part: its sums of losses, its log, and its place in the pass."""
+    """This rank's own part: its sums of losses and its log."""
 
-    def __init__(self, trainer: Any, placed: PositionedLoader) -> None:
+    def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._placed, self._log = placed, LogText()
+        self._log = LogText()
         self.step_offset = 0
         """The number of steps taken, minus the number that the current global batch size would have needed for the same data."""
 
@@ -153,12 +153,11 @@ class RankPart:
             "trl": {name: copied(vars(trainer)[name]) for name in names if name in vars(trainer)},
             "log": self._log.text(trainer.state.log_history),
             "best_model_checkpoint": trainer.state.best_model_checkpoint,
-            "place": self._placed.state(),
             "step_offset": self.step_offset,
         }
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Put back what `state` gave, but for the place."""
+        """Restore what `state` returned."""
         trainer = self._trainer
         self.step_offset = saved.get("step_offset", 0)
         trainer._tr_loss.copy_(saved["tr_loss"])

@@ -19,7 +19,7 @@ def trainer(device: str = "cpu", **own: Any) -> Any:
 
 
 def part(of: Any) -> RankPart:
-    return RankPart(of, SimpleNamespace(state=dict))  # type: ignore[arg-type]
+    return RankPart(of)
 
 
 def test_completions_come_back_on_the_device_of_the_trainer() -> None:
