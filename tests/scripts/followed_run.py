@@ -36,7 +36,7 @@ def train(directory: Path, steps: int, *, poison_at: int = 0, **options: Any) ->
     wrapped = DistributedDataParallel(model) if dist.is_initialized() else model
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     own_loop = follow(directory, model, wrapped=(wrapped,), **options)
-    (optimizer,), (scheduler,) = own_loop._stack.parts.optimizers.values(), own_loop._stack.parts.schedulers.values()
+    (optimizer,), (scheduler,) = own_loop._state.parts.optimizers.values(), own_loop._state.parts.schedulers.values()
     features, labels = samples().tensors
     own_loop.enter()
     for step in range(own_loop.completed, steps):

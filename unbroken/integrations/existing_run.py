@@ -33,8 +33,9 @@ class ExistingRun:
 
     def __init__(self, directory: str | os.PathLike[str], options: Mapping[str, Any], device: torch.device) -> None:
         others = {name: value for name, value in options.items() if name not in ("lose_at_most", "resume")}
-        self._config = config = configure(options["lose_at_most"], options["resume"], cast(Options, others))
-        self._directory = absolute(directory) if config.trial is None else config.trial.directory
+        self._config = configure(options["lose_at_most"], options["resume"], cast(Options, others))
+        trial = self._config.trial
+        self._directory = absolute(directory) if trial is None else trial.directory
         self._device = device
 
     def takes_precedence(self, checkpoint: Any) -> bool:
@@ -56,7 +57,8 @@ class ExistingRun:
     def _on_rank_0(self, read: Callable[[], int]) -> int:
         if not dist.is_initialized():
             return read()
-        shared = torch.tensor([int(read()) if dist.get_rank() == 0 else 0], device=self._device)
+        answer = int(read()) if dist.get_rank() == 0 else 0
+        shared = torch.tensor([answer], device=self._device)
         dist.broadcast(shared, 0)
         return int(shared)
 
@@ -83,13 +85,18 @@ class ExistingRun:
         return None
 
     def _read_batch_size(self) -> int:
-        if (repository := self._find_checkpoints()) is None:
+        repository = self._find_checkpoints()
+        if repository is None:
             return 0
         try:
-            pieces = read_commit(repository, repository.visible(lossy=True)[-1], lambda stored: stored.piece.pointer in _BATCH_SIZES)
+            newest = repository.visible(lossy=True)[-1]
+            pieces = read_commit(repository, newest, lambda stored: stored.piece.pointer in _BATCH_SIZES)
         except (UnbrokenError, OSError):
             return 0
-        return next((int(rebuild(pieces, pointer)) for pointer in _BATCH_SIZES if pointer in pieces), 0)
+        for pointer in _BATCH_SIZES:
+            if pointer in pieces:
+                return int(rebuild(pieces, pointer))
+        return 0
 
 
 def must_resume(options: Mapping[str, Any]) -> dict[str, Any]:

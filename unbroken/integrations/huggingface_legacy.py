@@ -47,11 +47,15 @@ class LegacyLoop(TrainerLoop):
     def __init__(self, trainer: Any, *args: Any) -> None:
         super().__init__(trainer, *args)
         self._engine = self_stepping_engine(trainer.accelerator)
-        self._num_groups = self._num_trained = 0
+        self._num_groups = 0
+        self._num_trained = 0
         self._rest: list[Any] = []
         """The batches of the current group that have not been trained on."""
         self._num_items: Any = None
-        self._is_accumulating = self._is_in_saved_group = self._needs_placing = self._is_first_of_group = False
+        self._is_accumulating = False
+        self._is_in_saved_group = False
+        self._needs_placing = False
+        self._is_first_of_group = False
 
     def _take_over_methods(self) -> None:
         super()._take_over_methods()
@@ -101,13 +105,16 @@ class LegacyLoop(TrainerLoop):
         saved = self.own_loop.rank_state.get("group")
         if saved is None or self._has_started or not self._is_mid_epoch or self.own_loop.split_change is not None:
             done = super()._batches_done()
-            self._num_groups, self._num_trained, self._rest = done // self.trainer.args.gradient_accumulation_steps, done, []
+            self._num_groups = done // self.trainer.args.gradient_accumulation_steps
+            self._num_trained = done
+            self._rest = []
             if self._omitted and hasattr(self.trainer, "_total_batched_samples"):
                 self.trainer._total_batched_samples = self._omitted
             return done
         self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self.trainer.args.device)
         self._is_in_saved_group = bool(self._rest)
-        self._num_groups, self._num_trained = saved["groups"] - self._is_in_saved_group, saved["trained"]
+        self._num_groups = saved["groups"] - self._is_in_saved_group
+        self._num_trained = saved["trained"]
         return self._num_trained + len(self._rest)
 
     def _place_loader(self, epoch: int) -> None:
@@ -130,7 +137,8 @@ class LegacyLoop(TrainerLoop):
             self._is_in_saved_group = False
             self.own_loop.begin()
         elif self._is_exhausted():  # the boundary waits for the hooks at the end of the epoch
-            self._rest, self._num_items = [], None
+            self._rest = []
+            self._num_items = None
             if self._batches is not None or not self._done:
                 self._rest, self._num_items = self.original["get_batch_samples"](
                     self._batches or epoch_iterator, num_batches, *args, **given
@@ -163,8 +171,10 @@ class LegacyLoop(TrainerLoop):
     def _before_batch(self, batch: Any) -> Any:
         if not self._is_first_of_group:
             self._next_step()
-        self._is_first_of_group, self._is_accumulating = False, True
-        self._rest, self._num_trained = self._rest[1:], self._num_trained + 1
+        self._is_first_of_group = False
+        self._is_accumulating = True
+        self._rest = self._rest[1:]
+        self._num_trained = self._num_trained + 1
         if not self.skips_step:
             return batch
         return super()._skip_step([batch], self.trainer.args.gradient_accumulation_steps)[0][0]

@@ -90,7 +90,9 @@ class Progress:
         self._trainer._initial_global_step = self._trainer._globalstep_last_logged = self._trainer.state.global_step
         for name, callbacks in self._stateful().items():
             saved = (foreign.get("stateful_callbacks") or {}).get(name, [])
-            for callback, kept in zip(callbacks, saved if isinstance(saved, list) else [saved], strict=False):
+            if not isinstance(saved, list):  # the Trainer writes a list only for several callbacks of one class
+                saved = [saved]
+            for callback, kept in zip(callbacks, saved, strict=False):
                 for attribute, value in kept.get("attributes", {}).items():
                     setattr(callback, attribute, value)
 
@@ -118,7 +120,8 @@ class LogText:
         except (ValueError, RuntimeError):  # a value has been replaced with an array
             is_extension = False
         if not is_extension:
-            self._entries, self._texts = [], []
+            self._entries = []
+            self._texts = []
         for entry in takewhile(_is_flat, log[len(self._entries) :]):
             self._texts.append(_text(entry))
             self._entries.append(dict(entry))

@@ -163,7 +163,8 @@ class FittedLoop(Adapter):
         self._scale = 1.0
 
     def install(self) -> None:
-        trainer, fit = self.trainer, self._fit
+        trainer = self.trainer
+        fit = self._fit
         hooks: list[tuple[Any, dict[str, Any]]] = [
             (trainer._checkpoint_connector, {"resume_start": self._read_own_checkpoint}),
             (trainer._logger_connector, {"log_metrics": self._log}),
@@ -462,7 +463,8 @@ def _scale(trainer: Any) -> float:
 def _refuse(trainer: Any, lacks: list[str]) -> None:
     """Raise Refused for Trainers and callbacks that cannot be resumed exactly."""
     require_hooks("this Trainer", lacks, "lightning", UNTESTED)
-    strategy, launcher = _classes(trainer.strategy), _classes(trainer.strategy.launcher)
+    strategy = _classes(trainer.strategy)
+    launcher = _classes(trainer.strategy.launcher)
     if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__
         raise Refused(f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}")

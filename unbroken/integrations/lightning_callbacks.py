@@ -12,7 +12,9 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 _AVERAGE = "average_model_state"
-_FINETUNING, _SWA, _PRUNING = "BaseFinetuning", "StochasticWeightAveraging", "ModelPruning"
+_FINETUNING = "BaseFinetuning"
+_SWA = "StochasticWeightAveraging"
+_PRUNING = "ModelPruning"
 
 
 def changes_state_at_start(trainer: Any) -> bool:
@@ -46,7 +48,8 @@ def keeping_momenta(trainer: Any) -> Iterator[None]:
 @contextmanager
 def repeating_epoch_start(trainer: Any) -> Iterator[None]:
     """Prepare for `on_train_epoch_start` to run a second time. The caller undoes all changes to the training state afterwards."""
-    counter, epoch = trainer.fit_loop.epoch_progress.current, trainer.current_epoch
+    counter = trainer.fit_loop.epoch_progress.current
+    epoch = trainer.current_epoch
     for swa in _of_kind(trainer, _SWA):
         if epoch > swa.swa_end:  # in its extra epoch for BatchNorm statistics, the callback does not install its scheduler
             counter.processed = counter.completed = swa.swa_end

@@ -13,13 +13,15 @@ class SkippedStep:
     """Hides the batches of a step from the module and the callbacks. `on_end` gets them after the last one."""
 
     def __init__(self, trainer: Any, on_end: Callable[[list[Any]], None]) -> None:
-        self._trainer, self._on_end = trainer, on_end
+        self._trainer = trainer
+        self._on_end = on_end
         self._batches: list[Any] = []
         self._hidden = ExitStack()
 
     def drop_next_batch(self) -> None:
         """Call when a batch of the step has been fetched."""
-        trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop.epoch_loop
         update_schedulers = loop.update_lr_schedulers
 
         def update_epoch_schedulers(interval: str, update_plateau_schedulers: bool) -> None:
@@ -41,5 +43,6 @@ class SkippedStep:
     def _end_batch(self, *_: Any) -> None:
         self._hidden.close()
         if not self._trainer.fit_loop.epoch_loop._should_accumulate():
-            batches, self._batches = self._batches, []
+            batches = self._batches
+            self._batches = []
             self._on_end(batches)

@@ -54,7 +54,8 @@ class Progress:
     @property
     def adopted(self) -> int:
         """Batches to skip when Lightning resumes its own checkpoint mid-epoch. A stateful loader skips them itself."""
-        loop, done = self._fit.epoch_loop, self._fit.epoch_loop.batch_progress
+        loop = self._fit.epoch_loop
+        done = self._fit.epoch_loop.batch_progress
         is_mid = loop.restarting and not done.is_last_batch and not self._fit._combined_loader._state_dicts()
         return int(done.current.ready) if is_mid else 0
 
@@ -97,7 +98,8 @@ class Progress:
 
     def reload_loader(self) -> None:
         """Create the loader again as in the epoch of its last reload. `train_dataloader()` may depend on the epoch."""
-        current, epoch = self._fit.epoch_progress.current, self.epoch
+        current = self._fit.epoch_progress.current
+        epoch = self.epoch
         self._fit._last_train_dl_reload_epoch = loader_epoch = max(self._saved["loader_of"], 0)
         if loader_epoch:
             current.processed = current.completed = int(loader_epoch)
@@ -113,7 +115,8 @@ class Progress:
 
     def enter(self) -> None:
         """Set Lightning's counters to the saved position."""
-        saved, loop = self._saved, self._fit.epoch_loop
+        saved = self._saved
+        loop = self._fit.epoch_loop
         self._fit.epoch_progress.load_state_dict(saved["epoch"])
         loop.load_state_dict(dict(saved["loops"]))
         for one in (self._fit, loop, loop.val_loop, loop.automatic_optimization, loop.manual_optimization):
@@ -134,7 +137,8 @@ class RankPart:
 
     def begin_pass(self) -> None:
         """Hooks have made what they save: from now on they are asked for it."""
-        self._is_training, self._cut = True, {}
+        self._is_training = True
+        self._cut = {}
 
     def cut_pass(self) -> None:
         """Keep the metric sums of an unfinished epoch before Lightning resets them."""
@@ -188,7 +192,8 @@ class RankPart:
         saved = saved["cut"] or saved
         if change is not None and change.before["world_size"] != change.now["world_size"]:
             saved = {**saved, "metrics": {}, "logged": {}}
-        trainer, results = self._trainer, self._trainer.fit_loop.epoch_loop._results
+        trainer = self._trainer
+        results = self._trainer.fit_loop.epoch_loop._results
         for name, metric in self._metrics():
             if name in saved["metrics"]:
                 _put(metric, saved["metrics"][name])
@@ -207,7 +212,8 @@ class RankPart:
 
     def _checkpoint(self) -> dict[str, Any]:
         """Return Lightning's checkpoint before any hook. It holds only this rank's part of a sharded state, so nothing is gathered."""
-        trainer, connector = self._trainer, self._trainer._checkpoint_connector
+        trainer = self._trainer
+        connector = self._trainer._checkpoint_connector
         with ExitStack() as stack:
             stack.enter_context(replaced(connector, _get_lightning_module_state_dict=self._local_weights))
             stack.enter_context(replaced(trainer.strategy, optimizer_state=_local_optimizer_state))
@@ -266,7 +272,9 @@ class OwnModels:
 
         With `is_mid`, the hooks' changes are undone.
         """
-        before, self._models, self._is_training = self._models, self._find(), True
+        before = self._models
+        self._models = self._find()
+        self._is_training = True
         if self._saved is None:
             return
         missing, unexpected = (tuple(sorted(one)) for one in (self._models.keys() - self._saved, self._saved.keys() - self._models))
@@ -313,10 +321,12 @@ class OwnModels:
 
 def create_validation_loaders(trainer: Any, epoch: int) -> None:
     """Create the validation loaders again as in `epoch`. `val_dataloader()` may depend on the epoch."""
-    current, validation = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop.val_loop
+    current = trainer.fit_loop.epoch_progress.current
+    validation = trainer.fit_loop.epoch_loop.val_loop
     before = current.processed, current.completed, trainer.state.stage
     current.processed = current.completed = epoch
-    validation._combined_loader, trainer.validating = None, True
+    validation._combined_loader = None
+    trainer.validating = True
     validation.setup_data()
     current.processed, current.completed, trainer.state.stage = before
 
@@ -331,7 +341,8 @@ def _set_since(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, A
 
 def _how(result: Any) -> dict[str, Any]:
     """Return the arguments with which a metric was logged."""
-    meta, sync = result.meta, result.meta.sync
+    meta = result.meta
+    sync = result.meta.sync
     (reduction,) = (name for name, function in _REDUCTIONS.items() if function is meta.reduce_fx)
     synced = {"reduce_fx": reduction, "sync_dist": sync.should, "rank_zero_only": sync.rank_zero_only}
     return {name: getattr(meta, name) for name in _LOGGED} | synced
@@ -345,7 +356,9 @@ def _sums(metric: Any) -> dict[str, Any]:
 def _put(metric: Any, saved: Mapping[str, Any]) -> None:
     for name, value in saved["own"].items():
         setattr(metric, name, _moved(value, metric.device))
-    metric._update_count, metric._forward_cache, metric._computed = saved["updates"], _moved(saved["newest"], metric.device), None
+    metric._update_count = saved["updates"]
+    metric._forward_cache = _moved(saved["newest"], metric.device)
+    metric._computed = None
 
 
 def _moved(value: Any, device: torch.device) -> Any:

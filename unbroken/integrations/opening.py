@@ -24,10 +24,12 @@ from unbroken.worker.attach.trainings import has_run, has_trained
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
     """Call `open_run` on all ranks. Returns False on all of them if the training must go on without a run."""
-    if not has_trained() or trial_in_force() is not None or has_run(os.fspath(directory)):
+    is_optional = has_trained() and trial_in_force() is None and not has_run(os.fspath(directory))
+    if not is_optional:
         open_run()
         return True
-    notice, is_first = f"unbroken/not opened/{directory}", False
+    notice = f"unbroken/not opened/{directory}"
+    is_first = False
 
     def counts(error: Exception) -> bool:
         nonlocal is_first

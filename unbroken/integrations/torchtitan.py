@@ -64,7 +64,8 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         """Save a checkpoint from all ranks. In asynchronous mode, return a future that completes when it is durable."""
         if options.get("to_hf"):
             return super().dcp_save(state_dict, checkpoint_id, async_mode, *args, **options)
-        keep, milestone = self.keep_latest_k or KEEP_NEWEST, not self.keep_latest_k
+        keep = self.keep_latest_k or KEEP_NEWEST
+        milestone = not self.keep_latest_k
         step = place_of(self.folder, checkpoint_id, None).step
         if self._memory and step is not None:
             dcp_memory.save(state_dict, self.run_folder, step=step, keep=keep, milestone=milestone)

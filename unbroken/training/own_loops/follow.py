@@ -116,55 +116,97 @@ class _Position:
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         vars(self).update(saved)
 
+    def next_epoch(self) -> None:
+        self.epoch += 1
+        self.done = 0
+
 
 class FollowedRun(Controls):
     """The run that `unbroken.follow` returns. All ranks must run the same number of iterations, except inside DDP's `join()`."""
 
     def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
-        self._position = parts.extras["loop"] = _Position()
+        self._position = _Position()
+        parts.extras["loop"] = self._position
+        self._training_loader = loader
         self._loader = None if loader is None else PlainLoader(loader, self._digest_now)
-        self._training_loader, self._evaluation = loader, EvaluationLoaders()
-        world_size = dist.get_world_size() if dist.is_initialized() else 1
-        self._epoch_streams: dict[str, Any] = {}
+        self._evaluation = EvaluationLoaders()
         self._updates = Updates()
+        self._is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
+
+        # For `unbroken check`, which looks for variables of the script that are not saved.
         self._carried: CarriedVariables | None = None
         self._saved_dicts = [parts.extras.get("own", {}), parts.rank_extras]
-        self._is_first_rank = world_size == 1 or dist.get_rank() == 0
-        metadata = {"loader": "plain", "world_size": world_size} | (self._loader.metadata() if self._loader else {})
-        inexact = self._loader.inexact if self._loader else ""
-        data = OwnLoopData(metadata, world_size, self._rank_state, inexact, self._resplit, self._loader.mismatch if self._loader else str)
+
+        # The epoch in progress.
+        self._num_epochs: int | None = None
+        self._epoch_streams: dict[str, Any] = {}
+        """The generators before the script's code at the start of the epoch."""
+        self._rewind: Rewind | None = None
+        self._is_exhausted = False
+
+        # The step in progress.
+        self._is_accumulating = False
+        self._iterations = 0
+        self._digest = ""
+        self._samples = 0
+        self._losses: list[Any] = []
+        self._batch_digest: str | PendingDigest = ""
+        self._is_declared = False
+        """Whether the script passed `updated=` to its last call of `step`."""
+        self._was_denied = False
+        """Whether it has passed `updated=False` in this iteration."""
+
+        self._loop = self._open(directory, parts, options)
+        self._resumes_mid_epoch = self._position.done > 0  # before another batch split can round it down to 0
+        self._restored_streams: dict[str, Any] | None = None
+        self._overflows = Overflows(parts.scaler)
+        self._evaluation.find(loader)
+        if self._loop.may_skip and self._loader is not None:
+            self._loader.tolerate_errors()
+        self._warn_of_missing_wrapper(parts)
+        if self._loop.is_resumed:
+            self._resume(parts)
+        self._watch_updates(parts)
+
+    def _open(self, directory: str | os.PathLike[str], parts: Parts, options: dict[str, Any]) -> OwnLoop:
+        world_size = dist.get_world_size() if dist.is_initialized() else 1
+        data = OwnLoopData({"loader": "plain", "world_size": world_size}, world_size, self._rank_state, resplit=self._resplit)
+        if self._loader is not None:
+            data.given = {**data.given, **self._loader.metadata()}
+            data.inexact = self._loader.inexact
+            data.mismatch = self._loader.mismatch
         try:
-            self._loop = loop = OwnLoop(directory, parts=parts, data=data, **options)
-        except BaseException:
+            return OwnLoop(directory, parts=parts, data=data, **options)
+        except BaseException:  # raised again: the loader must be as it was
             if self._loader is not None:
                 self._loader.close()
             raise
-        self._overflows = Overflows(parts.scaler)
-        self._evaluation.find(loader)
-        if loop.may_skip and self._loader is not None:
-            self._loader.tolerate_errors()
-        self._epoch_streams = loop.rank_state.get("epoch_rng", {})
-        if world_size > 1 and self._is_first_rank and not (loop.is_sharded or parts.engines or ddp_wrappers(parts.models)):
+
+    def _warn_of_missing_wrapper(self, parts: Parts) -> None:
+        has_peers = dist.is_initialized() and dist.get_world_size() > 1
+        has_reducer = self._loop.is_sharded or parts.engines or ddp_wrappers(parts.models)
+        if has_peers and self._is_first_rank and not has_reducer:
             logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
-        self._resumes_mid_epoch = bool(self._position.done)
-        if loop.is_resumed and self._loader is not None:
+
+    def _resume(self, parts: Parts) -> None:
+        loop = self._loop
+        self._epoch_streams = loop.rank_state.get("epoch_rng", {})
+        if self._loader is not None:
             self._loader.restore(loop.rank_state["loader"], is_resplit=loop.split_change is not None)
             if loop.split_change is not None:
                 self._position.done = loop.split_change.batches(self._position.done)
         if loop.completed:
             for optimizer in parts.optimizers.values():
                 vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
-        self._restored_streams = loop.streams.read() if loop.is_resumed else None
+        self._restored_streams = loop.streams.read()
+
+    def _watch_updates(self, parts: Parts) -> None:
+        loop = self._loop
         self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
-        is_counted_by_hooks = loop.version == 1 and loop.completed > 0
-        self._updates.interval = None if is_counted_by_hooks else loop.rank_state.get("update_interval", 1)
-        self._rewind: Rewind | None = None
-        self._num_epochs: int | None = None
-        self._is_accumulating = self._is_exhausted = self._is_declared = self._was_denied = False
-        self._iterations = 0  # of the step in progress
-        self._digest, self._samples = "", 0
-        self._batch_digest: str | PendingDigest = ""
-        self._losses: list[Any] = []
+        if loop.version == 1 and loop.completed:  # such a run counts only `optimizer.step()` as an update
+            self._updates.interval = None
+        else:
+            self._updates.interval = loop.rank_state.get("update_interval", 1)
 
     @property
     def epoch(self) -> int:
@@ -178,30 +220,19 @@ class FollowedRun(Controls):
 
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run. A larger `num` extends a finished run."""
-        position, self._num_epochs = self._position, num
+        position = self._position
+        self._num_epochs = num
         if not self._enter():
             num = 0
         for epoch in range(position.epoch, num):
-            self._loop.boundary()
-            self._loop.save_if_requested()
-            self._is_exhausted = False
-            self._rewind = self._loop.hold() if position.done or self._resumes_mid_epoch else None
-            self._resumes_mid_epoch = False
-            if self._rewind and self._epoch_streams:  # the code at the start of the epoch must draw what it drew before
-                self._loop.streams.write(self._epoch_streams)
-            self._epoch_streams = self._loop.streams.read()
+            self._begin_epoch()
             try:
                 yield epoch
             except GeneratorExit:
                 self._updates.end_iteration()
                 self._left(sys._getframe().f_back)
                 raise
-            self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
-            self._finish_iteration()
-            self._undo_repeated_code()
-            if self._loader is not None:
-                self._loader.end_epoch()
-            position.epoch, position.done = epoch + 1, 0
+            self._end_epoch()
         self._finish()
 
     def batches(self) -> Iterator[Any]:
@@ -215,22 +246,29 @@ class FollowedRun(Controls):
         if self._is_exhausted:
             raise RuntimeError("run.batches() was called twice in one epoch: write the outer loop as `for epoch in run.epochs(n)`")
         self._undo_repeated_code()
-        position, length = self._position, self._loader.length
-        batches, stepped_at = self._loader.iterate(position.epoch, position.done, self._loop.streams), position.done
+        position = self._position
+        length = self._loader.length
+        batches = self._loader.iterate(position.epoch, position.done, self._loop.streams)
+        stepped_at = position.done
         while True:
-            current_batch.epoch, current_batch.index = position.epoch, position.done
+            current_batch.epoch = position.epoch
+            current_batch.index = position.done
+
+            # A step begins before its fetch, which may draw random numbers. After the last batch, the boundary waits for the next epoch.
             if position.done != length and not self._is_accumulating:
                 if length is None and not self._has_next(self._loader, batches):
                     break
                 has_too_few_left = length is not None and length - position.done < position.done - stepped_at
-                if has_too_few_left and position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside:
+                if has_too_few_left and self._is_last_epoch:
                     self._loop.save()  # no other update can follow, so this is the run's last step
                 stepped_at = position.done
                 self._begin_iteration()
-            if (fetched := self._loader.take(batches, self._loop.streams)) is None:
+
+            fetched = self._loader.take(batches, self._loop.streams)
+            if fetched is None:
                 break
             batch, digest = fetched
-            self._begin_iteration()
+            self._begin_iteration()  # if the loader has more batches than its length says
             if self._loop.skips_step:
                 self._skip_step(batch, self._loader, batches)
                 continue
@@ -242,8 +280,8 @@ class FollowedRun(Controls):
             self._finish_iteration()
         self._is_exhausted = True
         current_batch.clear()
-        is_last = position.epoch == self._num_epochs - 1 and not self._loop.joins.is_inside
-        if self._loop.no_data() and length is None and is_last:
+        is_at_boundary = self._loop.no_data()
+        if is_at_boundary and length is None and self._is_last_epoch:
             self._loop.save_now()  # the end came unannounced, after the last step's boundary
 
     def steps(self, num: int) -> Iterator[int]:
@@ -288,7 +326,8 @@ class FollowedRun(Controls):
             self._losses.append(loss.detach().float().mean() if torch.is_tensor(loss) else loss)
         if not self._is_accumulating:
             return False
-        self._is_declared, self._was_denied = updated is not None, updated is False
+        self._is_declared = updated is not None
+        self._was_denied = updated is False
         if updated is None:
             updated = not self._updates.has_hooks or self._updates.has_updated()
         if not updated:
@@ -296,9 +335,11 @@ class FollowedRun(Controls):
                 self._loop.keeps_overflowing(self._losses)
             return False
         self._overflows.updated()
-        losses, self._losses, self._is_accumulating = self._losses, [], False
+        mean_loss = sum(self._losses) / len(self._losses) if self._losses else None
+        self._losses = []
+        self._is_accumulating = False
         self._add_batch_digest()
-        self._loop.unit(self._digest, self._samples, sum(losses) / len(losses) if losses else None)
+        self._loop.unit(self._digest, self._samples, mean_loss)
         self._loop.step()
         return True
 
@@ -324,27 +365,62 @@ class FollowedRun(Controls):
         if (trial := trial_in_force()) is not None and self._is_first_rank:
             self._carried = CarriedVariables(sys._getframe(1), self._saved_dicts, trial.carried_file)
         self._loop.enter()
-        self._position.has_left = self._position.has_left and attempt() > 0
+        if not attempt():  # a new launch continues the run
+            self._position.has_left = False
         return not self._position.has_left
+
+    def _begin_epoch(self) -> None:
+        """End the previous epoch's last step, and prepare for the script's code at the start of this one."""
+        self._loop.boundary()
+        self._loop.save_if_requested()
+        self._is_exhausted = False
+        is_repeated = self._position.done > 0 or self._resumes_mid_epoch
+        self._resumes_mid_epoch = False
+        if is_repeated:
+            # The snapshot includes that code. It must draw what it drew before, and its changes are undone afterwards.
+            self._rewind = self._loop.hold()
+            if self._epoch_streams:
+                self._loop.streams.write(self._epoch_streams)
+        self._epoch_streams = self._loop.streams.read()
+
+    def _end_epoch(self) -> None:
+        self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
+        self._finish_iteration()
+        self._undo_repeated_code()
+        if self._loader is not None:
+            self._loader.end_epoch()
+        self._position.next_epoch()
+
+    @property
+    def _is_last_epoch(self) -> bool:
+        """Inside `Join`, other ranks may still have batches, so the end of this rank's says nothing."""
+        return self._position.epoch + 1 == self._num_epochs and not self._loop.joins.is_inside
 
     def _has_next(self, loader: PlainLoader, batches: Iterator[Any]) -> bool:
         """Look for the end of a stream, so that an epoch's last step is saved after the code at its end. Older runs save it before."""
         return self._loop.version == 1 or self._loop.has_data(lambda: loader.look_ahead(batches, self._loop.streams))
 
     def _begin_iteration(self) -> None:
-        if not self._is_accumulating:
-            if self._carried is not None:
-                self._carried.write()
-            self._loop.boundary()
-            self._loop.begin()
-            self._updates.begin_step()
-            self._is_accumulating, self._iterations = True, 0
-            self._digest, self._samples = "0" * 32, 0
+        """End the previous step and begin the next, unless gradients are accumulating."""
+        if self._is_accumulating:
+            return
+        if self._carried is not None:
+            self._carried.write()
+        self._loop.boundary()
+        self._loop.begin()
+        self._updates.begin_step()
+        self._is_accumulating = True
+        self._iterations = 0
+        self._digest = "0" * 32
+        self._samples = 0
 
     def _skip_step(self, first: Any, loader: PlainLoader, batches: Iterator[Any]) -> None:
         """Use up as many batches as the last update took, without yielding them."""
         dropped = [first]
-        while len(dropped) < (self._updates.interval or 1) and (fetched := loader.take(batches, self._loop.streams)) is not None:
+        while len(dropped) < (self._updates.interval or 1):
+            fetched = loader.take(batches, self._loop.streams)
+            if fetched is None:
+                break
             dropped.append(fetched[0])
         self._position.done += len(dropped)
         self._drop(dropped)
@@ -373,7 +449,9 @@ class FollowedRun(Controls):
         """Hash a batch that has just been fetched, or return "" if that can wait until the accelerator is busy with it."""
         is_compared = self._loader is not None and bool(self._loader.inexact)  # a restart compares a stream's batch as it was fetched
         can_wait = self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
-        return "" if can_wait else self._loop.safeguard.call(lambda: content_digest(batch)) or ""
+        if can_wait:
+            return ""
+        return self._loop.safeguard.call(lambda: content_digest(batch)) or ""
 
     def _add_batch_digest(self) -> None:
         if self._batch_digest:
@@ -400,11 +478,10 @@ class FollowedRun(Controls):
             self._loop.interrupt()
             return
         self._undo_repeated_code()
-        position = self._position
         self._finish_iteration()
         if self._is_exhausted:
-            position.epoch, position.done = position.epoch + 1, 0
-        position.has_left = True
+            self._position.next_epoch()
+        self._position.has_left = True
         self._loop.save_if_requested(last=True)
         self._loop.save_now()
 
@@ -413,4 +490,6 @@ class FollowedRun(Controls):
         return state | self._updates.state() | self._evaluation.state()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
-        return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done) if self._loader else None
+        if self._loader is None:
+            return None
+        return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done)

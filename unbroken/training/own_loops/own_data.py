@@ -113,13 +113,22 @@ class OwnLoopData(ExternalSource):
         return iter(())
 
     def state(self) -> dict[str, Any]:
-        of_ddp = {"buckets": {key: order.state() for key, order in self.buckets.items()}, "unsynced": unsynced(self.wrappers)}
-        split = {"split": split_of(self.given)} if self.is_resplit else {}
-        state = {name: value for name, value in of_ddp.items() if value} | self.rank_state() | split
+        """Return this rank's part of a snapshot. Empty entries are left out."""
+        state: dict[str, Any] = {}
+        if self.buckets:
+            state["buckets"] = {key: order.state() for key, order in self.buckets.items()}
+        if skipping := unsynced(self.wrappers):
+            state["unsynced"] = skipping
+        state |= self.rank_state()
+        if self.is_resplit:
+            state["split"] = split_of(self.given)
         if self.held is not None:
-            self.held.look(state)
-        found = {"held": self.held and self.held.record(), "job": self.job and self.job.stored}
-        return state | {name: value for name, value in found.items() if value}
+            self.held.look(state)  # it leaves out the tensors that are in `state` already
+            if record := self.held.record():
+                state["held"] = record
+        if self.job is not None and self.job.stored:
+            state["job"] = self.job.stored
+        return state
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None: ...
 
@@ -146,20 +155,25 @@ class OwnLoopData(ExternalSource):
         """Return the plan as if the run had today's batch split and number of processes. `convert_position` reports a change."""
         if plan.options.get("loop") != "foreign":
             return plan
-        created, now = plan.options["data"], self.facts()
+        created = plan.options["data"]
+        now = self.facts()
         data = with_split(created, now)
-        if "sampler_seed" in now and (created.get("world_size") == 1) != (now.get("world_size") == 1):
+        was_single = created.get("world_size") == 1
+        is_single = now.get("world_size") == 1
+        if "sampler_seed" in now and was_single != is_single:
             data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
         self.is_resplit = data != created
         return structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step})
 
     def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
         """See `JobCheck.compare`."""
-        return () if self.job is None else self.job.compare(saved.get("job", b""), plan.step, exchange)
+        if self.job is None:
+            return ()
+        return self.job.compare(saved.get("job", b""), plan.step, exchange)
 
     def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
         """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
-        if exchange.world_size > plan.stored_world_size:
+        if exchange.world_size > plan.stored_world_size:  # the new ranks have no position of their own
             of_rank_0 = _broadcast(saved, exchange)
             if exchange.rank >= plan.stored_world_size:
                 saved = of_rank_0
@@ -177,7 +191,8 @@ def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
     """Return rank 0's `state` on every rank, without pickling it."""
     encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
     size = exchange.share(len(encoded), int)[0]
-    data = exchange.broadcast(torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size).to(exchange.device))
+    own = torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size)
+    data = exchange.broadcast(own.to(exchange.device))
     pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
     return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
 

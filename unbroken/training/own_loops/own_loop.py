@@ -71,16 +71,24 @@ from unbroken.worker.interrupt import Interrupt
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
 
-class _Step(NamedTuple):
-    """A finished step of this rank: the digest, samples and loss of each micro-batch, whether it was skipped, and its metrics."""
+class _Unit(NamedTuple):
+    """A micro-batch of this rank."""
 
-    units: list[tuple[str | PendingDigest, int, Any]]
+    digest: str | PendingDigest
+    samples: int
+    loss: Any
+
+
+class _Step(NamedTuple):
+    """A finished step of this rank."""
+
+    units: list[_Unit]
     skipped: bool
     metrics: dict[str, Any]
 
     def own_loss(self) -> float:
         """Return this rank's loss. Waits for the device."""
-        return sum(float(loss) for _, _, loss in self.units if loss is not None)
+        return sum(float(unit.loss) for unit in self.units if unit.loss is not None)
 
 
 class _LoopRewind(Rewind):
@@ -131,39 +139,49 @@ class OwnLoop:
         use_exit_codes()
         directory = absolute(directory)
         self._config = config_of(lose_at_most, resume, options, goes_on=goes_on)
+        self._data = data
+        data.origin = dict(origin or {})
+
+        # These look at the script's own values, so they come before the restore.
         adopt_engines(parts, wrapped)
         device = device_of(parts.models)
-        if parts.divider is not None:  # its own description of the state is complete, and its wrappers hold whole gradient buffers
-            holds = None
-        self._held = parts.held = data.held = None if holds is None else HeldState(parts, holds, device, self._clock)
-        self._stack = TrainingState(parts, Streams(self._config.seed or 0, device))
+        self._held = self._track_held(parts, holds, device)
+        self._state = TrainingState(parts, Streams(self._config.seed or 0, device))
         if job is not None:
-            has_loaded = has_loaded and bool(origin)
-            continues = self._config.if_changed == "continue" or self._config.trial is not None
-            data.job = JobCheck(job, directory, self._stack.models.tensor_items, self._clock, continues=continues, has_loaded=has_loaded)
-        self._is_inside = self._boundary_open = self._gave_up = False
-        self._has_data = False
-        self._units: list[tuple[str | PendingDigest, int, Any]] = []
-        self._flags, self._data = Flags(), data
+            data.job = self._check_job(job, directory, has_loaded=has_loaded and bool(origin))
+        self._describe_parallelism(wrapped)
+
+        # Where the loop is.
+        self._is_inside = False
+        """Whether the state may have changed since the last boundary, so that it must not be saved."""
+        self._boundary_open = False
+        """Whether a step has been recorded, and its boundary has not passed."""
+        self._gave_up = False
+        self._flags = Flags()
+        self.loss = float("nan")
+
+        # The step in progress.
+        self._units: list[_Unit] = []
         self._early_metrics: dict[str, Any] = {}
-        self._has_computed = self._has_voted = False
+        self._has_data = False
+        self._has_computed = False
+
+        # PyTorch's `Join`.
         self._joins = JoinWatcher(self._leaving_join, self._left_join)
+        self._has_voted = False
         self._uneven_steps: list[_Step] = []
         """The steps of this rank since another one has run out of data inside `Join`."""
-        self.loss = float("nan")
-        self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
-        self._ranks_per_batch = ranks_per_batch(parts)
-        if self._ranks_per_batch > 1:
-            data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
-        data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
-        data.reducers, data.origin = tuple(self._wrappers.values()), dict(origin or {})
-        context = RunContext(directory, self._config, self._stack, data, device, self._clock, moments)
+
+        context = RunContext(directory, self._config, self._state, data, device, self._clock, moments)
         hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
         self._session = Session(context, hooks)
         seeded = self.streams.read()
         self._session.open()
+
+        # The safeguard starts only now: after an error in a restore, the state is neither the script's nor the snapshot's.
         self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
-        self._bad_steps, self._anomalies = context.bad_steps, OwnAnomalies(self._session, self._stop_saving)
+        self._bad_steps = context.bad_steps
+        self._anomalies = OwnAnomalies(self._session, self._stop_saving)
         self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
         if data.job is not None:
@@ -172,42 +190,76 @@ class OwnLoop:
             self._resume_held(self._held)
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
-        is_moved = parts.stages is not None and self.split_change is not None  # the saved order may be another stage's
-        for key, order in data.buckets.items():
-            order.start(None if is_moved else self.rank_state.get("buckets", {}).get(key))
-        if self.version > 1:
-            data.wrappers = self._wrappers
-            skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
+        self._resume_ddp()
         if self._session.exchange.world_size > 1:
             self._joins.start()
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
+    def _track_held(self, parts: Parts, holds: Callable[[], Roots] | None, device: torch.device) -> HeldState | None:
+        # An engine that divides the model describes all of its state, and its wrappers hold whole gradient buffers.
+        if holds is None or parts.divider is not None:
+            return None
+        held = HeldState(parts, holds, device, self._clock)
+        parts.held = held
+        self._data.held = held
+        return held
+
+    def _check_job(self, job: Job, directory: str, *, has_loaded: bool) -> JobCheck:
+        continues = self._config.if_changed == "continue" or self._config.trial is not None
+        return JobCheck(job, directory, self._state.models.tensor_items, self._clock, continues=continues, has_loaded=has_loaded)
+
+    def _describe_parallelism(self, wrapped: tuple[Any, ...]) -> None:
+        data = self._data
+        parts = self._state.parts
+        self._ranks_per_batch = ranks_per_batch(parts)
+        if self._ranks_per_batch > 1:
+            data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
+        self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
+        data.reducers = tuple(self._wrappers.values())
+        data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
+
     def _enter(self, generation: Generation) -> int:
+        """Take over the settings of the run, which keeps those that it was created with."""
         plan = generation.plan
-        world_size = self._session.exchange.world_size  # older runs always gather, so that their journals stay comparable
-        is_small = world_size <= plan.options.get("gathered_ranks", world_size)
+        exchange = self._session.exchange
+        # A run without this option always gathers, so that its journals stay comparable.
+        is_small = exchange.world_size <= plan.options.get("gathered_ranks", exchange.world_size)
         self._combine = ReportGatherer() if is_small else add_reports
         self.version: int = plan.options.get("loop_version", 1)
         """See `LOOP_VERSION`."""
-        self._buffers = track_buffers(self._stack, self._session.exchange, self._wrappers.values()) if self.version == 1 else None
+        self._buffers = track_buffers(self._state, exchange, self._wrappers.values()) if self.version == 1 else None
         self.is_resumed = plan.source != "fresh"
         self._unchecked: Plan | None = plan if self.is_resumed else None
+        """The plan of a restart, until its first step has checked the data."""
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
         """The imported checkpoint, if this start created the run from one."""
         return 0
 
     def _resume_held(self, held: HeldState) -> None:
-        exchange, change = self._session.exchange, self.split_change
+        change = self.split_change
         is_resharded = change is not None and change.before["world_size"] != change.now["world_size"]
-        is_from_older = exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
+        # The release that began to save held state also began to store the job's identity, which the first rank keeps.
+        is_from_older = self._session.exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
         held.resume(self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older)
+
+    def _resume_ddp(self) -> None:
+        """Give DDP its earlier buckets, which decide the order of additions, and its next broadcast of buffers."""
+        saved_buckets = self.rank_state.get("buckets", {})
+        if self.has_stages and self.split_change is not None:  # they may be another stage's
+            saved_buckets = {}
+        for key, order in self._data.buckets.items():
+            order.start(saved_buckets.get(key))
+        if self.version > 1:
+            self._data.wrappers = self._wrappers
+            skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
 
     def _reseed_like(self, seeded: dict[str, Any]) -> None:
         """Start new random streams, equal on those ranks that the script has seeded equally.
 
         Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
         """
-        exchange, generation = self._session.exchange, self._session.checkpointer.generation
+        exchange = self._session.exchange
+        generation = self._session.checkpointer.generation
 
         def anew(initial: Any) -> dict[str, Any]:
             digests = exchange.share(content_digest(initial), str)
@@ -220,12 +272,12 @@ class OwnLoop:
     @property
     def is_sharded(self) -> bool:
         """Whether the state is divided among the ranks."""
-        return self._stack.is_sharded
+        return self._state.is_sharded
 
     @property
     def has_stages(self) -> bool:
         """Whether the model is a pipeline."""
-        return self._stack.parts.stages is not None
+        return self._state.parts.stages is not None
 
     @property
     def completed(self) -> int:
@@ -250,7 +302,7 @@ class OwnLoop:
     @property
     def streams(self) -> Streams:
         """The process's random streams."""
-        return self._stack.streams
+        return self._state.streams
 
     @property
     def may_skip(self) -> bool:
@@ -285,7 +337,7 @@ class OwnLoop:
 
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
-        rewind = _LoopRewind(self._stack, self._session.generation.current_source())
+        rewind = _LoopRewind(self._state, self._session.generation.current_source())
         skipping = unsynced(self._wrappers)
 
         def undo_more() -> None:
@@ -328,10 +380,12 @@ class OwnLoop:
         """Begin a step. Call before fetching its data."""
         self._require_open()
         self._is_inside = True
-        position[0] = self._bad_steps.computing = self.completed + 1
+        step = self.completed + 1
+        position[0] = step
+        self._bad_steps.computing = step
         self._units.clear()
-        if not self._has_data:
-            self._session.heartbeat.begin(self.completed + 1)
+        if not self._has_data:  # otherwise `has_data` has started the step's clock
+            self._session.heartbeat.begin(step)
         self._has_data = False
         self._session.heartbeat.mark(Phase.DATA)
 
@@ -361,14 +415,16 @@ class OwnLoop:
             loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read when the step ends.
         """
         failpoint("step.backward")
-        self._units.append((digest, samples, sharded.local(loss.detach()) if torch.is_tensor(loss) else loss))
+        if torch.is_tensor(loss):
+            loss = sharded.local(loss.detach())
+        self._units.append(_Unit(digest, samples, loss))
 
     @guarded
     def drop(self, batches: Sequence[Any]) -> None:
         """Record the batches of a step that is left out."""
         self._bad_steps.keep(self.completed + 1, batches)
         samples = sum(num_samples(batch.indices if isinstance(batch, FailedBatch) else batch) for batch in batches)
-        self._units.append((content_digest(batches), samples, None))
+        self._units.append(_Unit(content_digest(batches), samples, None))
 
     @guarded
     def keeps_overflowing(self, losses: Sequence[Any]) -> None:
@@ -387,15 +443,18 @@ class OwnLoop:
         number = self.completed + 1
         self.safeguard.call(lambda: self._step(skipped=skipped))
         if self.safeguard.is_off:  # drivers count their steps with `completed`
-            self._session.counters.step, self._uneven_steps = number, []
+            self._session.counters.step = number
+            self._uneven_steps = []
 
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
-        step, self._units, self._early_metrics = _Step(self._units, skipped or self.skips_step, self._early_metrics), [], {}
+        step = _Step(self._units, skipped or self.skips_step, self._early_metrics)
+        self._units = []
+        self._early_metrics = {}
         self._has_computed = False
         self._session.heartbeat.mark(Phase.COLLECTIVE)
-        if self._joins.has_lost_ranks():
+        if self._joins.has_lost_ranks():  # they take no part in our collective, so `_left_join` records the step
             self._uneven_steps.append(step)
         else:
             self._record(step)
@@ -417,15 +476,23 @@ class OwnLoop:
         self._flags = total.flags
         applied = self._applied(total, is_uneven=is_uneven)
         if not is_uneven:
-            check = self._anomalies.judge if applied.status == "applied" else self._anomalies.dropped
-            check(None if applied.loss_bits == NO_LOSS else applied.loss, step.own_loss)
+            self._judge_loss(applied, step)
         self.loss = applied.loss
-        counters.step, counters.samples = counters.step + 1, counters.samples + applied.num_samples
+        counters.step += 1
+        counters.samples += applied.num_samples
         counters.applied += applied.status == "applied"
         counters.skipped += applied.status == "skipped"
         self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
-        self._boundary_open, self._has_voted = True, False
+        self._boundary_open = True
+        self._has_voted = False
         self.log(step.metrics)
+
+    def _judge_loss(self, applied: Applied, step: _Step) -> None:
+        loss = None if applied.loss_bits == NO_LOSS else applied.loss
+        if applied.status == "applied":
+            self._anomalies.judge(loss, step.own_loss)
+        else:
+            self._anomalies.dropped(loss, step.own_loss)
 
     def _require_sound(self) -> None:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
@@ -449,43 +516,57 @@ class OwnLoop:
     @guarded
     def _left_join(self) -> None:
         """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
-        steps, self._uneven_steps = self._uneven_steps, []
+        steps = self._uneven_steps
+        self._uneven_steps = []
         checkpointer = self._session.checkpointer
         own = len(steps), self._has_computed, self._boundary_open, checkpointer.wanted
         with _as_lost("at the end of a Join block,"):
             ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
             lengths, has_gradients, is_open, requests = zip(*ranks, strict=True)
-            if max(lengths):  # a rank without data has not stepped its optimizer, so the replicas differ from now on
+            num_steps = max(lengths)
+            if num_steps:  # a rank without data has not stepped its optimizer, so the replicas differ from now on
                 checkpointer.integrity.expect_differences()
-        for number in range(max(lengths)):
+
+        steps += [_Step([], False, {})] * (num_steps - len(steps))
+        for step in steps:
             checkpointer.pass_over([self._flags])
-            self._record(steps[number] if number < len(steps) else _Step([], False, {}), is_uneven=True)
+            self._record(step, is_uneven=True)
         for request in filter(None, requests):  # a rank without data has not run the code that asked for a save
             checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
-        self._boundary_open = bool(max(lengths) or any(is_open)) and not any(has_gradients)
+
+        # No snapshot holds gradients, so the boundary is lost if any rank has begun to accumulate.
+        has_unsaved_step = num_steps > 0 or any(is_open)
+        self._boundary_open = has_unsaved_step and not any(has_gradients)
         if not self._boundary_open:
             checkpointer.pass_over([self._flags])
         self._is_inside = self._boundary_open or any(has_gradients)
         self._has_voted = False
-        if max(lengths):
+        if num_steps:
             self._require_sound()
 
     def _check_data(self, step: int) -> None:
         """After a restart, lower the certificate's grade if any rank could not reproduce its data or held state."""
-        plan, self._unchecked, exchange = self._unchecked, None, self._session.exchange
-        of_held = "" if self._held is None else self._held.mismatch
-        if plan is not None and (reason := max(exchange.share(self._data.mismatch() or of_held, str))):
+        plan = self._unchecked
+        if plan is None:
+            return
+        self._unchecked = None
+        own_reason = self._data.mismatch()
+        if not own_reason and self._held is not None:
+            own_reason = self._held.mismatch
+        exchange = self._session.exchange
+        reason = max(exchange.share(own_reason, str))
+        if reason:
             journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
             journal.event(DIVERGED.record(step - 1, {"reason": f"{INEXACT_RESUME}: {reason}"}))
 
     def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
         """Return this rank's report, and its losses if they can stay on the device."""
-        losses = [loss for _, _, loss in step.units]
+        losses = [unit.loss for unit in step.units]
         unread = on_device(losses, self._session.exchange.device)
         must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
         report = StepReport(
-            units=tuple(str(digest) for digest, _, _ in step.units),
-            samples=sum(samples for _, samples, _ in step.units),
+            units=tuple(str(unit.digest) for unit in step.units),
+            samples=sum(unit.samples for unit in step.units),
             loss=bits(sum(float(loss) for loss in losses)) if must_read else "",
             skipped=step.skipped,
             flags=self._session.checkpointer.flags(self._session.stop.requested),
@@ -495,7 +576,8 @@ class OwnLoop:
 
     def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
         """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
-        needed = 1 if is_uneven or self.has_stages or self._stack.parts.divider is not None else self._session.exchange.world_size
+        has_ranks_without_loss = is_uneven or self.has_stages or self._state.parts.divider is not None
+        needed = 1 if has_ranks_without_loss else self._session.exchange.world_size
         loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
         return Applied(
             loss=float("nan") if loss is None else loss,
@@ -521,18 +603,26 @@ class OwnLoop:
         if self._held is not None:
             self._held.is_thorough = last or self._config.trial is not None
             write_fingerprints(self._held, self._config.trial, self.completed, self._session.exchange.rank)
-        is_checked = last and self._session.checkpointer.can_store()
-        if is_checked and self.completed:  # no later step would carry the comparison
-            self._require_intact(self._session.checkpointer.integrity.inspect)
-        if (is_checked or self._session.checkpointer.must_wait) and self.completed and self._config.anomalies.nan != "ignore":
-            found = first_poison(self._session.context.pieces(self._session.counters))
-            if found:
-                self._anomalies.found_alone(found)
+        self._check_before_commit(last=last)
         with Interrupt().waiting():  # or the agent's pending reply would answer the next request
             stop = self._session.boundary([self._flags], last=last)
             self._is_inside = False
         if stop:
             self._session.stop_and_exit()
+
+    def _check_before_commit(self, *, last: bool) -> None:
+        """Check a state that the script will wait for. Usually the next step's report carries these results."""
+        checkpointer = self._session.checkpointer
+        is_final = last and checkpointer.can_store()
+        if not self.completed:
+            return
+        if is_final:
+            self._require_intact(checkpointer.integrity.inspect)
+        is_awaited = is_final or checkpointer.must_wait
+        if is_awaited and self._config.anomalies.nan != "ignore":
+            found = first_poison(self._session.context.pieces(self._session.counters))
+            if found:
+                self._anomalies.found_alone(found)
 
     @guarded
     def log(self, metrics: Mapping[str, Any]) -> None:
@@ -550,8 +640,11 @@ class OwnLoop:
         if self.completed and not self._uneven_steps and (self._boundary_open or is_unsaved):
             checkpointer.log(metrics)
             return
-        kept = self._uneven_steps[-1].metrics if self._uneven_steps and not self._has_computed else self._early_metrics
-        kept |= {name: value.detach().clone() if torch.is_tensor(value) else value for name, value in metrics.items()}
+        kept = self._early_metrics
+        if self._uneven_steps and not self._has_computed:
+            kept = self._uneven_steps[-1].metrics
+        for name, value in metrics.items():  # the script may overwrite a tensor before the step ends
+            kept[name] = value.detach().clone() if torch.is_tensor(value) else value
 
     def once(self, key: str) -> bool:
         """See `Run.once`."""
@@ -572,11 +665,12 @@ class OwnLoop:
     def save_if_requested(self, *, last: bool = False) -> None:
         """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
         needs_gradients = self._has_computed and not last  # no snapshot holds them
-        if self._session.is_active and not (needs_gradients or self._gave_up or self._joins.is_inside):
-            if self._session.checkpointer.wanted is not None:
-                self._session.rescuer.forget_boundary()
-            with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
-                self._session.checkpointer.save_wanted_late()
+        if not self._session.is_active or needs_gradients or self._gave_up or self._joins.is_inside:
+            return
+        if self._session.checkpointer.wanted is not None:
+            self._session.rescuer.forget_boundary()
+        with Interrupt().waiting(), self._session.heartbeat.within(Phase.SAVE):
+            self._session.checkpointer.save_wanted_late()
 
     @guarded
     def save(self, *, milestone: bool = False) -> None:
@@ -590,7 +684,8 @@ class OwnLoop:
         if self._joins.defer(lambda: self.boundary(last=True)):  # where the ranks meet whose loops have ended without `break`
             return
         if self._session.is_active and not self._gave_up:
-            self._is_inside = self._boundary_open = False
+            self._is_inside = False
+            self._boundary_open = False
             self._session.rescuer.forget_boundary()
             with Interrupt().waiting():
                 self._session.checkpointer.save(milestone=False, wait=False, explicit=False)
@@ -614,7 +709,8 @@ class OwnLoop:
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
         has_not_trained = self._unchecked is not None and self.completed > 0 and not self._is_inside
-        if has_not_trained and self._data.job is not None and self._session.is_active and self._session.exchange.rank == 0:
+        has_trainer = self._data.job is not None
+        if has_not_trained and has_trainer and self._session.is_active and self._session.exchange.rank == 0:
             logger.warning(
                 f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
                 "its stored result. To train anew, use a new run folder."
@@ -624,7 +720,8 @@ class OwnLoop:
 
     def abandon(self) -> None:
         """Close without another snapshot. Earlier snapshots still become durable. Idempotent."""
-        self._is_inside = self._gave_up = True
+        self._is_inside = True
+        self._gave_up = True
         self._session.close()
 
     def _finish(self) -> bool:
@@ -650,7 +747,8 @@ class OwnLoop:
         self._stop_saving()
 
     def _stop_saving(self) -> None:
-        self._is_inside = self._gave_up = True
+        self._is_inside = True
+        self._gave_up = True
         self._boundary_open = False
         self._session.rescuer.resign()
 

@@ -59,7 +59,8 @@ def _first_value(new: Any, *names: str) -> Any:
 
 
 def _patch_csv_writer(writer_class: Any) -> None:
-    delete_file, log_metrics = writer_class._check_log_dir_exists, writer_class.log_metrics
+    delete_file = writer_class._check_log_dir_exists
+    log_metrics = writer_class.log_metrics
 
     def _check_log_dir_exists(writer: Any) -> None:
         if not _logs.call(lambda: _continue_csv(writer)):
@@ -71,12 +72,14 @@ def _patch_csv_writer(writer_class: Any) -> None:
         if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
             log_metrics(writer, metrics_dict, step)
 
-    writer_class._check_log_dir_exists, writer_class.log_metrics = _check_log_dir_exists, log_new_metrics
+    writer_class._check_log_dir_exists = _check_log_dir_exists
+    writer_class.log_metrics = log_new_metrics
 
 
 def _continue_csv(writer: Any) -> bool:
     """Make a new writer append to the file of an earlier start. Returns False if there is none."""
-    path, files = writer.metrics_file_path, writer._fs
+    path = writer.metrics_file_path
+    files = writer._fs
     if (made := choice("csv", path)) is None:
         return False
     made.keep(True)
@@ -100,7 +103,8 @@ def _row_key(row: Mapping[str, Any]) -> tuple[str, frozenset[str]]:
 
 def patch_tensorboard(module: ModuleType) -> None:
     """Patch the writers of `torch.utils.tensorboard` or tensorboardX."""
-    add_summary, create = module.FileWriter.add_summary, module.SummaryWriter.__init__
+    add_summary = module.FileWriter.add_summary
+    create = module.SummaryWriter.__init__
 
     @functools.wraps(add_summary)
     def add_new_summary(writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -112,12 +116,14 @@ def patch_tensorboard(module: ModuleType) -> None:
         has_folder = any(args[:1]) or kwargs.get("log_dir") or kwargs.get("logdir")
         made = None if has_folder else _logs.call(lambda: choice("default folder", own_rank()))
         if made is not None and made.earlier is not None:
-            args, kwargs = (made.earlier, *args[1:]), {name: value for name, value in kwargs.items() if name not in ("log_dir", "logdir")}
+            args = (made.earlier, *args[1:])
+            kwargs = {name: value for name, value in kwargs.items() if name not in ("log_dir", "logdir")}
         create(writer, *args, **kwargs)
         if made is not None:
             _logs.call(lambda: made.keep(writer.file_writer.get_logdir()))
 
-    module.FileWriter.add_summary, module.SummaryWriter.__init__ = add_new_summary, create_in_first_folder
+    module.FileWriter.add_summary = add_new_summary
+    module.SummaryWriter.__init__ = create_in_first_folder
 
 
 def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:

@@ -36,7 +36,8 @@ class SavedFiles:
 
     def __init__(self, path: Path, attempt: int) -> None:
         self.is_training = False
-        self._path, self._attempt = path, attempt
+        self._path = path
+        self._attempt = attempt
         self._resumed = path.with_suffix(f".resumed-{attempt}")
         lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
         entries = [entry for entry in map(json.loads, lines) if entry["attempt"] < attempt]
@@ -50,7 +51,8 @@ class SavedFiles:
         """Record the first optimizer step. Raises SystemExit if this attempt has begun anew."""
         if self.earlier:
             self._require_resumed(max(self.earlier, key=_modified))
-        self.is_training, self._since = True, unix_time(SystemClock())
+        self.is_training = True
+        self._since = unix_time(SystemClock())
 
     def saving(self, path: str) -> None:
         """Record that the script is about to write a checkpoint. Raises SystemExit instead of letting step 0 replace an earlier one."""
@@ -64,7 +66,9 @@ class SavedFiles:
     def renaming(self, old: str, new: str) -> None:
         """Follow a checkpoint that was written under a temporary name, or in a temporary folder."""
         moved = [new + path[len(old) :] for path in self._listed if path == old or path.startswith(old + os.sep)]
-        for path in moved or ([new] if new.endswith(SUFFIXES) else []):
+        if not moved and new.endswith(SUFFIXES):
+            moved = [new]
+        for path in moved:
             self.saving(path)
 
     def reading(self, path: str) -> None:

@@ -43,7 +43,8 @@ def patch_wandb(module: ModuleType) -> None:
 
 def _leave_out_logged_rows(run: Any) -> None:
     """The summary of a resumed run has the last values that reached the server. Offline it is empty."""
-    summary, log = dict(run.summary), run._log
+    summary = dict(run.summary)
+    log = run._log
     last_step = _step_of(summary)
 
     def is_logged(row: Mapping[str, Any]) -> bool:
@@ -85,7 +86,8 @@ class _ContinuedRun:
 
     def __init__(self, client: Any, run: Any) -> None:
         self.parameters = set(run.data.params)
-        self._client, self._id = client, run.info.run_id
+        self._client = client
+        self._id = run.info.run_id
         self._metrics = set(run.data.metrics)
         self._steps: dict[str, set[int]] = {}
 
