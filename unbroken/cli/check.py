@@ -8,6 +8,7 @@ import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.progress import showing_progress
+from unbroken.core.floors import require_torch
 
 ADVICE = {
     "lost-state": "Two resumes agree with each other, so some state is not saved. Look for counters, iterators and generators that change "
@@ -35,6 +36,7 @@ def command(
     Give these options before `--attach` and any torchrun flags.
     """
     with errors_as_exit_codes(as_json):
+        require_torch()
         from unbroken.training.check import check
 
         with showing_progress("Training", as_json):

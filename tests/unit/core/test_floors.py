@@ -51,6 +51,8 @@ def test_versions_are_compared_as_numbers(version, is_too_old):
     [
         ("torch", "2.5.1", "2.6", ["-m", "unbroken", "run", "train.py"]),
         ("torch", "2.5.1", "2.6", ["-m", "unbroken", "run", "--attach", "run", "--", "python", "train.py"]),
+        ("torch", "2.5.1", "2.6", ["-m", "unbroken", "check", "train.py"]),
+        ("torch", "2.5.1", "2.6", ["-m", "unbroken", "demo"]),
         ("torch", "2.5.1", "2.6", ["-c", "import unbroken; unbroken.follow"]),
         ("transformers", "4.45.2", "4.46", ["-c", "import unbroken.integrations.huggingface"]),
     ],

@@ -12,6 +12,7 @@ from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print
 from unbroken.cli.progress import Display, showing_progress
 from unbroken.core import progress
 from unbroken.core.errors import MissingExtra
+from unbroken.core.floors import require_torch
 
 if TYPE_CHECKING:
     from unbroken.cli.demo.narrator import Told
@@ -30,6 +31,7 @@ def command(
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it
             raise MissingExtra("torch", "torch")
+        require_torch()
         from unbroken.cli.demo.main import DemoResult, run_demo
         from unbroken.cli.demo.policies import PolicyDemoResult, run_policy_demo
         from unbroken.core.policy_options import POLICIES
