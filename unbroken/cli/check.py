@@ -20,6 +20,11 @@ CARRIED = (
     "These variables are set before the loop and change in it, but are not saved: {}. Keep a prefetched batch in rank_extras=, and use "
     "it through that dict. For an iterator, pass its loader as loader= and use run.batches()."
 )
+UNSAVED_IN_LOOPS = (
+    "--loops cannot save {}. Keep that state in Python variables and attributes, or use unbroken.follow and pass it in extras=. "
+    "See docs/loops.md."
+)
+HIDDEN_IN_LOOPS = "some state that it cannot see, such as that in a file or a C extension"
 
 
 def command(
@@ -47,6 +52,13 @@ def command(
         console().print(styled("exact", "green", f": resumed from step {result.resumed_from}, same bits at step {result.last_step}"))
         console().print("State that first matters later, such as that of a per-epoch scheduler, was not tested. Use --steps to go further.")
     else:
-        console().print(styled(result.verdict, "red", f": step {result.step} differs in {', '.join(result.variables)}"))
-        console().print(CARRIED.format(", ".join(result.carried)) if result.carried else ADVICE[result.verdict])
+        difference = "" if result.step is None else f": step {result.step} differs in {', '.join(result.variables)}"
+        console().print(styled(result.verdict, "red", difference))
+        console().print(_advice(result.verdict, result.carried, has_loops="--loops" in args), markup=False)
     raise typer.Exit(0 if result.verdict == "exact" else 1)
+
+
+def _advice(verdict: str, carried: list[str], *, has_loops: bool) -> str:
+    if has_loops and verdict == "lost-state":
+        return UNSAVED_IN_LOOPS.format(", ".join(carried) or HIDDEN_IN_LOOPS)
+    return CARRIED.format(", ".join(carried)) if carried else ADVICE[verdict]

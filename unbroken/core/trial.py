@@ -32,6 +32,11 @@ class Trial(Struct, frozen=True, kw_only=True):
         return f"{self.directory}.carried"
 
     @property
+    def unsaved_file(self) -> str:
+        """Where a run with `--loops` lists the variables that it cannot save, one on each line."""
+        return f"{self.directory}.unsaved"
+
+    @property
     def held_folder(self) -> str:
         """Where each rank lists the hashes of all tensors that its trainer can reach."""
         return f"{self.directory}.held"

@@ -95,6 +95,8 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         say(f"resuming from step {middle} in new processes")
         resume(first)
         step, variables = compare(first, whole)
+        if unsaved := _unsaved(whole, first):  # even if it has not mattered in these few steps
+            return CheckResult(verdict="lost-state", resumed_from=middle, last_step=last, step=step, variables=variables, carried=unsaved)
         if step is None:
             return CheckResult(verdict="exact", resumed_from=middle, last_step=last)
         say("the results differ: resuming once more, to tell lost state from nondeterminism")
@@ -105,6 +107,11 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         listed = Path(whole.carried_file)
         carried = listed.read_text(encoding="utf-8").split()[:MAX_NAMED] if listed.exists() else []
     return CheckResult(verdict="lost-state", resumed_from=middle, last_step=last, step=step, variables=variables, carried=carried)
+
+
+def _unsaved(*trials: Trial) -> list[str]:
+    paths = [Path(trial.unsaved_file) for trial in trials]
+    return sorted({name for path in paths if path.exists() for name in path.read_text(encoding="utf-8").splitlines()})[:MAX_NAMED]
 
 
 def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]], bool]) -> None:

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
 LOOPS = UNMODIFIED / "loops"
 GPT, EPOCHS = LOOPS / "gpt_loop.py", LOOPS / "epoch_loop.py"
-ENV = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "60s"}
+ENV = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "60s", "UNBROKEN_SNAPSHOT_EVERY": "2 steps"}
 
 CASES = {
     "gpt": (3, [GPT, "out"]),
@@ -54,7 +54,7 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
         kill_from_outside(job, step, rng)
     assert results(job.finish()) == results(plain)
     assert job.outcome["restarts"] == 3 and "Attached to the loop at" in job.errors
-    assert job.errors.count("Resumed from step") > job.errors.count("Resumed from step 0 "), "not every restart began anew"
+    assert job.errors.count("Resumed from step") - job.errors.count("Resumed from step 0 ") >= 2
     certificate = unbroken.open(job.run).certify()
     assert (certificate.grade, certificate.steps) == ("sequence", 24), certificate.differences
 
@@ -66,6 +66,14 @@ def test_a_script_that_a_shell_starts_resumes_and_repeats_one_step(tmp_path):
     assert results(job) == results(plain)
     assert job.steps().count(1) == 1 and job.steps().count(8) == 2, "step 8 had a snapshot, and is computed again as a check"
     assert unbroken.open(job.run).certify().grade == "sequence"
+
+
+def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered_yet(tmp_path):
+    text = GPT.read_text().replace("while True:", "import queue\n\nlate = queue.Queue()\nwhile True:\n    late.put(iteration)")
+    (tmp_path / "train.py").write_text(text)
+    command = ["python", "-m", "unbroken", "check", "--attach", "run", "--loops", "train.py", "out"]
+    job = Job(tmp_path, command, path=[LOOPS]).finish(1)
+    assert job.output.startswith("lost-state") and "--loops cannot save late." in job.output
 
 
 def test_an_unprotected_loop_is_given_two_commands_that_work(tmp_path):

@@ -49,6 +49,12 @@ class Cursor:
     def __iter__(self) -> Cursor:
         return self
 
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __bool__(self) -> bool:
+        return True
+
     def __next__(self) -> Any:
         if self._is_plain or LOADERS.is_fetching:
             item = next(self._iterator)

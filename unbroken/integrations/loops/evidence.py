@@ -1,4 +1,4 @@
-"""What a restart checks before it trusts a snapshot's variables: the source of the loops, and the numbers that the set-up has computed."""
+"""What a restart checks before it trusts a snapshot's variables: the source and the set-up's numbers. Also names what is lost."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
+from unbroken.core.trial import trial_in_force
 from unbroken.integrations.loops.known import Known
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
@@ -19,6 +20,12 @@ from unbroken.training.own_loops.identity.job import WAYS_ON
 from unbroken.training.recovery.attempts import attempt
 from unbroken.worker.attach.wrapping import process_rank
 
+MAX_NAMED = 50
+
+LOST = (
+    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the start of each epoch, "
+    "keep its state in Python attributes, or use unbroken.follow"
+)
 UNVERIFIED = "no step could be computed again, so state outside the script's Python objects was not checked. `unbroken check` tests it"
 
 _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
@@ -38,6 +45,7 @@ class Evidence:
         sources = {os.path.basename(source.path): source.digest for source in with_loops}
         numbers = {name: value for name, value in known.variables.items() if type(value) is int and abs(value) < 1 << 63}
         self._own = _Stored(sources, {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)}, False)
+        self._told: set[str] = set()
 
     def state(self, now: Capture) -> dict[str, Any]:
         """A restart takes the numbers that have not changed in training from its own set-up, so those are stored."""
@@ -61,10 +69,20 @@ class Evidence:
             logger.warning(f"WARNING: inexact resume: {problem}")
         return problem
 
+    def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
+        """Name, once, what cannot be saved."""
+        new = [path for path in paths if path not in self._told]
+        self._told.update(new)
+        if new and (trial := trial_in_force()) is not None:
+            with open(trial.unsaved_file, "a", encoding="utf-8") as file:
+                file.write("".join(f"{path}\n" for path in new))
+        if new and not is_silent and process_rank() == 0:
+            logger.warning(f"WARNING: {LOST.format(listed(new, limit=MAX_NAMED))}")
+
     def unverified(self, *, is_recomputed: bool) -> str:
         """Return why nothing vouches for this resume, or "". Call after its first step. One check is enough for a run."""
         self._own.is_verified |= is_recomputed
-        if self._own.is_verified or process_rank():
+        if self._own.is_verified or process_rank() or trial_in_force():  # `unbroken check` compares by itself
             return ""
         logger.warning(f"WARNING: {UNVERIFIED}")
         return UNVERIFIED

@@ -31,7 +31,7 @@ _LIBRARY_ATTRIBUTES = {
     "Strategy": ("_precision",),
     "Precision": ("scaler",),
     "_FabricDataLoader": ("_num_iter_calls", "_dataloader"),
-    "DeepSpeedDataLoader": ("data_sampler", "dataset", "data", "dataloader"),
+    "DeepSpeedDataLoader": ("data_sampler", "dataset", "data"),
     "RepeatingLoader": ("loader", "data_iter"),
     "SobolEngine": ("num_generated", "quasi"),
     "DistributedSampler": ("epoch",),

@@ -17,6 +17,8 @@ from unbroken.integrations.loops.rewrite import compile_with_hooks
 
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), PACKAGE)
 _INSTALLED = ("site-packages", "dist-packages")
+_FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
+"""Never part of the project, even as a checkout or as the package of `python -m`."""
 
 _packages: set[str] = set()
 """The package that `python -m` runs is the project, even if it is installed."""
@@ -64,8 +66,10 @@ def _is_projects(name: str, path: str) -> bool:
     if path.startswith(_LIBRARY_FOLDERS) and not any(part in path for part in _INSTALLED):
         return False
     package = name.partition(".")[0]
+    if package in _FRAMEWORKS:
+        return False
     if package in _packages:
-        return package not in ("torch", "accelerate", "deepspeed", "unbroken")  # launchers
+        return True
     # A library is installed, also with `pip install --target`, if its record lies beside it.
     return not any(part in path for part in _INSTALLED) and not _has_record(_folder_of(name, path))
 

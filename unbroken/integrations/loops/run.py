@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
 from unbroken.data import packing
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, TrainingSetup
@@ -38,10 +39,6 @@ from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank
 
-LOST = (
-    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the start of each epoch, "
-    "keep its state in Python attributes, or use unbroken.follow"
-)
 NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore the script and its arguments, or use "
     "a new run folder with UNBROKEN_START_FROM={directory}"
@@ -53,10 +50,11 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     if has_open_session():  # the script uses `follow` or `Run`
         return None
     root = Level(site, frame, 0, 0)
-    variables = frames.read(frame, root.live_around)
-    known = Known(variables, frame.f_globals if isinstance(site.scope, ast.Module) else None)
-    frames.write(frame, {name: value for name, value in known.variables.items() if value is not variables[name]})
-    parts = FoundParts(known)
+    # These are the script's arbitrary objects, and the job would run without us (I23).
+    found = OptionalPart(f"the protection of the loop at {site.place}").call(lambda: _find_objects(root))
+    if found is None:
+        return None
+    known, parts = found
     if not parts.models:  # each iteration builds its own, as in a cross-validation. The loops inside it get the runs
         return None
     with contextlib.ExitStack() as exits:
@@ -67,6 +65,13 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
             return None
         run.exits = exits.pop_all()
     return run
+
+
+def _find_objects(root: Level) -> tuple[Known, FoundParts]:
+    variables = frames.read(root.frame, root.live_around)
+    known = Known(variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None)
+    frames.write(root.frame, {name: value for name, value in known.variables.items() if value is not variables[name]})
+    return known, FoundParts(known)
 
 
 class LoopRun(Adapter):
@@ -89,7 +94,6 @@ class LoopRun(Adapter):
         self._num_updates = self._saved_updates = 0
         self._stepped: set[int] = set()
         self._referenced: set[str] | None = None
-        self._told: set[str] = set()
         self._problem = ""
         self._samplers = [Sampler() for _ in range(parts.num_turns)]
 
@@ -119,7 +123,7 @@ class LoopRun(Adapter):
         self._referenced = now.referenced
         levels = self._levels if self._has_begun and not self._is_finished else []
         position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
-        self._warn_of(position.lost)
+        self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
         return {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients} | self._evidence.state(now)
 
@@ -288,12 +292,6 @@ class LoopRun(Adapter):
         self.boundary(last=True)
         self.close()
 
-    def _warn_of(self, lost: Sequence[str]) -> None:
-        new = [path for path in lost if path not in self._told]
-        self._told.update(new)
-        if new and process_rank() == 0:
-            logger.warning(f"WARNING: {LOST.format(listed(new, limit=20))}")
-
     # -- resuming ---------------------------------------------------------------------------------------------------------------
 
     def _begin_way(self) -> None:
@@ -323,6 +321,8 @@ class LoopRun(Adapter):
         self._live = live
         self.start_epoch()
         self._has_begun, self._saved_updates = True, self._updates()
+        for level in self._levels:
+            level.updates_before = self._saved_updates
 
     def _after_hooks(self) -> None:
         way, self._way = self._way, None
@@ -334,7 +334,7 @@ class LoopRun(Adapter):
         restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
         self._referenced = capture(self._known, stack.read()).referenced
         unrestored = sorted({*way.position.lost, *way.missing})
-        self._told.update(unrestored)
+        self._evidence.report_lost(unrestored, is_silent=True)
         problems = [f"{listed(unrestored)} could not be restored" if unrestored else "", LOADERS.mismatch]
         if problem := next(filter(None, problems), ""):
             logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")

@@ -14,7 +14,7 @@ from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from pathlib import PurePath
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -313,7 +313,7 @@ def _is_of_process(kind: Any) -> bool:
 def _is_harmless(value: Any) -> bool:
     kind: Any = type(value)
     if is_raw_iterator(value):
-        return False
+        return kind is GeneratorType and value.gi_frame is None  # it has run out
     if issubclass(kind, io.IOBase):
         return bool(value.closed or not value.readable())
     if kind is FunctionType:  # a closure has state of its own

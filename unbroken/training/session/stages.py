@@ -6,7 +6,7 @@ All ranks run each stage together. Collectives are matched by their order, so a 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -133,13 +133,23 @@ class Stages:
         return plan
 
     def _leave_a_step(self, plan: Plan) -> Plan:
-        """Pass over a memory snapshot of the last finished step, for a loop that checks its resume. A checkpoint is never passed over."""
+        """Pass over a memory snapshot of the last finished step, for a loop that checks its resume by computing a step again."""
         source = self._context.source
-        is_wanted = isinstance(source, ExternalSource) and source.checks_resume
+        if not isinstance(source, ExternalSource) or not source.checks_resume:
+            return plan
         is_of_last_step = 0 < plan.step >= plan.last_step and plan.stored_generation == plan.generation - 1
-        if is_wanted and is_of_last_step and plan.source == "memory" and not plan.state_root:
-            return self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
-        return plan
+        if not is_of_last_step or plan.source != "memory" or plan.milestone:
+            return plan
+
+        # The agent commits the newest snapshot when its worker dies. Only then is a checkpoint given up, and only for one in memory.
+        is_committed = bool(plan.state_root)
+        if is_committed and not any(self._context.exchange.share(attempt() > 0, bool)):
+            return plan
+        with suppress(NoCheckpoint):
+            older = self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
+            if older.source == "memory" or not is_committed:
+                return older
+        return self._ask(resume="must", from_copy=False)
 
     def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:
         """Continue with the live state. Raises SaveFailed or Fenced unless it descends from the planned step."""

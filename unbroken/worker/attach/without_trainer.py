@@ -23,8 +23,8 @@ tests in a few steps whether --loops resumes it exactly, and the second protects
 
 NOT_FOUND = """\
 WARNING: --loops has found no training loop around this optimizer step, so the job has no snapshots. The loop must be in the script or \
-one of its own modules, not in a generator, and must reach backward() and step() by name. Otherwise use unbroken.follow. See \
-docs/loops.md"""
+one of its own modules, not in a generator, and must reach backward() and the step() of a module's optimizer by name. Otherwise use \
+unbroken.follow. See docs/loops.md"""
 
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \

@@ -214,3 +214,49 @@ def test_a_loop_resumes_from_any_step_and_again_after_that(tmp_path, capsys, sha
     assert len(results) > 1 and results[-1] == expected
     assert "WARNING" not in capsys.readouterr().err
     assert script.certificate().grade == "sequence"
+
+
+@pytest.mark.long
+def test_each_fold_of_a_cross_validation_gets_a_run(tmp_path):
+    text = """
+        def main():
+            scores = []
+            for fold in range(3):
+                network = small_model()
+                descent = torch.optim.SGD(network.parameters(), lr=0.1)
+                for step in range(6):
+                    loss = network(torch.randn(4, 8)).square().mean()
+                    loss.backward()
+                    descent.step()
+                    descent.zero_grad()
+                    tick()
+                scores.append(loss.item())
+            return scores
+        del optimizer, update
+        result = main()
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    assert script.attached(fail_after=11) is None
+    assert script.attached() == expected and script.num_updates == 9
+    assert sorted(path.name for path in tmp_path.glob("run*")) == ["run", "run-2", "run-3"]
+
+
+@pytest.mark.long
+def test_a_script_that_also_resumes_by_itself_continues_from_the_snapshot(tmp_path):
+    text = """
+        first = 0
+        if (folder / "own.pt").exists():
+            saved = torch.load(folder / "own.pt")
+            model.load_state_dict(saved["model"])
+            first = saved["epoch"] + 1
+        for epoch in range(first, 3):
+            for step in range(5):
+                update(torch.randn(4, 8) + epoch)
+            torch.save({"model": model.state_dict(), "epoch": epoch}, folder / "own.pt")
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    (tmp_path / "own.pt").unlink()
+    assert script.attached(fail_after=8) is None
+    assert script.attached() == expected and script.num_updates == 9
