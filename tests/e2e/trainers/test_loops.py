@@ -11,6 +11,7 @@ import pytest
 import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.forked_ranks import ENGINES
+from tests.rigs.ports import reserve_port
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
@@ -66,6 +67,23 @@ def test_a_script_that_a_shell_starts_resumes_and_repeats_one_step(tmp_path):
     assert results(job) == results(plain)
     assert job.steps().count(1) == 1 and job.steps().count(8) == 2, "step 8 had a snapshot, and is computed again as a check"
     assert unbroken.open(job.run).certify().grade == "sequence"
+
+
+def test_ranks_that_the_script_spawns_resume(tmp_path):
+    text = EPOCHS.read_text().partition('if __name__ == "__main__":')[0]
+    text += f"""
+def worker(rank):
+    os.environ.update(RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="{reserve_port()}")
+    main("out", "ddp", 0)
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(worker, nprocs=2)
+"""
+    (script := tmp_path / "train.py").write_text(text)
+    plain = Job(tmp_path / "plain", ["python", script], path=[LOOPS]).finish()
+    job = Job(tmp_path / "job", ["python", script], attach=["--loops"], kills="step:13:1", path=[LOOPS]).finish()
+    assert results(job) == results(plain)
+    assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
 
 
 def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered_yet(tmp_path):

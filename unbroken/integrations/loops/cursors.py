@@ -15,7 +15,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from unbroken.data.packing import fingerprint_of
 from unbroken.integrations.loops.digests import batch_digest
-from unbroken.integrations.loops.passes import LOADERS, Pass, Replay, Tracker
+from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
 
 MAX_DRAWS = 8
 """For an iterator that uses the global generators, their state is saved for its first item and for this many of the latest (10 KB each)."""
@@ -107,11 +107,10 @@ class Cursor:
     def state(self) -> dict[str, Any]:
         owned = self.owned()
         keeps_items = bool(owned) and any(type(member) is itertools.cycle for member in self.members())
-        loaders = [
-            {"fetches": fetches, "saved": tracker.state() if tracker in owned else None, "is_direct": is_direct and not keeps_items}
-            for tracker, fetches in self._fetches.items()
-            for is_direct in [fetches - self.count <= 1]
-        ]
+        loaders = []
+        for tracker, fetches in self._fetches.items():
+            is_direct = fetches - self.count <= 1 and not keeps_items
+            loaders.append({"fetches": fetches, "saved": tracker.state() if tracker in owned else None, "is_direct": is_direct})
         return {"count": self.count, "start": self._start, "draws": self._draws, "digest": self._digest, "loaders": loaders}
 
     def members(self) -> list[Any]:
@@ -140,14 +139,14 @@ class Cursor:
         while self.count < count and next(self, _END) is not _END:
             pass
 
-    def goal_for(self, tracker: Tracker) -> tuple[int, Mapping[str, Any] | None, bool] | None:
-        """Return how many fetches remain, the saved pass if that is this cursor's, and whether placeholders may be used."""
+    def goal_for(self, tracker: Tracker) -> Goal | None:
+        """Loaders are told apart by the order in which this cursor first uses them."""
         self.count_fetches(tracker, 0)
         number = list(self._fetches).index(tracker)
         if self.goal is None or number >= len(self.goal["loaders"]):
             return None
         saved = self.goal["loaders"][number]
-        return saved["fetches"] - self._fetches[tracker], saved["saved"], saved["is_direct"]
+        return Goal(saved["fetches"] - self._fetches[tracker], saved["saved"], saved["is_direct"])
 
     def arrive(self) -> bool:
         """End the repetition. Returns False if it has led elsewhere."""

@@ -33,6 +33,8 @@ _LIBRARY_ATTRIBUTES = {
     "_FabricDataLoader": ("_num_iter_calls", "_dataloader"),
     "DeepSpeedDataLoader": ("data_sampler", "dataset", "data"),
     "RepeatingLoader": ("loader", "data_iter"),
+    "Subset": ("dataset", "indices"),
+    "WeightedRandomSampler": ("weights",),
     "SobolEngine": ("num_generated", "quasi"),
     "DistributedSampler": ("epoch",),
     "tqdm": ("n", "last_print_n", "iterable"),

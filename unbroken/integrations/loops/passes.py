@@ -7,12 +7,13 @@ batches. It goes straight to the last one that was fetched, and hands out a copy
 from __future__ import annotations
 
 import copy
+import math
 import os
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.utils.data import DataLoader
@@ -28,6 +29,20 @@ _plain_iter: Any = DataLoader.__iter__
 _END = object()
 
 
+class Goal(NamedTuple):
+    """What a cursor has to repeat of one loader.
+
+    Attributes:
+        remaining: The number of fetches.
+        saved: The state of the loader's tracker, if its newest pass was this cursor's.
+        is_direct: See `Replay`.
+    """
+
+    remaining: int
+    saved: Mapping[str, Any] | None
+    is_direct: bool
+
+
 class Consumer(Protocol):
     """A cursor, as a pass sees it."""
 
@@ -35,7 +50,7 @@ class Consumer(Protocol):
 
     def count_fetches(self, tracker: Tracker, number: int) -> None: ...
 
-    def goal_for(self, tracker: Tracker) -> tuple[int, Mapping[str, Any] | None, bool] | None: ...
+    def goal_for(self, tracker: Tracker) -> Goal | None: ...
 
 
 class Loaders:
@@ -248,13 +263,12 @@ class Pass:
         self._replay: Replay | None = None
         self._placeholder: Any = _END
         self._batches: Iterator[Any] | None = None
-        if self._loaders.is_replaying:  # what it is shows at its first fetch
-            self._is_replayed = True
-            if tracker.open_pass() is None or self._loaders.consumers:
-                tracker.adopt(self)
-        else:
-            self._is_replayed = False
+        # During a restart, only its first fetch shows whether this is the saved pass, an earlier one, or an evaluation.
+        self._is_replayed = self._loaders.is_replaying
+        if not self._is_replayed:
             self._batches = tracker.begin(self)
+        elif tracker.open_pass() is None or self._loaders.consumers:
+            tracker.adopt(self)
         self._count(0)
 
     def __getattr__(self, name: str) -> Any:
@@ -315,32 +329,39 @@ class Pass:
         goal = next(filter(None, (consumer.goal_for(tracker) for consumer in self._loaders.consumers)), None)
         if goal is None:
             return _END
-        remaining, saved, is_direct = goal
-        if saved is not None and tracker.replay is None:
-            tracker.replay = Replay(tracker, saved, is_direct=is_direct)
-        replay = tracker.replay if saved is not None else None
-        if replay is None or self._replay is None:
-            self._is_replayed = True
-            has_room = self._fetched < self._length(saved)
-            # Only an endless pass, which several epochs share, is entered beyond its first batch.
-            is_saved_pass = replay is not None and 0 < remaining <= replay.saved["fetched"] and (has_room or not self._fetched)
-            is_saved_pass &= replay is not None and (not self._fetched or self._fetched + remaining == replay.saved["fetched"])
-            if replay is None or not is_saved_pass:
-                return self._earlier_batch(replay, has_room=has_room)
-            self.resume(replay)
-            self._fetched = replay.saved["fetched"] - remaining
-        return replay.batch(self._fetched) if self._fetched < replay.saved["fetched"] else _END
+        if goal.saved is None:
+            return self._earlier_batch(None)
+        if tracker.replay is None:
+            tracker.replay = Replay(tracker, goal.saved, is_direct=goal.is_direct)
 
-    def _earlier_batch(self, replay: Replay | None, *, has_room: bool) -> Any:
-        if not has_room:
+        replay, total = tracker.replay, goal.saved["fetched"]
+        if self._replay is None:
+            if not self._is_saved_pass(goal.remaining, total):
+                return self._earlier_batch(replay)
+            self.resume(replay)
+            self._fetched = total - goal.remaining
+        return replay.batch(self._fetched) if self._fetched < total else _END
+
+    def _is_saved_pass(self, remaining: int, total: int) -> bool:
+        """Return True if the fetches that remain are all from the saved pass, of which `total` had been made."""
+        if not self._fetched:  # fewer than all remain of an endless pass, which several epochs share
+            return 0 < remaining <= total
+        # The script's set-up has begun this pass. An earlier pass that has run out has the same numbers.
+        return remaining > 0 and self._fetched + remaining == total and self._fetched < self._length(None)
+
+    def _earlier_batch(self, replay: Replay | None) -> Any:
+        self._is_replayed = True
+        if self._fetched >= self._length(replay):
             raise StopIteration
         if self._placeholder is _END:
-            has_one = replay is not None and replay.placeholder is not None
-            self._placeholder = replay.placeholder if replay is not None and has_one else next(_plain_iter(self._tracker.loader))
+            self._placeholder = None if replay is None else replay.placeholder
+        if self._placeholder is None:
+            self._placeholder = next(_plain_iter(self._tracker.loader))
         return self._placeholder
 
-    def _length(self, saved: Mapping[str, Any] | None) -> float:
+    def _length(self, replay: Replay | None) -> float:
+        """A stream is taken to be as long as its last whole pass."""
         length = self._tracker.placed.length
         if length is not None:
             return length
-        return float(saved["length"] if saved is not None and saved["length"] else "inf")
+        return math.inf if replay is None else replay.saved["length"] or math.inf

@@ -52,7 +52,8 @@ class Restorer:
     ) -> None:
         self._known, self._saved, self._goals, self._aimed, self._device = known, saved, goals, aimed, device
         self._built: dict[int, Any] = {}
-        self._filled: set[int] = set()
+        self._taken: set[int] = set()
+        """The ids of live objects that must not be filled with saved values, or not a second time."""
         self._writes: list[Callable[[], None]] = []
         self.missing: list[str] = []
 
@@ -97,6 +98,8 @@ class Restorer:
 
     def _holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
         value, before = holder
+        if change is not None:  # later snapshots take these for unchanged, even those that have no path
+            self._taken.update(map(id, before if isinstance(before, list) else before.values()))
         if isinstance(before, list):
             try:
                 items = before if change is None else self._changed_items(change, value, before)
@@ -139,8 +142,8 @@ class Restorer:
             case ["new", number, *content]:
                 # An object that the code at the start of the epoch has made is filled in place, because others may refer to it.
                 is_shard = content[0] == "shard"  # its counterpart is only read
-                is_free = is_shard or (self._known.path_of(live) is None and id(live) not in self._filled)
-                self._filled.add(id(live))
+                is_free = is_shard or (self._known.path_of(live) is None and id(live) not in self._taken)
+                self._taken.add(id(live))
                 self._built[number] = value = self._new(number, content, live if is_free else _ABSENT)
                 return value
         return _immutable(node)

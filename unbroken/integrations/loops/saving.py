@@ -143,8 +143,8 @@ class _Writer:
         kept = [key for key in before if key in now]
         is_in_order = not isinstance(value, dict) or list(now)[: len(kept)] == kept
         changed = {key: child for key, child in now.items() if not (is_in_order and self._is_unchanged(child, before.get(key, _ABSENT)))}
-        if issubclass(type(value), Dataset) and not SCALARS.issuperset(map(type, changed.values())):  # it has filled a cache
-            return None
+        if issubclass(type(value), Dataset) and any(type(now[key]) not in SCALARS and before.get(key) is None for key in changed):
+            return None  # it has opened a file or filled a cache, which its other attributes may describe
         dropped = [self.value(path, key, 0) for key in before if key not in now or not is_in_order]
         pairs = self._pairs(path, changed, 0, is_dict=isinstance(value, dict))
         return ["entries", pairs, dropped] if pairs or dropped else None

@@ -150,6 +150,14 @@ SHAPES = {
             for batch in itertools.islice(itertools.cycle(DataLoader(rows, batch_size=4, shuffle=True)), 15):
                 update(batch * file.read(2)[0])
     """,
+    "curriculum": """
+        data = torch.utils.data.Subset(Noisy(40), list(range(20)))
+        loader = DataLoader(data, batch_size=4, shuffle=True)
+        for epoch in range(3):
+            for batch in loader:
+                update(batch)
+            data.indices = [index + 7 for index in data.indices]
+    """,
     "stream": """
         class Stream(torch.utils.data.IterableDataset):
             def __iter__(self):
