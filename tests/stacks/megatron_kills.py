@@ -4,17 +4,25 @@ It runs on CPUs through `cuda_on_cpu`. Run this with `make test-stacks`, which i
 """
 
 import functools
+import json
 import os
 import re
+import shutil
 import signal
+import struct
 
 import pytest
 import torch
 
 import unbroken
+from tests.golden.test_megatron import EXPECTED, GOLDEN, digest_of
+from tests.rigs.journals import journal
 from tests.rigs.ports import reserve_port
 from tests.stacks import recipes
 from tests.stacks.kills import assert_certified, is_listening
+from unbroken.store.logs.ending import last_events, planned_steps
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 pytestmark = [
     pytest.mark.long,
@@ -39,6 +47,7 @@ LAYOUTS = {
     "data_and_expert": (f"{SHARDED} {EXPERTS} --swiglu", 4),
     "tensor_pipeline_and_expert": (f"{OVERLAPPED} {TENSOR} {PIPELINE} {EXPERTS} --expert-tensor-parallel-size 1", 4),
 }
+OF_GOLDEN = f"{OVERLAPPED} --swiglu --hidden-size 8 --ffn-hidden-size 8 --num-attention-heads 2 --train-iters 3"
 WITHOUT_DROPOUT = "--attention-dropout 0 --hidden-dropout 0"
 
 
@@ -62,10 +71,23 @@ def assert_same(found, expected):
     assert [name for name in expected if not torch.equal(found[name], expected[name])] == []
 
 
-def last_losses(job):
-    """Return the loss of each iteration and evaluation, as Megatron has printed it last."""
-    steps = re.findall(r"iteration +(\d+)/.*?lm loss: (\S+)", job.output)
-    return dict(steps + re.findall(r"validation loss at (iteration .*?) \| lm loss value: (\S+)", job.output))
+def validation_losses(job):
+    return dict(re.findall(r"validation loss at (iteration .*?) \| lm loss value: (\S+)", job.output))
+
+
+def assert_journalled(job, plain):
+    """The journal has each step's loss as the plain job has printed it, all its samples and Megatron's metrics."""
+    steps = {record["step"]: record for record in journal(job.run) if record["type"] == "step"}
+    printed = {int(step): float(loss) for step, loss in re.findall(r"iteration +(\d+)/.*?lm loss: (\S+)", plain.output)}
+    # Megatron prints no loss for an overflow, and some versions print the mean of the first two.
+    for step in printed.keys() - {2}:
+        if steps[step]["status"] == "applied":
+            assert struct.unpack(">d", bytes.fromhex(steps[step]["loss"]))[0] == pytest.approx(printed[step], rel=1e-6)
+    assert len(printed) > 3 and [record["num_samples"] for record in steps.values()] == [8] * 9
+    metrics = map(json.loads, (job.run / "metrics.jsonl").read_text().splitlines())
+    assert [line["step"] for line in metrics if "learning-rate" in line] == list(range(1, 10))
+    repository = Repository.open(DiskTier(str(job.run)))
+    assert planned_steps(last_events(repository.tier, "main", repository.log.state.generations)) == 9
 
 
 def kill_when_held(job, rank):
@@ -78,15 +100,18 @@ def kill_when_held(job, rank):
 def test_megatron_is_killed_in_a_step_an_evaluation_and_its_own_save(tmp_path, alone, layout):
     flags, ranks = LAYOUTS[layout]
     plain, last = alone(flags, ranks), ranks - 1
-    kills = f"forward:3:{last}:hold,evaluate:5:{last},save:8:0"
-    job = recipes.megatron(flags, ranks).start(tmp_path, attach=[], kills=kills, env={"SABOTAGE_WORKERS": "1"})
+    kills = f"forward:4:{last}:hold,evaluate:5:{last},save:8:0"
+    job = recipes.megatron(flags, ranks).start(
+        tmp_path, attach=[], kills=kills, env={"SABOTAGE_WORKERS": "1", "UNBROKEN_SNAPSHOT_EVERY": "1"}
+    )
     kill_when_held(job, last)
     job.finish()
     assert job.outcome["restarts"] == 3 and job.steps().count(1) == 1
     assert "successfully loaded checkpoint" not in job.output, "a restart reads none of Megatron's own checkpoints"
     assert_same(checkpoint(job), checkpoint(plain))
     assert_same(checkpoint(job, 8), checkpoint(plain, 8))
-    assert last_losses(job) == last_losses(plain) and "9" in last_losses(job)
+    assert validation_losses(job) == validation_losses(plain) != {}
+    assert_journalled(job, plain)
     assert_certified(job)
 
     unbroken.open(job.run).export(tmp_path / "exported", format="megatron")
@@ -134,6 +159,7 @@ def test_megatron_continues_from_an_export_and_a_new_run_from_that(tmp_path, alo
     second = recipes.megatron(flags, 2).start(tmp_path / "second", attach=[], kills="forward:7:1").finish()
     assert second.steps()[0] == 4 and second.steps().count(4) == 1
     assert_same(checkpoint(second), checkpoint(alone(flags, 2)))
+    assert unbroken.open(second.run).facts.options["started_from"]["source"] == "out/iter_0000003"
     assert_certified(second)
 
 
@@ -152,6 +178,26 @@ def test_megatron_resumes_with_other_data_and_expert_parallel_sizes_but_not_tens
 
 
 def test_megatron_with_an_unsupported_feature_trains_and_resumes_by_itself(tmp_path):
-    job = recipes.megatron("--optimizer sgd", 1).start(tmp_path, attach=[], kills="forward:6:0").finish()
+    job = recipes.megatron("--optimizer sgd --no-load-optim", 1).start(tmp_path, attach=[], kills="forward:6:0").finish()
     assert "cannot take snapshots of Megatron-LM with --optimizer sgd" in job.errors
     assert job.steps() == [1, 2, 3, 4, 5, 5, 6, 7, 8, 9]
+
+
+def test_megatron_resumes_the_golden_run(tmp_path, request):
+    """It is finished, so no step is computed, and the digest holds on any CPU."""
+    recipe = recipes.megatron(OF_GOLDEN, 2)
+    if request.config.option.pin and not GOLDEN.exists():
+        new = recipe.start(tmp_path / "new", attach=[]).finish()
+        unbroken.open(new.run).prune(keep=1)
+        shutil.copytree(new.run, GOLDEN, ignore=shutil.ignore_patterns(".*", "*.log", "writer.json", "metrics*", "health"))
+        EXPECTED.write_text(digest_of(checkpoint(new, 3)))
+    shutil.copytree(GOLDEN, tmp_path / "job/run")
+    job = recipe.start(tmp_path / "job", attach=[]).finish()
+    assert job.steps() == [] and digest_of(checkpoint(job, 3)) == EXPECTED.read_text()
+
+
+def test_megatron_loads_an_export_with_another_tensor_parallel_size(tmp_path):
+    unbroken.open(shutil.copytree(GOLDEN, tmp_path / "run")).export(tmp_path / "out", format="megatron")
+    convert = "--ckpt-convert-format torch_dist --ckpt-convert-save converted"  # loads, saves and exits
+    recipes.megatron(f"{OF_GOLDEN} {TENSOR} {convert}", 2).start(tmp_path).finish()
+    assert digest_of(recipes.tensors_in(tmp_path / "converted/torch_dist/iter_0000003")) == EXPECTED.read_text()

@@ -83,8 +83,8 @@ def parser() -> ArgumentParser:
     made.add_argument(
         "--attach",
         metavar="DIR",
-        help="Protect an unchanged job that is built on the Hugging Face Trainer, Lightning or torchtitan, and keep its run in DIR. "
-        "The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
+        help="Protect an unchanged job that is built on the Hugging Face Trainer, Lightning, torchtitan or Megatron-LM, and keep its "
+        "run in DIR. The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
     )
     made.add_argument(
         "--loops",

@@ -1,0 +1,45 @@
+"""A run of Megatron-LM on 2 ranks. `tests/stacks/megatron_kills.py` resumes it, and writes it with `--pin` if it is missing."""
+
+import hashlib
+import shutil
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+
+import unbroken
+from tests.stacks.recipes import tensors_in
+from unbroken.core.errors import Refused
+
+GOLDEN = Path(__file__).parent / "pieces" / "megatron"
+EXPECTED = GOLDEN.with_suffix(".txt")
+"""The digest of the tensors in the checkpoint that Megatron itself wrote at that step."""
+
+
+def digest_of(tensors):
+    return hashlib.sha256(safetensors.torch.save(tensors)).hexdigest()
+
+
+@pytest.fixture
+def run(tmp_path):
+    return unbroken.open(shutil.copytree(GOLDEN, tmp_path / "run"))
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_the_export_has_the_tensors_of_megatrons_own_checkpoint(run, tmp_path):
+    run.export(tmp_path / "out", format="megatron")
+    assert (tmp_path / "out/latest_checkpointed_iteration.txt").read_text() == "3"
+    assert digest_of(tensors_in(tmp_path / "out/iter_0000003")) == EXPECTED.read_text()
+
+
+def test_safetensors_get_the_same_whole_tensors(run, tmp_path):
+    run.export(tmp_path / "out")
+    model, optimizer = (safetensors.torch.load_file(tmp_path / f"out/{name}.safetensors") for name in ("model", "optimizer"))
+    assert digest_of(model | optimizer) == EXPECTED.read_text()
+
+
+def test_another_run_cannot_be_exported_for_megatron(tmp_path):
+    run = unbroken.open(shutil.copytree(GOLDEN.with_name("zero3"), tmp_path / "run"))
+    with pytest.raises(Refused, match="attached Megatron-LM job"):
+        run.export(tmp_path / "out", format="megatron")
+    assert not (tmp_path / "out").exists()
