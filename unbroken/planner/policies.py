@@ -77,7 +77,7 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         interval_s=interval_s,
         stall_s=stall_s,
         snapshot_s=snapshot_s,
-        overhead=(stall_s + (interval_s / snapshot_s - 1) * scenario.stall_s) / interval_s,
+        overhead=(stall_s + (interval_s / snapshot_s - 1) * _memory_stall_s(scenario)) / interval_s,
         rescue_share=scenario.rescue_share if restarts_from_memory else 0.0,
         restart_s=scenario.requeue_s if blocks else scenario.restart_s,
         replace_s=scenario.requeue_s if name in ("full", "incremental") else scenario.restart_s,
@@ -88,7 +88,13 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
 def _automatic_interval_s(scenario: Scenario) -> float:
     if scenario.interval_s or not scenario.snapshot_share:
         return math.inf
-    return max(1, math.ceil(scenario.stall_s / scenario.snapshot_share / scenario.step_s)) * scenario.step_s
+    # The next snapshot waits for the budget, and for the copy of this one, which takes about as long as a restore.
+    gap_s = max(_memory_stall_s(scenario) / scenario.snapshot_share, scenario.restore_s)
+    return max(1, math.ceil(gap_s / scenario.step_s)) * scenario.step_s
+
+
+def _memory_stall_s(scenario: Scenario) -> float:
+    return min(scenario.stall_s, scenario.trailing_stall_s)
 
 
 def lost_share(scenario: Scenario, policy: Policy) -> float:

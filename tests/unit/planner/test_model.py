@@ -103,8 +103,10 @@ def test_one_failure_worked_out_by_hand() -> None:
 def test_a_rescue_costs_the_step_in_progress_and_memory_snapshots_bound_the_rest() -> None:
     rescued = replay("barrier", Fault(1032, 5030), spares=1, rescue_share=1, rescue_s=3).lost_s
     assert (rescued["recomputed"], rescued["restart"]) == (2, 50 + 3)
-    automatic = replay("barrier", Fault(1032, 5030), spares=1, interval_s=0, stall_s=0.2).lost_s  # every 20 s, which is 1%
+    automatic = replay("barrier", Fault(1032, 5030), spares=1, interval_s=0, stall_s=0.2, trailing_stall_s=0.2).lost_s  # every 20 s: 1%
     assert automatic["recomputed"] == pytest.approx(1032 % 20.2) and automatic["snapshot"] == pytest.approx(DAY_S / 101, rel=0.01)
+    trailing = replay("barrier", Fault(1032, 5030), spares=1, interval_s=0, stall_s=0.2, restore_s=1).lost_s
+    assert trailing["recomputed"] < 10.1, "at most one step"
     assert replay("barrier", Fault(1032, 5030, 4), spares=4, rescue_share=1).lost_s["recomputed"] == 32, "no replica is left"
 
 
