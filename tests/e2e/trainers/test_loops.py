@@ -1,5 +1,6 @@
 """`unbroken run --attach --loops`: unchanged scripts without a trainer end in the plain command's bits after kills."""
 
+import json
 import os
 import random
 import signal
@@ -99,4 +100,4 @@ def test_an_unprotected_loop_is_given_two_commands_that_work(tmp_path):
     check, run = (line.strip() for line in job.errors.splitlines() if line.startswith("    unbroken "))
     assert run == f"unbroken run --loops --json --attach {job.run} -- {GPT} out"
     done = subprocess.run(f"{sys.executable} -m {check}", shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout.split(":")[0]) == (0, "exact"), done.stdout + done.stderr
+    assert (done.returncode, json.loads(done.stdout)["verdict"]) == (0, "exact"), done.stdout + done.stderr

@@ -141,14 +141,11 @@ class Stages:
         if not is_of_last_step or plan.source != "memory" or plan.milestone:
             return plan
 
-        # The agent commits the newest snapshot when its worker dies. Only then is a checkpoint given up, and only for one in memory.
-        is_committed = bool(plan.state_root)
-        if is_committed and not any(self._context.exchange.share(attempt() > 0, bool)):
+        # The agent commits the newest snapshot when its worker dies. A checkpoint is given up only then, not after a stop.
+        if plan.state_root and not any(self._context.exchange.share(attempt() > 0, bool)):
             return plan
         with suppress(NoCheckpoint):
-            older = self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
-            if older.source == "memory" or not is_committed:
-                return older
+            return self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
         return self._ask(resume="must", from_copy=False)
 
     def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:

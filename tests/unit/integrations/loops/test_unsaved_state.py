@@ -1,10 +1,13 @@
 """A loop with state that cannot be seen or saved is refused or reported, and is never certified as exact (I24)."""
 
 import os
+from unittest import mock
 
 import pytest
 
+import unbroken
 from tests.rigs.scripts_in_process import Script
+from tests.rigs.waiting import wait_until
 from unbroken.core.errors import Refused
 
 LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
@@ -113,3 +116,17 @@ def test_a_restart_that_takes_another_way_is_refused(tmp_path):
         script.attached()
     (tmp_path / "skip").unlink()
     assert script.attached() == script.plain(), "nothing was lost"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_restart", [True, False])
+def test_only_a_restart_gives_up_a_checkpoint_of_the_last_step_to_compare_that_step(tmp_path, capsys, is_restart):
+    script = Script(tmp_path, LOOP.replace("hidden", "1"))
+    expected = script.plain()
+    script.attached(fail_after=7)
+    wait_until(lambda: unbroken.open(script.run).steps()[-1].step == 6, "step 6 is committed")
+    with mock.patch("unbroken.training.session.stages.attempt", return_value=int(is_restart)):
+        assert script.attached() == expected
+    assert (script.num_updates > 9) == is_restart
+    assert script.certificate().grade == ("sequence" if is_restart else "inexact")
+    assert ("no step could be computed again" in capsys.readouterr().err) != is_restart
