@@ -183,7 +183,21 @@ def read(path: str, offset: int) -> tuple[list[Import], int]:
 
 def _is_installed(spec: ModuleSpec) -> bool:
     origin = spec.origin if spec.has_location else None
-    return origin is None or origin.startswith(_LIBRARY_FOLDERS) or "/site-packages/" in origin or "/dist-packages/" in origin
+    if origin is None or origin.startswith(_LIBRARY_FOLDERS) or "/site-packages/" in origin or "/dist-packages/" in origin:
+        return True
+    depth = spec.name.count(".") + (spec.submodule_search_locations is not None)
+    *folder, top = origin.split("/")[: len(origin.split("/")) - depth] or [""]
+    return top in _installed_in("/".join(folder))
+
+
+@functools.cache
+def _installed_in(folder: str) -> frozenset[str]:
+    """Return the top-level files and folders that `pip install --target` has put there."""
+    found: set[str] = set()
+    with contextlib.suppress(OSError):
+        for record in Path(folder).glob("*.dist-info/RECORD"):
+            found.update(line.partition(",")[0].partition("/")[0] for line in record.read_text(errors="replace").splitlines())
+    return frozenset(found)
 
 
 def _namespace(name: str) -> dict[str, Any]:
