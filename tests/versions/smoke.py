@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -100,3 +101,4 @@ def test_extra_trackers_find_their_last_step(name: str, tmp_path: Path, monkeypa
         assert sink.open(RunInfo("ab" * 16, str(tmp_path), held)) == held
         sink.write([Row(step=held + 1, values={"loss": 0.5, "samples": 4})])
         sink.close()
+        time.sleep(1)  # wandb names an offline run's folder after the second, and would overwrite the first one
