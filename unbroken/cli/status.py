@@ -162,7 +162,7 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     state = "finished" if status.finished else status.state
     out.print(styled(state, _STYLES[state], f": {status.text}"))
     if status.state == "dead" and status.gave_up is None:
-        out.print("Run the same command again to resume.")
+        out.print("Run the same command again to resume, unless the scheduler has requeued the job.")
     if status.state == "running" and health is not None and (wait := health.data_wait()):
         out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
     if status.gave_up is not None:

@@ -34,7 +34,7 @@ CAUSES = {
     "detection": "from a failure until it was noticed",
     "outage": "waiting for storage, the network or a service",
     "restart": "new processes, rendezvous and warm-up",
-    "restore": "loading and verifying the state",
+    "restore": "taking over the run, loading and verifying the state",
     "recomputed": "work that had to be done again",
     "snapshot": "waiting for snapshots and the final commit",
     "stragglers": "extra time of unusually slow steps",
@@ -93,7 +93,7 @@ class Incident(Struct, frozen=True, kw_only=True):
         if words := stop_in_words(self.stop_cause):
             return f"{words} ({self.detail})"
         if self.detail == _NO_CAUSE:
-            return "all processes ended at once and recorded no cause, as when the job is killed"
+            return "all processes ended at once and recorded no cause, as when the job or its first node is killed"
         if not self.node:
             return self.detail
         rank = re.match(r"rank \d+", self.detail)

@@ -25,7 +25,7 @@ def cause_rows(ledger: Ledger, cost: Cost | None) -> Rows:
 
 def incident_rows(ledger: Ledger) -> Rows:
     """Tabulate the incidents."""
-    rows = [["time (UTC)", "step", "resumed", "outage", "lost", "incident"]]
+    rows = [["time (UTC)", "step", "resumed", "downtime", "lost", "incident"]]
     for one in ledger.incidents:
         times = map(duration, (one.outage_s, sum(one.lost_s.values())))
         resumed = "no" if one.is_final else str(one.resumed_step)
@@ -35,7 +35,7 @@ def incident_rows(ledger: Ledger) -> Rows:
 
 def cost_lines(cost: Cost) -> list[str]:
     """Describe the spending and the forecast. A warning comes last."""
-    lines = [f"Spent {Money(cost.spent, cost.currency)}, of which {Money(sum(cost.lost.values()), cost.currency)} on lost time."]
+    lines = [f"Spent {Money(cost.spent, cost.currency)}, of which {Money(sum(cost.lost.values()), cost.currency)} on lost time. Spares are not counted."]
     if cost.forecast is not None:
         lines.append(f"Forecast for the whole run: {Money(cost.forecast, cost.currency)}.")
     elif cost.budget is not None:
