@@ -12,6 +12,7 @@ OPTIMIZERS := pytorch_optimizer timm
 ENGINES := $(VENV)/engines
 QUANTISERS := $(VENV)/quantisers
 OLDEST := $(VENV)/oldest
+PLUGINS := $(VENV)/plugins
 RAY := $(VENV)/ray
 NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
@@ -60,7 +61,9 @@ $(STAMP): $(BASE)
 	$(INSTALL) --no-deps -c constraints.txt $(STREAMING) $(OPTIMIZERS)
 	touch $@
 
-$(ENGINES) $(QUANTISERS) $(OLDEST): $(VENV)/%: $(STAMP) tests/%.txt
+$(PLUGINS): $(wildcard examples/unbroken-mmengine/*.py examples/unbroken-mmengine/*.toml)
+
+$(ENGINES) $(QUANTISERS) $(OLDEST) $(PLUGINS): $(VENV)/%: $(STAMP) tests/%.txt
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
 	touch $@
@@ -107,7 +110,7 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(PYTEST) $(BY_FILE) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(RAY) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
+test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
 	@failed=; for area in $(AREA); do \
 		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }

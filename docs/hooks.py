@@ -18,8 +18,8 @@ ROOT = Path(__file__).parents[1]
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the READMEs, the contributors' guide, the examples and the benchmark results."""
     added = {name: (ROOT / name).read_text() for name in ("README.md", "README.zh.md", "CONTRIBUTING.md")}
-    for path in ROOT.glob("examples/*.py"):
-        added[f"examples/{path.stem}.md"] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
+    for path in (*ROOT.glob("examples/*.py"), *ROOT.glob("examples/unbroken-*/*.py")):
+        added[str(path.relative_to(ROOT).with_suffix(".md"))] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
     for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*"), *ROOT.glob("examples/monitoring/*")):
         added[str(path.relative_to(ROOT))] = path.read_text()
     for path in ROOT.glob("bench/results/*.json"):
@@ -32,7 +32,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Point links at the added files, and fill in the command-line options."""
     markdown = re.sub(r"\]\((\.\./|docs/)", "](", markdown)
-    markdown = re.sub(r"\]\((examples/\w+)\.py\)", r"](\1.md)", markdown)
+    markdown = re.sub(r"\]\((examples/[\w/-]+)\.py\)", r"](\1.md)", markdown)
     return (
         markdown.replace("<!-- options -->", command_options(typer.main.get_command(app), "unbroken"))
         if page.file.src_uri == "cli.md"

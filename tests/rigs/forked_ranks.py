@@ -34,6 +34,7 @@ from unbroken.training.own_loops import own_data
 
 ENGINES = Path(sys.prefix) / "engines"
 QUANTISERS = Path(sys.prefix) / "quantisers"
+PLUGINS = Path(sys.prefix) / "plugins"
 
 ANSWER = "answer: "
 """Tells a job's result from what an engine prints while it is imported."""
@@ -41,10 +42,10 @@ ANSWER = "answer: "
 
 def engine(package: str) -> str:
     """The search path of a process that imports this engine; without it the test is skipped, in CI it fails."""
-    folder = QUANTISERS if package in ("torchao", "bitsandbytes") else ENGINES
+    folder = {"torchao": QUANTISERS, "bitsandbytes": QUANTISERS, "mmengine": PLUGINS}.get(package, ENGINES)
     if not (folder / package).exists() and importlib.util.find_spec(package) is None:
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(f"{package} is not installed: `make test` does it, from tests/{folder.name}.txt")
+        give_up(f"{package} is not installed: `make test-all` does it, from tests/{folder.name}.txt")
     return os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
 
 

@@ -32,6 +32,11 @@ UNMODIFIED = Path(__file__).with_name("unmodified")
 on_forward = []
 
 
+def before_forward(*_):
+    for action in on_forward:
+        action()
+
+
 class Rows(torch.utils.data.Dataset):
     def __len__(self):
         return 4 * STEPS_PER_EPOCH * dist.get_world_size()
@@ -51,8 +56,7 @@ class Net(nn.Module):
         self.epochs += 1 + torch.randint(2, ()) * 0
 
     def forward(self, x):
-        for action in on_forward:
-            action()
+        before_forward()
         noise = torch.randint(4, x.shape) + random.randrange(4) + self.epochs
         return {"loss": (self.weight * self.weight * x * noise).sum(0).sum() / 16}
 
@@ -196,7 +200,7 @@ def torchtitan(folder, saves, loads):
     if os.environ.get("ZERO_WEIGHTS"):
         for parameter in net.parameters():
             nn.init.zeros_(parameter)
-    net.register_forward_pre_hook(lambda *_: [action() for action in on_forward] and None)
+    net.register_forward_pre_hook(before_forward)
     sys.modules["torchtitan.trainer"].time = type("time", (), {"perf_counter": time.perf_counter, "sleep": lambda _: None})
     trainer.train()
     return net

@@ -200,7 +200,7 @@ class _AcceleratedLoop(Adapter):
         if (change := self.own_loop.split_change) is not None:
             self._progress.batches = change.batches(self._progress.batches)
 
-        self.epoch = self._progress.epoch
+        self.epoch: int = self._progress.epoch
         self.batch_index = -1
         self._done = 0
         """The finished batches of the epoch, also those whose gradients are still accumulating."""

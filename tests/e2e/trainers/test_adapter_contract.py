@@ -1,0 +1,188 @@
+"""What every adapter promises. To hold another stack to it, add a function to `adapter_stacks.py` and a row to STACKS."""
+
+import contextlib
+import json
+import os
+import random
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+import unbroken
+from tests.rigs.attached import Job
+from tests.rigs.forked_ranks import Jobs, engine, newest, starts
+from tests.rigs.journals import journal
+from tests.rigs.tiny_run import end_agent
+from tests.rigs.waiting import wait_until
+from tests.scripts.adapter_stacks import OWN_CHECKPOINT, STEPS
+from unbroken.store.logs.ending import last_events, planned_steps
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
+
+PINNED = Path(__file__).parents[2] / "golden" / "adapters"
+RANKS = 3
+OF_THE_MACHINE = ("/environment", "/hardware", "/topology", "/options")
+
+
+class Stack(NamedTuple):
+    """A stack's package, a metric that it logs, a hook that its adapter needs, and the name of its own checkpoint."""
+
+    package: str
+    metric: str
+    hook: tuple[str, str]
+    checkpoint: str
+    knows_length: bool = True
+
+
+STACKS = {
+    "hugging_face": Stack("transformers", "learning_rate", ("transformers:Trainer", "get_batch_samples"), "checkpoint-4"),
+    "lightning": Stack("lightning", "learning_rate", ("lightning.pytorch.loops:_TrainingEpochLoop", "_on_after_fetch"), "own.ckpt"),
+    "accelerate": Stack("accelerate", "learning_rate", ("accelerate:Accelerator", "sync_gradients"), "weights.pt", knows_length=False),
+    "torchtitan": Stack("torchtitan", "grad_norm", ("torchtitan.trainer:Trainer", "forward_backward_step"), "step-4"),
+    "mmengine": Stack("mmengine", "part_loss", ("mmengine.runner:EpochBasedTrainLoop", "run_iter"), "epoch_1.pth"),
+    "mmengine_iterations": Stack("mmengine", "part_loss", ("mmengine.runner:IterBasedTrainLoop", "run_iter"), "iter_8.pth"),
+}
+
+
+class Trainings:
+    """Runs jobs under one stack."""
+
+    def __init__(self, name):
+        self.name, self.stack = name, STACKS[name]
+        self.jobs = Jobs("adapter_stacks", self.stack.package, ADAPTER_STACK=name, HF_HUB_OFFLINE="1", DS_ACCELERATOR="cpu")
+
+    def run(self, folder, ranks=1, kill=None, **options):
+        result = self.jobs.run(folder, ranks, kill, **options)
+        return result and json.loads(result)
+
+    def kill_from_outside(self, folder, dice, passes):
+        """Kill a rank at a random moment of the two steps after so many forward passes."""
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(self.run, folder, RANKS, attached=True, victim=dice.randrange(RANKS), first=passes)
+            wait_until(lambda: (folder / "pid").exists() or result.done(), "the victim shows itself", 240)
+            pid = int((folder / "pid").read_text())
+            time.sleep(dice.random() * 0.1)
+            os.kill(pid, signal.SIGKILL)
+            (folder / "pid").unlink()
+            assert result.result() is None
+
+
+@pytest.fixture(scope="module", params=STACKS)
+def trainings(request):
+    found = Trainings(request.param)
+    with contextlib.closing(found.jobs):
+        yield found
+
+
+@pytest.fixture(scope="module")
+def finished(trainings, tmp_path_factory):
+    """The folder of an uninterrupted job on one rank, and its result."""
+    folder = tmp_path_factory.mktemp("finished") / "job"
+    result = trainings.run(folder, attached=True, env={"ZERO_WEIGHTS": "1"})
+    end_agent(folder / "run")
+    assert result and newest(folder / "run")[0] == STEPS
+    return folder, result
+
+
+def stored(run):
+    """Return what a later release must still write: the root, the names of the pieces, the settings and each step's batches."""
+    archive = unbroken.open(run)
+    names = {variable["name"] for variable in archive.variables()}
+    return {
+        "root": newest(run)[1],
+        "data": archive.facts.options["data"],
+        "units": [record["units"] for record in journal(run) if record["type"] == "step"],
+        "names": sorted(name for name in names if name.count("/") <= 3 and not name.startswith(OF_THE_MACHINE)),
+    }
+
+
+def test_the_state_root_and_the_stored_keys_are_the_pinned_ones(trainings, finished, request):
+    """`--pin` writes the files that are missing."""
+    path, found = PINNED / f"{trainings.name}.json", stored(finished[0] / "run")
+    if request.config.option.pin and not path.exists():
+        path.write_text(json.dumps(found, indent=1) + "\n")
+    assert found == json.loads(path.read_text())
+
+
+def test_the_run_has_the_stacks_metrics_and_its_total_number_of_steps(trainings, finished):
+    run = finished[0] / "run"
+    rows = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    assert [row["step"] for row in rows if trainings.stack.metric in row] == list(range(1, STEPS + 1))
+    repository = Repository.open(DiskTier(str(run)))
+    events = last_events(repository.tier, "main", repository.log.state.generations)
+    assert planned_steps(events) == (STEPS if trainings.stack.knows_length else None)
+
+
+def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
+    folder, dice = tmp_path / "killed", random.Random(0)
+    for passes in (4, 5):
+        trainings.kill_from_outside(folder, dice, passes)
+    weights = trainings.run(folder, RANKS, attached=True)["weights"]
+    end_agent(folder / "run")
+    assert weights == trainings.run(tmp_path / "plain", RANKS)["weights"]
+    resumed = [step for step, _ in starts(folder / "run")]
+    assert 0 == resumed[0] < resumed[1] < resumed[2] < STEPS
+    assert unbroken.open(folder / "run").certify().grade == "sequence"
+
+
+def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_root(trainings, finished, tmp_path):
+    options = {"attached": True, "env": {"ZERO_WEIGHTS": "1"}}
+    for passes in (1, 9):
+        assert trainings.run(tmp_path / "job", kill=(0, passes, "step.forward"), **options) is None
+    for _ in range(2):
+        assert trainings.run(tmp_path / "job", **options)["weights"] == finished[1]["weights"]
+    end_agent(tmp_path / "job/run")
+    assert [step for step, _ in starts(tmp_path / "job/run")] == [0, 0, 4, STEPS]
+    assert newest(tmp_path / "job/run") == newest(finished[0] / "run")
+
+
+def test_a_run_names_the_stacks_checkpoint_that_it_started_from(trainings, tmp_path):
+    folder = tmp_path / "job"
+    trainings.run(folder, saves=True)
+    assert trainings.run(folder, kill=(0, 1, "capture.begin"), attached=True, loads=True) is None, "the run has no snapshot yet"
+    assert trainings.run(folder, kill=(0, 5, "step.forward"), attached=True, loads=True) is None
+    assert "weights" in trainings.run(folder, attached=True, loads=True)
+    end_agent(folder / "run")
+    archive = unbroken.open(folder / "run")
+    assert Path(archive.facts.options["started_from"]["source"]).name == trainings.stack.checkpoint
+    assert newest(folder / "run")[0] == (STEPS if trainings.name == "accelerate" else STEPS - OWN_CHECKPOINT)
+
+
+def test_a_newer_version_gets_one_warning_and_an_older_one_is_refused(trainings, tmp_path):
+    package = trainings.stack.package
+    warnings = trainings.run(tmp_path / "newer", attached=True, version=(package, "99.0"))["warnings"]
+    end_agent(tmp_path / "newer/run")
+    assert sum(text.startswith(f"{package} 99.0 is newer") for text in warnings) == 1
+    assert f"{package} 0.0.1 is installed" in trainings.run(tmp_path / "older", attached=True, version=(package, "0.0.1"))["refusal"]
+
+
+def test_a_missing_hook_is_named_before_a_run_is_created(trainings, tmp_path):
+    hook = trainings.stack.hook
+    refusal = trainings.run(tmp_path / "job", attached=True, without=hook)["refusal"]
+    assert f"has no {hook[1]}" in refusal and f"{trainings.stack.package}>=" in refusal
+    assert not (tmp_path / "job/run/run.json").exists()
+
+
+def test_the_launcher_finds_a_plug_in_by_its_entry_point(tmp_path):
+    command = [
+        "python",
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--local-addr=127.0.0.1",
+        "-m",
+        "tests.scripts.adapter_stacks",
+        tmp_path,
+    ]
+    fault = [{"at": "step.forward", "step": 7, "rank": 0, "generation": 0, "action": "kill"}]
+    env = {"ADAPTER_STACK": "mmengine", "UNBROKEN_FAULTS": json.dumps(fault)}
+    job = Job(tmp_path, command, attach=[], env=env, path=[engine("mmengine")]).finish()
+    assert "Attached to EpochBasedTrainLoop of mmengine" in job.errors
+    assert [step for step, _ in starts(job.run)] == [0, 6]
+    assert newest(job.run)[1] == json.loads((PINNED / "mmengine.json").read_text())["root"]
