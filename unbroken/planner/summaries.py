@@ -35,7 +35,8 @@ def incident_rows(ledger: Ledger) -> Rows:
 
 def cost_lines(cost: Cost) -> list[str]:
     """Describe the spending and the forecast. A warning comes last."""
-    lines = [f"Spent {Money(cost.spent, cost.currency)}, of which {Money(sum(cost.lost.values()), cost.currency)} on lost time. Spares are not counted."]
+    spent, lost = Money(cost.spent, cost.currency), Money(sum(cost.lost.values()), cost.currency)
+    lines = [f"Spent {spent}, of which {lost} on lost time. Spares are not counted."]
     if cost.forecast is not None:
         lines.append(f"Forecast for the whole run: {Money(cost.forecast, cost.currency)}.")
     elif cost.budget is not None:
