@@ -282,7 +282,7 @@ def test_an_interrupt_drains_first(directory: str, gate) -> None:
         gate.wait_until_reached()
         os.kill(pid, signal.SIGINT)
         late = FakeRank(directory, 0, 1)
-        with pytest.raises((Told, ConnectionError), match=r"ending|gone"):
+        with pytest.raises((Told, ConnectionError), match=r"exiting|gone"):
             late.hello()
         gate.release()
         job.committed()
