@@ -119,7 +119,9 @@ class Cursor:
         for member in found:
             if isinstance(member, Pass | _BaseDataLoaderIter | io.IOBase) or len(found) > _MAX_MEMBERS:
                 continue
-            for child in () if type(member) is itertools.cycle else gc.get_referents(member)[:_MAX_MEMBERS]:
+            if type(member) is itertools.cycle:
+                continue
+            for child in gc.get_referents(member)[:_MAX_MEMBERS]:
                 is_attributes = type(child) is dict and child is getattr(member, "__dict__", None)
                 if id(child) not in seen and (is_attributes or issubclass(type(child), Iterator | tuple | FrameType)):
                     seen.add(id(child))

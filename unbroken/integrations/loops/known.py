@@ -152,7 +152,8 @@ class Known:
         if entries is None:
             return
         is_dict, is_dataset = issubclass(type(value), dict), issubclass(type(value), Dataset)
-        for number, (key, child) in enumerate(entries.items() if not is_dict or _is_looked_into(entries.values()) else ()):
+        children = entries if not is_dict or _is_looked_into(entries.values()) else {}
+        for number, (key, child) in enumerate(children.items()):
             if is_dataset and type(child) not in KINDS and not issubclass(type(child), Dataset):  # the rest is data or a cache
                 continue
             label = f"[{key!r}]" if type(key) in SCALARS else f"[#{number}]"

@@ -121,7 +121,8 @@ def _closures(node: ast.AST) -> Iterator[ast.AST]:
 def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
     """A function that is defined at the start of an epoch is called in its steps."""
     has_inner = any(isinstance(node, ast.For | ast.While) for statement in loop.body for node in ast.walk(statement))
-    for statement in loop.body if has_inner else ():
+    statements = loop.body if has_inner else []
+    for statement in statements:
         if isinstance(statement, ast.For | ast.While):
             yield from _closures_before_inner_loops(statement)
         elif isinstance(statement, ast.FunctionDef):

@@ -301,8 +301,9 @@ class LoopRun(Adapter):
         self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed)
         self._way = Way(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
         self._is_finished = self._way.position.is_finished
-        for optimizer in self._found.optimizers.values() if self.own_loop.completed else ():
-            vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+        if self.own_loop.completed:
+            for optimizer in self._found.optimizers.values():
+                vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
         if self._way.position.levels and not self._way.leads_through(0, self._levels[0]):
             raise self._not_reached(self._way)
 

@@ -65,7 +65,8 @@ def shards_in(described: Any) -> Iterator[Any]:
     elif hasattr(described, "global_offset"):
         yield described
     elif isinstance(described, Mapping | list | tuple):
-        for child in described.values() if isinstance(described, Mapping) else described:
+        children = described.values() if isinstance(described, Mapping) else described
+        for child in children:
             yield from shards_in(child)
 
 
