@@ -183,7 +183,7 @@ class MegatronLoop(Adapter):
         self._batches.forget()  # those of --iterations-to-skip
         count = self.trainer.get_num_microbatches()
         if self.skips_step:
-            result = self._skip_step(train_step, _bound(train_step, args, kwargs), count)
+            result = self._skip_step(count, args, kwargs)
         else:
             self.own_loop.computing()
             result = train_step(*args, **kwargs)
@@ -206,12 +206,18 @@ class MegatronLoop(Adapter):
             if loss is not None:
                 loss = torch.zeros_like(loss)
 
-    def _skip_step(self, train_step: Callable[..., Any], call: inspect.BoundArguments, count: int) -> Any:
+    def _skip_step(self, count: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Use up the step's data. Megatron's own code then goes on as after an overflow."""
         self.drop(self._batches.skip(count))
-        call.arguments["forward_backward_func"] = lambda **_: [{}]
-        with replaced(call.arguments["optimizer"], step=lambda: (False, None, None)):
-            return train_step(*call.args, **call.kwargs)
+        train_step = self.original["train_step"]
+        given = _bound(train_step, args, kwargs).arguments
+
+        def without_passes(value: Any) -> Any:
+            return (lambda **_: [{}]) if value is given["forward_backward_func"] else value
+
+        # Keywords stay keywords, because another library's wrapper may look for them.
+        with replaced(given["optimizer"], step=lambda: (False, None, None)):
+            return train_step(*map(without_passes, args), **{name: without_passes(value) for name, value in kwargs.items()})
 
     def _training_log(self, *args: Any, **kwargs: Any) -> Any:
         training_log = self.original["training_log"]
