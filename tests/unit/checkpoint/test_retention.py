@@ -91,8 +91,7 @@ def test_after_each_save_so_many_are_there_and_a_failed_save_leaves_them(tmp_pat
     with unbroken.Store(tmp_path, keep=3) as store:
         for k in range(1, 7):
             store.save(k, s(k), wait=True)
-            wait_until(lambda: not status(str(tmp_path)).facts["removing"], "old packs are deleted", 60)
-        counts.append(len(held(tmp_path)))
+            counts.append(len(held(tmp_path)))
         with struck(no_space), pytest.raises(SaveFailed, match="No space left"):
             store.save(7, s(7), wait=True)
         assert held(tmp_path) == [4, 5, 6]
@@ -222,6 +221,7 @@ def test_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more(tmp_p
             micro.backward(loss_of(run.model, micro))
         run.step()
         run.save(wait=True)
+        wait_until(lambda: not status(str(tmp_path)).facts["removing"], "old packs are deleted", 60)
         counts.append(len(held(tmp_path)))
         sizes.append(packs(tmp_path))
     assert counts[1:] == [2, 3, 3, 3, 3, 3, 3], "as each step's boundary has left them; step 0 is one"
