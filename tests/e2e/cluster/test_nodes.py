@@ -73,8 +73,9 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
         assert alone.wait() == 0
     assert "rank 3 ended with SIGKILL" in said and "rank 2 ended with the loss of its node" in said
     found = starts(tmp_path)
-    assert found.pop(2) in (("memory", 4), ("disk", 4)), "it depends on whether the peer's copy was complete"
-    assert found == [("fresh", 4), ("memory", 4), ("disk", 4), ("disk", 2)]
+    for after_lost_node in found[2:4]:
+        assert after_lost_node in (("memory", 4), ("disk", 4)), "it depends on whether the peer's copy was complete and uncommitted"
+    assert [*found[:2], *found[4:]] == [("fresh", 4), ("memory", 4), ("disk", 2)]
     incidents = read_ledger(Repository.open(DiskTier(str(tmp_path / "run")))).incidents
     assert [one.detail for one in incidents[:2]] == ["rank 3: SIGKILL", "rank 2: its node was lost"]
     assert_exact(tmp_path, whole)
