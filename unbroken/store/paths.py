@@ -32,6 +32,7 @@ MANIFESTS = "manifests"
 PACKS = "packs"
 HANGS = "hangs"
 BOARD = ".launcher"
+IMPORTS = ".imports"
 
 _REMOVED = ".removed-"
 _ORIGIN = slice(2, 16)

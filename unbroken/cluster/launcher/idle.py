@@ -42,7 +42,7 @@ class Idle:
         self._say_once = announcer.say_once
         self._around = around
         self._now = around.clock.monotonic
-        self.spare = Spare(pool, around.monitor)
+        self.spare = Spare(pool, around.monitor, around.clock)
         self.tester = around.tester and around.tester(pool, around.clock)
         self._idle_since_s = self._now()
 

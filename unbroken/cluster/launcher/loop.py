@@ -121,6 +121,12 @@ class Launcher:
             return
         pool.prepare_restart()
         self._fill_standbys()
+        self._offer_imports()
+
+    def _offer_imports(self) -> None:
+        imports, job = self._idle.spare.imports, self.meeting.peek()
+        if imports is not None and job is not None and self.meeting.endpoint.rules.has_spares:
+            imports.offer(self.meeting.node, job)
 
     def _fill_standbys(self) -> None:
         pool, standbys = self._pool, self._pool.setup.hot_standbys

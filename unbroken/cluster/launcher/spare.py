@@ -5,10 +5,12 @@ from __future__ import annotations
 from unbroken.agent.channel import AGENT_MODULE, agent_environment
 from unbroken.agent.warm import start_warm
 from unbroken.cluster.launcher.progress import ProgressMonitor
+from unbroken.cluster.launcher.shared_imports import SharedImports
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.pool.hot_standby import PER_ATTEMPT, PER_NODE
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.ports import Clock
 
 
 class Spare:
@@ -16,10 +18,12 @@ class Spare:
 
     Attributes:
         has_released: The agent of the node's former ranks has been told to exit. A connection to it would keep it alive.
+        imports: What the workers of other nodes import. None without a fork server.
     """
 
-    def __init__(self, pool: WorkerPool, monitor: ProgressMonitor) -> None:
+    def __init__(self, pool: WorkerPool, monitor: ProgressMonitor, clock: Clock) -> None:
         self.has_released = False
+        self.imports = None if pool.setup.server is None else SharedImports(pool.setup.server, clock)
         self._pool, self._monitor = pool, monitor
 
     def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> bool:
@@ -33,15 +37,15 @@ class Spare:
             start_warm(AGENT_MODULE, agent_environment())
         if server is None or standbys is None:
             return is_asked
+        size = job.world_size
+        likely = Assignment(index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=size, role_rank=0, role_size=size)
+        if is_wanted and self.imports is not None and self.imports.take(node, job):
+            self._pool.prepare_first_start(likely)
         server.stand_by(node.workers, [])
         if is_asked:
             server.warm_up()
         standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
         if job.run and is_wanted and standbys.is_short():  # a script that opens no run would train instead of waiting
-            size = job.world_size
-            likely = Assignment(
-                index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=size, role_rank=0, role_size=size
-            )
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
         return is_asked and standbys.is_ready()
 

@@ -67,6 +67,9 @@ class ForkServer:
         self._num_successors = 0
         self._is_careful = False
         self._tried: set[str] = set()
+        self._learned: dict[str, imports.Import] = {}
+        self._inherited = imports.variables(dict(os.environb))
+        """The checksums of the variables that this node gives to the server and the workers alike."""
         self._reported: set[str] = set()
         self._modules = tuple(modules)
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
@@ -108,11 +111,14 @@ class ForkServer:
 
         `Extend` describes `argv` and `per_worker`. Modules that are unsafe to preload are left to the workers, and reported to `say`.
         """
+        for name in per_worker:
+            self._inherited.pop(name, None)
         if self._successor is not None and self._successor.connection.poll():
             self._hear_successor(self._successor, say)
         entries, self._log_offset = imports.read(self.import_log, self._log_offset)
         entries = [entry for entry in entries if entry.name not in self._tried]  # each new worker logs the skipped ones again
         self._tried.update(entry.name for entry in entries)
+        self._learned |= {entry.name: entry for entry in entries}
         self._pending += entries
         if entries or not self._pending or self._successor is not None:
             return
@@ -124,6 +130,23 @@ class ForkServer:
         with theirs, contextlib.suppress(ServerLost):  # the next `fork` reports it
             request = Extend(entries=tuple(entries), argv=argv, per_worker=per_worker, is_careful=self._is_careful)
             self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
+
+    @property
+    def num_learned(self) -> int:
+        """The length of `portable_imports`."""
+        return len(self._learned)
+
+    def portable_imports(self) -> list[imports.Import]:
+        """Return the imports that `learn` has seen, for another node's server to `adopt`."""
+        return [entry.relative_to(self._inherited) for entry in self._learned.values()]
+
+    def adopt(self, entries: Sequence[imports.Import]) -> None:
+        """Have `learn` preload another node's imports. Those that it skips are tried again when a worker of this node logs them."""
+        if not self.import_log:
+            return
+        new = {entry.name: entry.applied_to(self._inherited) for entry in entries if entry.name not in self._learned}
+        self._learned |= new
+        self._pending += new.values()
 
     def close(self) -> None:
         """Stop the server, its successor and the standby processes. Workers keep running."""

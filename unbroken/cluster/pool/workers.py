@@ -239,6 +239,13 @@ class WorkerPool:
         server.learn(self._argv(0), tuple(self._envs[0]), self._say)
         server.stand_by(len(self.processes), self.environments(self.assignment) if self.setup.holds_context else [])
 
+    def prepare_first_start(self, likely: Assignment) -> None:
+        """Preload the imports that the fork server has adopted. Call periodically on a spare."""
+        server = self.setup.server
+        if server is not None and self.can_fork:
+            server.warm_up()
+            server.learn(self._argv(0), tuple(self._variables(likely, 0)), self._say)
+
     def clear_standbys(self) -> None:
         """End the hot standbys, which may have read their ranks and devices."""
         if self.setup.hot_standbys is not None:

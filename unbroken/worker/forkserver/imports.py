@@ -25,6 +25,9 @@ from msgspec import Struct
 
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(__file__).parents[2], ""))
 
+_UNSET = -1
+"""In place of the checksum of a variable that the script has deleted. A module that reads it is not preloaded."""
+
 _TWISTER_WORDS = 624
 _MAX_BLOCKS = 16
 """A generator that has produced more blocks of `_TWISTER_WORDS` numbers than this cannot be told from a seeded one."""
@@ -61,6 +64,16 @@ class Import(Struct, kw_only=True):
     @property
     def name(self) -> str:
         return self.modules[0].name
+
+    def relative_to(self, inherited: dict[str, int]) -> Import:
+        """Keep only the variables that differ from those that the worker has inherited. The others belong to its node."""
+        unset = dict.fromkeys(inherited, _UNSET)
+        changes = [dict((unset | found).items() - inherited.items()) for found in self.environments]
+        return Import(modules=self.modules, environments=changes)
+
+    def applied_to(self, inherited: dict[str, int]) -> Import:
+        """Undo `relative_to`, for a worker that inherits other variables."""
+        return Import(modules=self.modules, environments=[inherited | changes for changes in self.environments])
 
 
 def around_each_load(wrapper: Callable[[Callable[[ModuleSpec], Any], ModuleSpec], Any]) -> Callable[[], None]:

@@ -1,0 +1,45 @@
+"""A spare preloads the libraries that the other nodes' workers import."""
+
+import pytest
+
+from tests.rigs.nodes import Cluster
+from tests.rigs.warm import search_path
+
+pytestmark = pytest.mark.long
+
+SCRIPT = """
+import os, pathlib, sys, time
+folder = pathlib.Path(sys.argv[1])
+with (folder / "starts").open("a") as file:
+    print(os.environ["HOME_OF_NODE"], *sorted({"library", "by_rank"} & set(sys.modules)), file=file)
+import by_rank, library, torch, unbroken
+assert library.home == os.environ["HOME_OF_NODE"] and by_rank.rank == os.environ["RANK"]
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 2)
+run = unbroken.follow(folder / "run", model=model, optimizer=torch.optim.SGD(model.parameters()))
+for _ in run.steps(10**6):
+    time.sleep(0.1)
+    run.step(0.0)
+"""
+
+LIBRARY = """
+import os
+home = os.environ["HOME_OF_NODE"]
+"""
+
+
+def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp_path):
+    (libraries := tmp_path / "site-packages").mkdir()
+    (libraries / "library.py").write_text(LIBRARY)
+    (libraries / "by_rank.py").write_text("import os; rank = os.getenv('RANK')")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with Cluster(tmp_path, [tmp_path / "train.py", tmp_path], workers=1, env={"PYTHONPATH": f"{libraries}:{search_path()}"}) as cluster:
+        nodes = [cluster.start(index, nodes="2:2", env={"HOME_OF_NODE": name}) for index, name in enumerate("ab")]
+        cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
+        spare = cluster.start(2, nodes="2:2", env={"HOME_OF_NODE": "c"})
+        cluster.until(lambda: "restarts will import by_rank" in spare.stderr, "the spare has tried the imports")
+        nodes[1].kill()
+        cluster.until(lambda: "\nc" in (tmp_path / "starts").read_text(), "the spare's worker")
+    assert "c library" in (tmp_path / "starts").read_text().splitlines()
+    assert len(list(tmp_path.glob("run/.imports/*"))) == 1

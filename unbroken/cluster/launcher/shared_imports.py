@@ -1,0 +1,94 @@
+"""Tell the spares which libraries the workers import, so that a spare's first start is as quick as a restart.
+
+The list goes through the run's storage, because the leader's store is not authenticated. A thread reads and writes it, because that
+storage may be slow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import zlib
+from collections.abc import Callable
+
+import msgspec
+
+from unbroken.cluster.leader.job_state import JobState, NodeState
+from unbroken.cluster.pool.forked import ForkServer
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.ports import Clock, Tier
+from unbroken.store.paths import IMPORTS
+from unbroken.store.tiers.choose import tier_at
+from unbroken.worker.forkserver.imports import Import
+
+INTERVAL_S = 5.0
+STORAGE_TIMEOUT_S = 10.0
+MAX_BYTES = 64 << 20
+
+
+class SharedImports:
+    """Call `offer` periodically while this node has workers, and `take` while it waits as a spare. Both are best effort."""
+
+    def __init__(self, server: ForkServer, clock: Clock) -> None:
+        self._server = server
+        self._now = clock.monotonic
+        self._thread: threading.Thread | None = None
+        self._due_s = -math.inf
+        self._num_offered = 0
+        self._read_path = ""
+        self._received: list[list[Import]] = []
+
+    def offer(self, node: NodeState, job: JobState) -> None:
+        """Store what the server has learned, if this is the first node with its role."""
+        index = job.index_of(node.id)
+        is_first = index is not None and job.members[index].role_rank == 0
+        if is_first and self._server.num_learned > self._num_offered and self._is_due(job):
+            entries = self._server.portable_imports()
+            self._in_background(job, lambda tier: self._write(tier, _name(node, job), entries))
+
+    def take(self, node: NodeState, job: JobState) -> bool:
+        """Pass on to the server what has arrived. Returns True once anything has."""
+        while self._received:
+            self._server.adopt(self._received.pop(0))
+        if self._is_due(job):
+            self._in_background(job, lambda tier: self._read(tier, _name(node, job)))
+        return bool(self._read_path)
+
+    def _is_due(self, job: JobState) -> bool:
+        is_busy = self._thread is not None and self._thread.is_alive()
+        return bool(job.run) and not is_busy and self._now() >= self._due_s
+
+    def _in_background(self, job: JobState, work: Callable[[Tier], None]) -> None:
+        def attempt() -> None:
+            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError, zlib.error):  # the next turn tries again
+                work(tier_at(job.run, retry_s=0, timeout_s=STORAGE_TIMEOUT_S))
+
+        self._due_s = self._now() + INTERVAL_S
+        self._thread = threading.Thread(target=attempt, name="shared-imports", daemon=True)
+        self._thread.start()
+
+    def _write(self, tier: Tier, name: str, entries: list[Import]) -> None:
+        path = f"{name}{len(entries):09d}"
+        with contextlib.suppress(FileExistsError):  # from the node that this one has replaced
+            tier.create(path, [zlib.compress(msgspec.json.encode(entries))])
+        self._num_offered = len(entries)
+
+        of_this_job = name.partition("-")[0]
+        for other in list(tier.list(IMPORTS)):
+            is_outdated = other.startswith(name) and other < path
+            if is_outdated or not other.startswith(of_this_job):
+                tier.delete(other)
+
+    def _read(self, tier: Tier, name: str) -> None:
+        newest = max((path for path in tier.list(IMPORTS) if path.startswith(name)), default="")
+        if newest > self._read_path:
+            text = zlib.decompressobj().decompress(tier.read(newest, 0, MAX_BYTES), MAX_BYTES)
+            self._received.append(msgspec.json.decode(text, type=list[Import]))
+            self._read_path = newest
+
+
+def _name(node: NodeState, job: JobState) -> str:
+    """Return how the paths begin. An earlier launch, or a node with another role, may run another script."""
+    return f"{IMPORTS}/{text_digest(job.leader.job)[:16]}-{text_digest(node.role)[:16]}-"
