@@ -39,13 +39,20 @@ class Recorded(Struct, frozen=True, kw_only=True, tag="recorded"):
 
 
 class Rescue(Struct, frozen=True, kw_only=True, tag="rescue"):
-    """The job has failed: save the last boundary from the ranks that are alive."""
+    """The job has failed: save the last boundary from the ranks that are alive. `gone` are ranks that are known to be dead."""
+
+    gone: tuple[int, ...] = ()
 
 
 class Hold(Struct, frozen=True, kw_only=True, tag="hold"):
-    """Keep the optimizer from running, and check that the live state is that of the boundary of `step` or a later one."""
+    """Keep the optimizer from running, and check that the live state is that of the boundary of `step` or a later one.
+
+    Attributes:
+        gone: Ranks that are known to be dead. If one has no replica, the rescue cannot succeed.
+    """
 
     step: int
+    gone: tuple[int, ...] = ()
 
 
 class Held(Struct, frozen=True, kw_only=True, tag="held"):

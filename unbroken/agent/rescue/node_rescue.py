@@ -62,6 +62,7 @@ class NodeRescue:
         self._waiting: list[Client] = []
         self._tried_step = -1
         self._left_out: Sequence[int] | None = ()
+        self._gone: tuple[int, ...] = ()
         self.answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             Enlist: self._enlist,
             Pair: self._pair,
@@ -129,6 +130,7 @@ class NodeRescue:
             self._guardian.close()
         self._files, self._rescuers, self._guardian = {}, {}, None
         self._running, self._tried_step, self._left_out = None, -1, ()
+        self._gone = ()
 
     # The procedure
 
@@ -140,7 +142,8 @@ class NodeRescue:
         question = None if guardian is None else guardian.ask_ward()
 
         held: dict[int, Held] = {}
-        yield from self._ask({rank: (Hold(step=step), []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S)
+        hold = Hold(step=step, gone=self._gone)
+        yield from self._ask({rank: (hold, []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S)
         has_lost_rank = len(held) < len(self._ranks)
         held |= {rank: Held(refusal=_SILENT) for rank in self._rescuers.keys() - held.keys()}
         step = self._tried_step = max(step, *(one.step for one in held.values()), -1)  # the ranks may have been just before a boundary
@@ -151,7 +154,7 @@ class NodeRescue:
 
         self._left_out = for_guardian = [] if guardian is None else list(left_out)
         if guardian is not None and question is not None:
-            yield from self._until_answered(question, began_s)
+            yield from self._until_answered(guardian, question, began_s)
             adopted = self._adopted(guardian, question)
             files |= {rank: guardian.kept[rank] for rank in adopted if rank in guardian.kept}
             needed = [rank for rank in needed if rank not in for_guardian] + self._lacking(adopted, step)
@@ -192,8 +195,12 @@ class NodeRescue:
         while not is_done() and self._clock.monotonic() < deadline_s:
             yield
 
-    def _until_answered(self, question: WardQuestion, began_s: float) -> Iterator[None]:
-        yield from self._until(lambda: question.is_alive or question.left_out.done(), began_s + WARD_SILENT_S)
+    def _until_answered(self, guardian: Guardian, question: WardQuestion, began_s: float) -> Iterator[None]:
+        def is_known() -> bool:
+            is_lost = bool(self._gone) and guardian.kept.keys() <= set(self._gone)  # the launcher has waited for it already
+            return is_lost or question.is_alive or question.left_out.done()
+
+        yield from self._until(is_known, began_s + WARD_SILENT_S)
         if question.is_alive:
             yield from self._until(question.left_out.done, began_s + 2 * RESCUE_ANSWER_S)
 
@@ -259,6 +266,7 @@ class NodeRescue:
                 self._guardian.forward(rank, record)
 
     def _requested(self, client: Client, message: Rescue) -> None:
+        self._gone = message.gone or self._gone
         self.start()
         self._waiting.append(client)
 

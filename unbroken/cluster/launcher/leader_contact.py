@@ -32,6 +32,7 @@ class LeaderContact:
         self._now = around.clock.monotonic
         self._is_alone = pool.setup.config.max_nodes == 1
         self._reached_s = self._now()
+        self._last_heard: JobState | None = None
         self.history: list[Failure] = []
         self.has_reached = False
 
@@ -46,11 +47,20 @@ class LeaderContact:
 
     def hear(self) -> JobState | None:
         """Return the job's state, or None if the leader cannot be reached."""
-        if (job := self._meeting.job()) is not None:
+        job = self._last_heard = self._meeting.job()
+        if job is not None:
             self.has_reached, self._reached_s = True, self._now()
             if job.leader.term and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id:
                 self._say_once(f"{self._meeting.node} now leads the job")
         return job
+
+    def gone_ranks(self) -> tuple[int, ...]:
+        """Return the ranks that are known to have died without a rescue. See `JobState.gone`."""
+        if self._last_heard is not None:
+            return self._last_heard.gone
+        started = self._rounds.job  # the leader itself is lost
+        index = started.index_of(started.leader.id)
+        return () if index is None else tuple(started.ranks_of(index))
 
     def note_failure(self, job: JobState) -> None:
         """Take in the leader's verdict. Each failure passes here once, also the last one, with what follows in `job.reason`."""

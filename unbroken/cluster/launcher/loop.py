@@ -225,7 +225,7 @@ class Launcher:
             self._say(self._replacer.why_not)
         # The survivors are still alive here. Exit codes that arrive from now on are not taken for causes.
         if pool.living and not was_pausing:
-            self._around.monitor.rescue()
+            self._around.monitor.rescue(self._leader.gone_ranks())
         pool.stop()
         is_finished = pool.has_ended and not pool.has_failed
         self._stop.take_late()

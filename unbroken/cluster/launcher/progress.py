@@ -106,12 +106,12 @@ class ProgressMonitor:
         except AGENT_ERRORS:
             return None
 
-    def rescue(self) -> None:
+    def rescue(self, gone: tuple[int, ...] = ()) -> None:
         """Have the agent save the last finished step from the workers that are alive, and wait for that. Call before ending them."""
 
         def ask(agent: AgentClient) -> None:
             agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)  # an agent that does not answer must not delay the restart
-            agent.ask(Rescue(), Rescue, RESCUE_S + ANSWER_TIMEOUT_S)
+            agent.ask(Rescue(gone=gone), Rescue, RESCUE_S + ANSWER_TIMEOUT_S)
 
         self._with_agent(ask)
 

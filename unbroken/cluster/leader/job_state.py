@@ -183,6 +183,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         store: The host and port at which the workers of `round` meet.
         peer: The address of a member on another host than `store`, if there is one.
         lost: The ranks that are being replaced, or the only ones that `round` has started. Empty if it has started all.
+        gone: While the workers stop: ranks that have died without a rescue, so that no node waits for them. It may lack some.
         continues: The `store` of the round whose other workers `round` has kept.
         survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
@@ -204,6 +205,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     store: tuple[str, int] = ("", 0)
     peer: str = ""
     lost: tuple[int, ...] = ()
+    gone: tuple[int, ...] = ()
     continues: tuple[str, int] = ("", 0)
     survivors_store: tuple[str, int] = ("", 0)
     reason: str = ""

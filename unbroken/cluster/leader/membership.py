@@ -30,6 +30,7 @@ MAX_HISTORY = 1024
 
 MAX_NAMED = 8
 
+MAX_GONE_RANKS = 256
 MAX_REPLACED_RANKS = 4096
 """Limit on the list of ranks that every launcher receives. If more are lost at once, all workers restart."""
 
@@ -71,6 +72,7 @@ class Membership:
         if roster.job.phase == "replacing":
             self._replace(waiting, may_start=may_start)
         if roster.job.phase == "stopping":
+            roster.job = replace(roster.job, gone=roster.job.gone or self._gone_ranks())
             self._decide(waiting)
         if roster.job.phase == "gathering":
             assign(roster, waiting)
@@ -164,6 +166,20 @@ class Membership:
             self._start_round(list(members.values()))
 
     # After a failure
+
+    def _gone_ranks(self) -> tuple[int, ...]:
+        """Return the ranks of the nodes that are lost or suspect, and those that were killed or have lost their device."""
+        roster = self._roster
+        gone: list[int] = []
+        for index, node in roster.members.items():
+            failure = node.state.failure
+            if roster.is_suspect(node):
+                gone += roster.job.ranks_of(index)
+            elif failure is not None and failure.rank >= 0 and (failure.is_from_outside or failure.broken):
+                gone.append(failure.rank)
+            if len(gone) >= MAX_GONE_RANKS:
+                break
+        return tuple(gone)
 
     def _decide(self, waiting: list[Node]) -> None:
         """Once every node has stopped its workers or is lost, apply the restart policy to the root cause."""
@@ -283,6 +299,7 @@ class Membership:
             store=(states[0].address, states[0].store_port),
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),
+            gone=(),
         )
         forget_old_moves(roster)
 

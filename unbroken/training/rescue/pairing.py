@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from typing import NamedTuple
+
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.rescue_messages import Address, Pair
 from unbroken.state import sharded
@@ -9,8 +12,20 @@ from unbroken.state.training_state import TrainingState
 from unbroken.training.context import RunContext
 
 
-def pair_nodes(context: RunContext, address: Address | None) -> Pair | None:
-    """Return this node's guardian and ward, or None if no other node has replicas of its ranks. Call on all ranks.
+class Pairing(NamedTuple):
+    """Where the replicas are, in a job of several nodes.
+
+    Attributes:
+        pair: This node's guardian and ward, or None if no other node has replicas of its ranks.
+        unique_ranks: The ranks of which there is no replica.
+    """
+
+    pair: Pair | None = None
+    unique_ranks: frozenset[int] = frozenset()
+
+
+def pair_nodes(context: RunContext, address: Address | None) -> Pairing:
+    """Find the replicas of all ranks. Call on all ranks.
 
     Args:
         context: The session's context.
@@ -18,18 +33,20 @@ def pair_nodes(context: RunContext, address: Address | None) -> Pair | None:
     """
     groups, rank = context.nodes.groups, context.exchange.rank
     if len(groups) == 1:
-        return None
+        return Pairing()
     told = context.exchange.share((_shards_of(context.state, rank), address), tuple[str, Address | None])
+    num_holders = Counter(shards for shards, _ in told)
+    unique_ranks = frozenset(other for other, (shards, _) in enumerate(told) if num_holders[shards] == 1)
     own = {told[other][0] for other in context.nodes.own_ranks}
     ring = [ranks[0] for ranks in groups if told[ranks[0]][1] is not None and {told[other][0] for other in ranks} == own]
     if len(ring) == 1 or context.nodes.first_rank not in ring:
-        return None
+        return Pairing(None, unique_ranks)
 
     # Neighbours often share a rack, so the guardian is half way around the ring.
     position, half = ring.index(context.nodes.first_rank), len(ring) // 2
     guardian, ward = told[ring[(position + half) % len(ring)]][1], told[ring[position - half]][1]
     assert guardian is not None and ward is not None
-    return Pair(guardian=guardian, ward=ward)
+    return Pairing(Pair(guardian=guardian, ward=ward), unique_ranks)
 
 
 def _shards_of(state: TrainingState, rank: int) -> str:

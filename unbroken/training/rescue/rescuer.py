@@ -62,8 +62,11 @@ class Rescuer:
                 address = self._duty.address
             except (UnbrokenError, OSError) as error:
                 logger.warning(f"rank {context.exchange.rank} cannot take part in a rescue: {error}")
-        pair = pair_nodes(context, address)
-        if pair is not None and self._duty is not None:
+        pair, unique_ranks = pair_nodes(context, address)
+        if self._duty is None:
+            return
+        self._duty.unique_ranks = unique_ranks
+        if pair is not None:
             with contextlib.suppress(UnbrokenError):
                 self._duty.link.send(pair)
                 self._duty.has_guardian = True
@@ -118,6 +121,7 @@ class _Duty:
         self.pid = os.getpid()
         self.has_guardian = self.has_left = self._has_told = self._is_closed = False
         self._has_seen_update = False
+        self.unique_ranks: frozenset[int] = frozenset()
         self.reserve: Reserve | None = None
         self._checkpointer: Checkpointer | None = None
         self._counters, self._recorded_step, self._refusal = Counters(), -1, ""
@@ -211,19 +215,21 @@ class _Duty:
         with contextlib.suppress(UnbrokenError, OSError, ValueError):  # the agent has gone, or the link was closed
             while not self._is_closed:
                 with contextlib.suppress(TimeoutError):
-                    self._take_part(self.link.expect(Hold)[0].step)
+                    self._take_part(self.link.expect(Hold)[0])
 
-    def _take_part(self, step: int) -> None:
+    def _take_part(self, hold: Hold) -> None:
         if not self._gate.acquire(timeout=CATCH_UP_S):
             self.link.send(Held(refusal="it is stuck in a snapshot"))
             self._answer_give(None)
             return
         try:
-            self._gate.wait_for(lambda: not self._is_about_to_arrive(step), CATCH_UP_S)
+            self._gate.wait_for(lambda: not self._is_about_to_arrive(hold.step), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
                     if self._checkpointer is not None and not self._checkpointer.memory.stop_trailing():
                         raise InDoubt("its snapshot is blocked")  # and could still write into the slot that a rescue would get
+                    if lost := self.unique_ranks.intersection(hold.gone):
+                        raise InDoubt(f"the shards of rank {min(lost)} are gone, and no live rank has a replica of them")
                     if self.reserve is not None:  # the boundary has waited for the training stream, which may be blocked now
                         stack.enter_context(self.reserve.use())
                     donor = self._hold()

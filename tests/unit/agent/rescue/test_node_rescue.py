@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+from concurrent.futures import Future
 from unittest.mock import Mock
 
 import msgspec
@@ -10,7 +11,7 @@ import pytest
 
 from unbroken.agent.rescue.node_rescue import NodeRescue
 from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
-from unbroken.core.rescue_messages import Enlist
+from unbroken.core.rescue_messages import Enlist, Held, Rescue
 
 
 @pytest.mark.parametrize(("run_id", "generation", "is_kept"), [("a", 0, True), ("a", 1, False), ("b", 0, False)])
@@ -40,3 +41,19 @@ def test_a_live_rank_that_does_not_answer_is_not_said_to_be_gone():
             rescue.turn()
     ((event,),) = journal.write_events.call_args.args
     assert event.facts["reason"].startswith("rank 0: it did not answer within 10 s")
+
+
+@pytest.mark.parametrize(("gone", "waits"), [((), True), ((5,), True), ((1,), False)])
+def test_a_silent_node_is_not_waited_for_if_the_launcher_has_given_it_up(gone, waits):
+    clock, client = Mock(monotonic=Mock(return_value=0.0)), Mock()
+    rescue = NodeRescue(Mock(), Mock(slots_of=lambda rank: []), Mock(peer_access=None), Mock(generation=0), clock, slots_changed=Mock())
+    rescue.answers[Enlist](client, Enlist(run_id="a", generation=0, rank=0, node_ranks=(0,)))
+    silent = Mock(is_alive=False, left_out=Future())
+    rescue._guardian = Mock(is_asked=False, kept={1: Mock(read=lambda: None)}, ask_ward=lambda: silent)
+    with contextlib.closing(rescue), contextlib.closing(RecordFile(os.dup(client.send.call_args.args[1][0]))) as file:
+        file.write(Record(b"", msgspec.msgpack.encode(StepPart(0, 3))))
+        rescue.answers[Rescue](Mock(), Rescue(gone=gone))
+        rescue.turn()
+        rescue.answers[Held](client, Held(refusal="it has begun the next update"))
+        rescue.turn()
+        assert (next(rescue.wait(), None) is not None) == waits

@@ -208,3 +208,20 @@ def test_a_healthy_spare_goes_first_and_a_drained_leader_leaves_at_a_step_bounda
     job.exited.add("a")
     state = job.run(4)
     assert (state.phase, state.round, state.failure, job.order) == ("running", 2, None, ["e", "b", "c"])
+
+
+@pytest.mark.parametrize(("code", "error", "gone"), [(-9, "SIGKILL", (2,)), (1, "exit code 1: ValueError", ())])
+def test_the_nodes_learn_of_a_killed_rank_but_not_of_one_that_could_save_itself(code, error, gone):
+    job = Job()
+    job.frozen = {"c"}  # for a moment, so that the job stays in this phase
+    job.fail("b", code, error)
+    state = job.run(1)
+    assert (state.phase, state.gone) == ("stopping", gone)
+    job.frozen = set()
+    assert (job.run(3).phase, job.state.gone) == ("running", ())
+
+
+def test_the_nodes_learn_the_ranks_of_a_lost_node():
+    job = Job()
+    job.frozen = {"b"}
+    assert job.run(NODE_TIMEOUT_S + 2).gone == (2, 3)

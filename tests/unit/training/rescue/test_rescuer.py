@@ -10,11 +10,13 @@ from torch import nn
 import unbroken
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
+from unbroken.core.rescue_messages import Rescue
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.rescue import recorder
+from unbroken.training.rescue import recorder, rescuer
 from unbroken.training.rescue.donor import Donor
+from unbroken.training.rescue.pairing import Pairing
 
 pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was interrupted")]
 
@@ -94,6 +96,18 @@ def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be
             job.optimizer.step()
             job.run.step(loss)
     assert len(recorded) == 1
+
+
+@pytest.mark.parametrize(("gone", "resumed"), [((7,), 0), ((8,), 4)])
+def test_nothing_is_copied_once_a_rank_without_a_replica_is_gone(directory, monkeypatch, gone, resumed):
+    monkeypatch.setattr(rescuer, "pair_nodes", lambda context, address: Pairing(None, frozenset({7})))
+
+    def ask_as_the_launcher(job):
+        with contextlib.closing(rescuer._connect(job.run._loop._session.context)) as link:
+            link.ask(Rescue(gone=gone), Rescue, 60)
+
+    train(directory, fail_in=5, before_failing=ask_as_the_launcher)
+    assert resume(directory).resumed == resumed
 
 
 def in_step_3(change):
