@@ -20,6 +20,12 @@ class Progress(transformers.TrainerCallback):
 
     def __init__(self, folder: Path, save_s: float) -> None:
         self._folder, self._save_s, self._saved_s = folder, save_s, time.time()
+        self._has_begun = False
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            mark(self._folder, "engine and restore")
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         with (self._folder / f"steps-{os.environ['RANK']}").open("a") as file:
@@ -50,15 +56,31 @@ def zero_config(stage: int) -> dict[str, Any]:
     return dict.fromkeys(automatic, "auto") | {"zero_optimization": {"stage": stage, **buckets}}
 
 
+def sharding(layout: str) -> dict[str, Any]:
+    """Return the TrainingArguments for a layout."""
+    if layout == "fsdp2":
+        from tests.scripts.fsdp_on_cpu import allow_fsdp_on_cpu
+
+        allow_fsdp_on_cpu()
+        return {"fsdp": True, "fsdp_config": {"version": 2, "sync_module_states": False}}
+    return {"deepspeed": zero_config(int(layout[-1]))} if layout.startswith("zero") else {}
+
+
+def mark(folder: Path, phase: str) -> None:
+    """Record that a phase of the start has ended."""
+    with (folder / f"phases-{os.environ['RANK']}").open("a") as file:
+        file.write(f"{phase} {time.time()} {os.getpid()}\n")
+
+
 def with_cpu_location(load: Any) -> Any:
     """On CPU ranks, the Trainer resumes with `map_location="cpu:0"`, which torch refuses."""
     return lambda *args, **options: load(*args, **options | {"map_location": "cpu"})
 
 
 def main(folder: Path, layout: str, layers: int, save_s: float) -> None:
+    mark(folder, "respawn")
     arguments = transformers.TrainingArguments(
         str(folder / "output"),
-        deepspeed=zero_config(int(layout[-1])) if layout.startswith("zero") else None,
         max_steps=10**6,
         per_device_train_batch_size=1,
         optim="adamw_torch_fused",
@@ -69,11 +91,14 @@ def main(folder: Path, layout: str, layers: int, save_s: float) -> None:
         ddp_find_unused_parameters=False,
         report_to="none",
         disable_tqdm=True,
+        **sharding(layout),
     )
+    mark(folder, "imports")
     transformers.set_seed(0)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=layers, n_embd=512, n_head=8, n_positions=8, vocab_size=256))
     model.transformer.ln_f.register_forward_hook(sleep_like_a_device)
     data = [{"input_ids": row, "labels": row} for row in torch.randint(256, (4096, 8))]
+    mark(folder, "model")
     checkpoint = folder / "checkpoint"
     torch.load = with_cpu_location(torch.load)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Progress(folder, save_s)])

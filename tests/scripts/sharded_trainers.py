@@ -9,31 +9,16 @@ from functools import partial
 import datasets  # noqa: F401  Accelerate would import it in each forked rank
 import lightning.pytorch as pl
 import torch
-from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin, ParallelismConfig
-from accelerate.state import AcceleratorState, PartialState
+from accelerate import Accelerator, FullyShardedDataParallelPlugin, ParallelismConfig
 from lightning.pytorch.strategies import DDPStrategy, FSDPStrategy, ModelParallelStrategy
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.distributed import DistributedConfig
 
+from tests.scripts.fsdp_on_cpu import allow_fsdp_on_cpu
 from tests.scripts.sharded_loops import ACCUMULATION, EPOCHS, NUM, Net, loss_of, result, serve_loops, shard, size_of, wrap
 from unbroken.integrations import accelerate, huggingface, lightning
-
-
-def allow_fsdp_on_cpu():
-    """Accelerate silently falls back to DDP on a CPU. Make the choice that it makes on a GPU; the rest is its own code."""
-    initialize = AcceleratorState.__init__
-
-    def choose_fsdp(self, *args, fsdp_plugin=None, **kwargs):
-        initialize(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
-        if fsdp_plugin is not None:
-            self.distributed_type = PartialState._shared_state["distributed_type"] = DistributedType.FSDP
-            self.fsdp_plugin = fsdp_plugin
-
-    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # FSDP1 rejects "cpu:0"
-    AcceleratorState.__init__ = choose_fsdp
-    ParallelismConfig._validate_accelerator = lambda *_: None
 
 
 def llama(layout):
