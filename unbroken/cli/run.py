@@ -46,7 +46,7 @@ def command(
         outcome, wants_json = start(args or [], say_on_own_line)
     if outcome.restarts:
         say_on_own_line(_summary(outcome))
-    if attachment_in_force() and outcome.directory is None and not (outcome.exit_code or outcome.end_signal):
+    if attachment_in_force() and outcome.directory is None and not (outcome.exit_code or outcome.end_signal or outcome.is_spare):
         say_on_own_line(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)

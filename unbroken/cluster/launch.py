@@ -61,6 +61,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
     `log_dir` is where the workers' output and error files and the list of failures are, or None if nothing failed. `end_signal` is
     the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the parts left out.
+    `is_spare` means that this node had no ranks at the end.
     """
 
     exit_code: int
@@ -76,6 +77,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     evicted: tuple[str, ...] = ()
     unprotected: Unprotected | None = None
     gave_up: Surrender | None = None
+    is_spare: bool = False
 
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
@@ -199,6 +201,7 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
         unprotected=unprotected,
         gave_up=gave_up,
         evicted=tuple(str(move.part) for move in launcher.announcer.excluded),
+        is_spare=_is_spare(launcher),
     )
 
 

@@ -1,9 +1,10 @@
-"""A spare preloads the libraries that the other nodes' workers import."""
+"""What a spare does while it waits."""
 
 import pytest
 
 from tests.rigs.nodes import Cluster
 from tests.rigs.warm import search_path
+from unbroken.cli.run import NOTHING_ATTACHED
 
 pytestmark = pytest.mark.long
 
@@ -43,3 +44,14 @@ def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp
         cluster.until(lambda: "\nc" in (tmp_path / "starts").read_text(), "the spare's worker")
     assert "c library" in (tmp_path / "starts").read_text().splitlines()
     assert len(list(tmp_path.glob("run/.imports/*"))) == 1
+
+
+def test_an_attached_spare_that_was_never_needed_does_not_call_the_job_unprotected(tmp_path):
+    (tmp_path / "train.py").write_text(f"import os, time\nwhile not os.path.exists('{tmp_path}/end'): time.sleep(0.1)")
+    with Cluster(tmp_path, [tmp_path / "train.py"], workers=1) as cluster:
+        nodes = [cluster.start(index, "--attach", tmp_path / "run", nodes="2:2") for index in range(2)]
+        cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
+        nodes.append(cluster.start(2, "--attach", tmp_path / "run", nodes="2:2"))
+        cluster.until(lambda: "waits as a spare" in nodes[2].stderr, "the spare")
+        (tmp_path / "end").touch()
+        assert [(node.wait(), NOTHING_ATTACHED in node.stderr) for node in nodes] == [(0, True), (0, True), (0, False)]
