@@ -108,6 +108,7 @@ class Coordinator(NodeAgent):
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
             self._tell(m.DamageFound(text=str(found)[:MAX_FAILURE_CHARS]))
         self._registry.sync_if_due()
+        self._registry.end_restart(only_if_late=bool(self._server.keepers) and self._ending_since is None)
         self._arbiter.turn()
         facts = self._registry.facts()
         self._diagnosis.call(lambda: self._judge.look(facts["last_applied"] if facts["last_applied"] != facts["base"] else None))
@@ -153,6 +154,11 @@ class Coordinator(NodeAgent):
                 self._hear_events([record for record in message.records if isinstance(record, EventRecord)])
         if is_announced:
             gone = self._absent | gone
+        self._settle(gone)
+
+    def _settle(self, gone: dict[int, str]) -> None:
+        if gone and self._server.keepers:
+            self._registry.expect_restart()
         self._registry.settle(gone)
 
     def _hear_events(self, events: list[EventRecord]) -> None:
@@ -168,7 +174,7 @@ class Coordinator(NodeAgent):
 
     def _worker_left(self, rank: int, why: str) -> None:
         self._arbiter.left(rank, why)
-        self._registry.settle({rank: why})
+        self._settle({rank: why})
 
     def _patience_s(self) -> float:
         if self._followers.has_input:
@@ -279,6 +285,8 @@ class Coordinator(NodeAgent):
         if note.name == UNPROTECTED.name:
             self._registry.note_unprotected(note.facts)
             return
+        if note.name == GAVE_UP.name:
+            self._registry.end_restart()
         if note.name == GAVE_UP.name and self._registry.last_applied is not None:  # no generation follows, and `status` may be next
             self._registry.write_events([_event(one, self._registry.last_applied) for one in (*self._notes, note)], at_once=True)
             self._notes.clear()

@@ -39,6 +39,9 @@ MAX_FATES = 64
 SYNC_LINES = 256
 """The journal is made durable after so many lines even without a checkpoint."""
 
+RESTART_S = 30.0
+"""After a failure, a memory snapshot is written once the job has restored it, or else after this long."""
+
 SYNC_INTERVAL_S = 5.0
 """In a folder, no line waits longer than this, so that readers see it. In a bucket, each sync would add an object."""
 
@@ -77,6 +80,7 @@ class SnapshotRegistry:
         self._unprotected_in = -1  # the generation that reported it
         self._has_lost_rank = False
         self._has_closed = False
+        self._restart_ends_s: float | None = None
         self._unsynced = 0
         self._sync_due_s = math.inf
 
@@ -130,6 +134,7 @@ class SnapshotRegistry:
         if self._current is not None:
             self.persister.sync(self._current)
         self._current, self._has_lost_rank, self._has_closed = journal, False, False
+        self._restart_ends_s = None
         self._bases &= {stamp[:2] for stamp in self._held}
         self._bases.add((journal.generation.base_step, journal.generation.parent))
         self._journals[journal.generation.number] = journal
@@ -222,6 +227,18 @@ class SnapshotRegistry:
             self._unsynced, self._sync_due_s = 0, math.inf
             self.persister.sync(self._current)
 
+    def expect_restart(self) -> None:
+        """Leave the cores and the storage to a restart. Call before `settle` hears of a lost rank. Checkpoints that are due go on."""
+        if not self._has_lost_rank and not self._has_closed:
+            self._restart_ends_s = self._folder.clock.monotonic() + RESTART_S
+
+    def end_restart(self, *, only_if_late: bool = False) -> None:
+        """Begin the write that `expect_restart` has postponed."""
+        if self._restart_ends_s is None or (only_if_late and self._folder.clock.monotonic() < self._restart_ends_s):
+            return
+        self._restart_ends_s = None
+        self.settle()
+
     def settle(self, gone: Mapping[int, str] | None = None) -> None:
         """Update holds, the persist queue and reported outcomes from the slots. `gone` has ranks that have left, with the reasons."""
         if gone:
@@ -235,6 +252,8 @@ class SnapshotRegistry:
         self._hold(cuts)
         self._tell_overtaken()
         waiting = self._next()
+        if waiting is not None and self._restart_ends_s is not None and not self._is_checkpoint(_stamp(waiting)):
+            return
         if self._draining is None and waiting is not None:
             self._draining, self._submitted_in = waiting, self.generation
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
@@ -379,6 +398,10 @@ class SnapshotRegistry:
         """Return True if a newer snapshot cannot replace this one. With `keep_best`, any checkpoint may turn out to be the best."""
         keep = self._folder.rules.keep
         return stamp[2] or self._is_base(stamp) or (keep is not None and keep.best is not None and stamp in self._announced)
+
+    def _is_checkpoint(self, stamp: Stamp) -> bool:
+        """Return False for a snapshot that is persisted only because of a failure."""
+        return stamp in self._announced or self._must_persist(stamp)
 
     def _is_base(self, stamp: Stamp) -> bool:
         """Return True if this generation or an earlier one resumed from this snapshot."""

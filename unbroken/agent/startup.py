@@ -41,6 +41,8 @@ class StartHandler:
             self._registry.forget()
         self._tried.clear()
         self._request, self._followers = message, frozenset(followers)
+        if self._cuts()[:1] != self._registry.cuts()[:1]:  # this job can only get the newest step from the disk
+            self._registry.end_restart()
         writing = self._registry.persisting
         if writing is not None and (message.followers or len(writing.slots) < writing.world_size) and writing not in self._cuts():
             self._tasks.ask(client, message, self._wait_for_commit, lambda client, message, _: self._plan(client, message))

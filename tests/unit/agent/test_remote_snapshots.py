@@ -1,6 +1,7 @@
 """The coordinator's decisions about snapshots that followers hold, and about followers that connect again."""
 
 import contextlib
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +13,7 @@ from unbroken.agent.followers import Followers
 from unbroken.agent.network import FollowerSocket
 from unbroken.agent.peer_messages import Directive, Inventory, LocalSnapshot, Prepare, Task
 from unbroken.agent.persist import Outcome
-from unbroken.agent.registry import SnapshotRegistry
+from unbroken.agent.registry import RESTART_S, SnapshotRegistry
 from unbroken.core import messages as m
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.records import EventRecord
@@ -60,6 +61,31 @@ def test_a_rescued_snapshot_is_committed_although_its_checkpoint_was_given_up(re
     assert told[0].abandoned and registry.persisting is None
     hold(registry, {2: (0, 1)})
     assert registry.persisting is not None and registry.persisting.step == 2
+
+
+@pytest.mark.parametrize("until", ["restored", "late", "given up"])
+def test_a_memory_snapshot_is_not_written_beside_the_restart(registry, folder, monkeypatch, until):
+    registry.expect_restart()
+    registry.settle({0: ""})
+    hold(registry, {2: (0, 1)})
+    registry.end_restart(only_if_late=True)
+    assert registry.persisting is None and registry.phase == "draining"
+    if until == "restored":
+        folder.begin(m.Begin(world_size=2, resume="auto"), registry.cuts(), witnessed=True, last_applied=2)
+        registry.open(folder.opened(m.Opened(generation=1, step=2, loaded_root="0" * 64)))
+    elif until == "late":
+        monkeypatch.setattr(folder, "clock", SimpleNamespace(monotonic=lambda: time.monotonic() + RESTART_S))
+        registry.end_restart(only_if_late=True)
+    else:
+        registry.end_restart()
+    assert registry.persisting is not None and registry.persisting.step == 2
+
+
+def test_a_checkpoint_that_is_due_does_not_wait_for_the_restart(registry):
+    registry.expect_restart()
+    registry.announce(m.Ready(generation=0, step=2, rank=1, slot=0))
+    hold(registry, {2: (0, 1)})
+    assert registry.persisting is not None
 
 
 @pytest.mark.parametrize("why", ["poisoned", "damaged", "rolled back"])
