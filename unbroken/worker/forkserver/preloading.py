@@ -63,6 +63,9 @@ _skipped: set[str] = set()
 _need_rank: list[Import] = []
 """A server passes these on to its successors. The last holds the imports that were skipped since a module read LOCAL_RANK."""
 
+_raised_in_worker: set[str] = set()
+"""A module in an import cycle may fail at first, and load later."""
+
 _recorded_as: dict[bytes, bytes] = {}
 """Variables that may differ from the recording worker's, with their values there."""
 
@@ -141,6 +144,8 @@ def _remember(entries: Iterable[Import]) -> None:
     for entry in entries:
         for loaded in entry.modules:
             _seen[loaded.name] = _Seen(loaded, entry.environments[loaded.variables], entry)
+            if loaded.fingerprint is None:
+                _raised_in_worker.add(loaded.name)
 
 
 def _dependencies(name: str) -> list[str]:
@@ -247,8 +252,12 @@ class _Checker:
         used = {name for name, state in before.generators.items() if after.generators.get(name) != state}
         if used.difference(context.loaded.unseeded if context is not None else ()):
             return "seeds a global random number generator, or draws from a seeded one"
-        if seen is not None and seen.loaded.fingerprint != (fingerprint(seen.loaded.name) if is_complete else None):
-            return "is defined differently in the script, which may patch a library first" if is_complete else _raised()
+        if seen is None:
+            return ""
+        if not is_complete:
+            return "" if seen.loaded.name in _raised_in_worker else _raised()
+        if seen.loaded.fingerprint != fingerprint(seen.loaded.name):
+            return "is defined differently in the script, which may patch a library first"
         return ""
 
 

@@ -82,6 +82,13 @@ def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: 
     assert not job.said and not is_alive(first_server)
 
 
+def test_a_module_that_fails_in_an_import_cycle_and_loads_later_is_preloaded(job: Job) -> None:
+    job.install(odd="from last import ready", last="try: import odd\nexcept ImportError: pass\nready = True\nimport odd")
+    job.run("import last")
+    job.learn()
+    assert job.run(WARM) == "odd last" and not job.said
+
+
 UNSAFE = {
     "started 1 threads": ("", "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()"),
     "reads RANK": ("", "import os; rank = os.getenv('RANK')"),
