@@ -46,7 +46,7 @@ mv bench/results/$1.json.new bench/results/$1.json
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-integrations bench-random-kills bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -152,6 +152,9 @@ campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 de
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
 	$(call record,corruption)
+
+campaign-sharded: $(STAMP) ## 300 kills of the ranks and nodes of an FSDP2 job, against the plain script; about 20 minutes.
+	$(call record,sharded_campaign)
 
 campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the plain script; about 20 minutes.
 	$(call record,rescue_campaign)
