@@ -50,6 +50,7 @@ ENVIRONMENT = {
     "DS_ACCELERATOR": "cpu",
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
+    "MLFLOW_DISABLE_TELEMETRY": "true",
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
     "PYTHONPATH": f"{ROOT}{os.pathsep}{Path(sys.prefix, 'engines')}",
     # The thresholds that unbroken sets, for all arms

@@ -66,6 +66,9 @@ _need_rank: list[Import] = []
 _raised_in_worker: set[str] = set()
 """A module in an import cycle may fail at first, and load later."""
 
+_set_by_imports: set[tuple[str, int]] = set()
+"""Variables with the checksums that libraries gave them in the worker. One such as a session id gets another value here."""
+
 _recorded_as: dict[bytes, bytes] = {}
 """Variables that may differ from the recording worker's, with their values there."""
 
@@ -142,6 +145,7 @@ def _is_driver_initialised() -> bool:
 
 def _remember(entries: Iterable[Import]) -> None:
     for entry in entries:
+        _set_by_imports.update(entry.environments[-1].items() - entry.environments[0].items())
         for loaded in entry.modules:
             _seen[loaded.name] = _Seen(loaded, entry.environments[loaded.variables], entry)
             if loaded.fingerprint is None:
@@ -156,6 +160,11 @@ def _dependencies(name: str) -> list[str]:
 def _is_launchers_rank(name: str) -> bool:
     """Return True if the recording worker loaded this module with the LOCAL_RANK that its launcher gave it."""
     return name in _seen and variables({b"LOCAL_RANK": b"0"}).items() <= _seen[name].variables.items()
+
+
+def _differs(name: str, ours: dict[str, int], workers: dict[str, int]) -> bool:
+    is_set_by_library = name in ours and (name, workers.get(name)) in _set_by_imports
+    return ours.get(name) != workers.get(name) and not is_set_by_library
 
 
 def _reads(names: Sequence[str]) -> str:
@@ -243,7 +252,7 @@ class _Checker:
         context = next((_seen[name] for name in reversed(self._stack) if name in _seen), None)
         if read and context is not None:
             ours = variables(before.environment | _recorded_as)
-            if differing := sorted(name for name in read if ours.get(name) != context.variables.get(name)):
+            if differing := sorted(name for name in read if _differs(name, ours, context.variables)):
                 return _reads(differing)
         after = _State.now()
         if opened := after.files - before.files:

@@ -89,6 +89,14 @@ def test_a_module_that_fails_in_an_import_cycle_and_loads_later_is_preloaded(job
     assert job.run(WARM) == "odd last" and not job.said
 
 
+@pytest.mark.parametrize(("between", "preloaded"), [("", "first odd last"), ("os.environ['SESSION'] = 'mine'", "first odd")])
+def test_a_variable_that_a_library_draws_does_not_count_as_the_scripts(job: Job, between: str, preloaded: str) -> None:
+    job.install(odd="import os; os.environ['SESSION'] = os.urandom(8).hex(); import first", last="import os; os.getenv('SESSION')")
+    job.run(f"import os, odd\n{between}\nimport last")
+    job.learn()
+    assert job.run(WARM) == preloaded
+
+
 UNSAFE = {
     "started 1 threads": ("", "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()"),
     "reads RANK": ("", "import os; rank = os.getenv('RANK')"),
