@@ -242,6 +242,8 @@ class SnapshotRegistry:
     def settle(self, gone: Mapping[int, str] | None = None) -> None:
         """Update holds, the persist queue and reported outcomes from the slots. `gone` has ranks that have left, with the reasons."""
         if gone:
+            if self._current is not None and not self._has_lost_rank and not is_object(self._folder.directory):
+                self.persister.sync(self._current)  # the restart compares the steps that it repeats
             self._has_lost_rank = True
             self._tell_gone(gone)
         cuts = self.cuts()

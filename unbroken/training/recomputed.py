@@ -9,34 +9,58 @@ from unbroken.core.events import ROLLBACK
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.messages import Plan
 from unbroken.core.order.ledger import fold_digests
-from unbroken.core.ports import Tier
+from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.store.logs.journal import read_ends
 from unbroken.training.step.update import Applied
 
+WAIT_S = 10.0
+POLL_S = 0.2
+MAX_READS = 4
+"""By `compare`, which reads at most once per step."""
+
 
 class RecomputedSteps:
-    """Holds the steps that the previous generation had applied after the restored snapshot, as far as its last MiB of journal goes."""
+    """Holds the steps that the previous generation had applied after the restored snapshot, as far as its last MiB of journal goes.
 
-    def __init__(self, tier: Tier, lineage: str, plan: Plan) -> None:
+    The agent writes that journal in the background, so its end may arrive only after the restart.
+    """
+
+    def __init__(self, tier: Tier, lineage: str, plan: Plan, clock: Clock) -> None:
+        self._tier, self._lineage, self._plan, self._clock = tier, lineage, plan, clock
         self._before: dict[int, StepRecord] = {}
-        with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
-            _, records = read_ends(tier, lineage, plan.generation - 1)
-            if not any(isinstance(record, EventRecord) and record.name == ROLLBACK.name for record in records):  # that is meant to differ
-                self._before = {record.step: record for record in records if isinstance(record, StepRecord) and record.step > plan.step}
+        self._is_complete = False
+        self._reads_left = MAX_READS
+        self._read()
 
-    def __contains__(self, step: int) -> bool:
+    def wait_for(self, step: int) -> bool:
+        """Return True if the step can be compared. Waits a little for a journal that is late."""
+        deadline_s = self._clock.monotonic() + WAIT_S
+        while step not in self._before and not self._is_complete and self._clock.monotonic() < deadline_s:
+            self._clock.sleep(POLL_S)
+            self._read()
         return step in self._before
+
+    def _read(self) -> None:
+        with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
+            _, records = read_ends(self._tier, self._lineage, self._plan.generation - 1)
+            is_meant_to_differ = any(isinstance(record, EventRecord) and record.name == ROLLBACK.name for record in records)
+            if not is_meant_to_differ:
+                self._before = {one.step: one for one in records if isinstance(one, StepRecord) and one.step > self._plan.step}
+            self._is_complete = is_meant_to_differ or self._plan.last_step in self._before
 
     def compare(self, step: int, applied: Applied, digested: str = "batch") -> str:
         """Describe the first difference, or return "". Later ones follow from it. `digested` says what the units' digests cover."""
+        if step not in self._before and not self._is_complete and self._reads_left:
+            self._reads_left -= 1
+            self._read()
         before = self._before.pop(step, None)
         if before is None:
             return ""
         is_same_batch = fold_digests(before.units) == fold_digests(applied.units)
         if is_same_batch and (before.loss, before.status) == (applied.loss_bits, applied.status):
             return ""
-        self._before.clear()
+        self._before, self._is_complete = {}, True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
         return f"{INEXACT_RESUME}: step {step} was recomputed with a different {'loss' if is_same_batch else digested}"

@@ -28,7 +28,7 @@ class StepJournal:
         self._timer = EvaluationTimer(context.watchdog.heartbeat, context.clock.monotonic())
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
-            self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, generation.plan)
+            self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, generation.plan, context.clock)
 
     def start(self) -> None:
         """Journal the startup. Call on all ranks."""
@@ -62,7 +62,7 @@ class StepJournal:
 
     def can_compare(self, step: int) -> bool:
         """Return True on rank 0 if an earlier attempt has journaled this step, so that `stepped` compares the two."""
-        return self._recomputed is not None and step in self._recomputed
+        return self._recomputed is not None and self._recomputed.wait_for(step)
 
     def end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
