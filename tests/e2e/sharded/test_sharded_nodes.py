@@ -80,6 +80,8 @@ def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_stora
             for action in (Node.freeze, Node.kill):
                 for node in dead:
                     action(node)
+            if len(lost) == 1:  # or the node that comes back could take the ranks first
+                cluster.until(lambda spare=spare: ": ranks " in spare.stderr, "the spare has ranks")
             nodes[lost[0]], spare = spare, cluster.start(dead[0].index, nodes="3:3")
         assert [node.wait() for node in (*nodes[:2], spare)] == [0, 0, 0]
     assert origins(folder) == [MEMORY] * 3 + [[*MEMORY, "storage_bytes"]]
