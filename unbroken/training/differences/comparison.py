@@ -33,8 +33,8 @@ from unbroken.training.step.exchange import Exchange
 _MAX_NAMED = 3
 _LEVELS: tuple[Distrust, ...] = ("", "optimizer", "all")
 
-_Summand = tuple[Piece, str, bytes, int, bool]
-"""A piece, its group, the text of its form, its factor, and whether it is trusted."""
+_Summand = tuple[Piece, str, bytes, int]
+"""A piece, its group, the text of its form, and its factor."""
 
 
 class Differences:
@@ -53,7 +53,7 @@ class Differences:
         self._rank = 0
         self._ranks: Sequence[int] = ()
         self._has_told = False
-        self._summed: tuple[object, list[_Summand]] = None, []
+        self._summed: tuple[object, dict[str, int], list[_Summand]] = None, {}, []
 
     @property
     def is_active(self) -> bool:
@@ -125,6 +125,11 @@ class Differences:
         record = record_items(stored, self._trained_names(), self._distrust, is_partitioned=any(item.is_partial for item in items))
         return stored + self._state.as_stored(record)
 
+    @property
+    def trust(self) -> object:
+        """A value that stays equal for as long as the answers of `is_replicated` do."""
+        return self._members, set(self.separate), self._distrust
+
     def is_replicated(self, piece: Piece) -> bool:
         """Return True if a difference in this piece would be a fault."""
         member = self._members.get(piece.pointer)
@@ -168,17 +173,18 @@ class Differences:
 
     def _terms(self, found: Mapping[Piece, bytes]) -> dict[str, int]:
         """Return a term for each group. The first copy of a piece counts against all others, so equal copies cancel."""
-        terms: dict[str, int] = defaultdict(int)
-        for piece, group, form, factor, is_trusted in self._summands(list(found)):
-            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
-            terms[group] += factor * xxh3_64_intdigest(form if is_trusted else form + found[piece])
+        constants, summands = self._summands(list(found))
+        terms = dict(constants)
+        for piece, group, form, factor in summands:
+            terms[group] += factor * xxh3_64_intdigest(form + found[piece])
         return {group: term % MODULUS for group, term in terms.items()}
 
-    def _summands(self, pieces: list[Piece]) -> list[_Summand]:
-        """Return the pieces that enter `_terms`. The result is reused, because it rarely changes between snapshots."""
-        inputs = pieces, self._members, set(self.separate), self._distrust, self._rank, self._ranks
+    def _summands(self, pieces: list[Piece]) -> tuple[dict[str, int], list[_Summand]]:
+        """Return each group's constant, and the pieces whose values enter `_terms`. Both are reused from snapshot to snapshot."""
+        inputs = pieces, self.trust, self._rank, self._ranks
         if inputs == self._summed[0]:
-            return self._summed[1]
+            return self._summed[1:]
+        constants: dict[str, int] = defaultdict(int)
         summands = []
         for piece in pieces:
             member = self._members.get(piece.pointer)
@@ -186,9 +192,13 @@ class Differences:
                 continue
             form = f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode()
             copies = len(self._ranks) // max(len(member.mesh), 1)
-            summands.append((piece, member.group, form, 1 - copies if self._is_in_first_copy(member) else 1, self._is_trusted(member)))
-        self._summed = inputs, summands
-        return summands
+            factor = 1 - copies if self._is_in_first_copy(member) else 1
+            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
+            constants[member.group] += factor * xxh3_64_intdigest(form) if self._is_trusted(member) else 0
+            if not self._is_trusted(member):
+                summands.append((piece, member.group, form, factor))
+        self._summed = inputs, constants, summands
+        return constants, summands
 
     def _is_in_first_copy(self, member: Member) -> bool:
         return self._ranks[0] in (member.mesh or [self._rank])

@@ -33,7 +33,7 @@ def is_compared(piece: Piece) -> bool:
     return piece.scope == "logical" and piece.kind in _PART_OF_KIND
 
 
-def parts_of(found: Mapping[Piece, bytes]) -> list[list[Piece]]:
+def parts_of(found: Iterable[Piece]) -> list[list[Piece]]:
     """Divide the compared pieces into whole and sharded weights, and whole and sharded optimizer state. Each has its own replicas."""
     parts: list[list[Piece]] = [[] for _ in range(NUM_PARTS)]
     for piece in sorted(filter(is_compared, found), key=lambda piece: (piece.pointer, piece.offsets or ())):
@@ -48,7 +48,7 @@ def layout_digest(pieces: Sequence[Piece]) -> int:
 
 def content_digest(pieces: Sequence[Piece], found: Mapping[Piece, bytes]) -> int:
     """Return a digest of the pieces' fingerprints."""
-    return xxh3_64_intdigest(b"".join(found[piece] for piece in pieces))
+    return xxh3_64_intdigest(b"".join(map(found.__getitem__, pieces)))
 
 
 def balanced_term(value: object, rank: int, members: Sequence[int]) -> int:

@@ -27,7 +27,7 @@ from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.context import Counters, RunContext
-from unbroken.training.integrity.digests import balanced_term, is_compared
+from unbroken.training.integrity.digests import balanced_term, is_compared, parts_of
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.step.facts import Flags
@@ -77,6 +77,7 @@ class IntegrityMonitor:
         self._awaits_first_step = context.is_followed
         self._wants_snapshot = False
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
+        self._parts: tuple[object, list[list[Piece]]] = None, []
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
     def load(self) -> None:
@@ -215,9 +216,15 @@ class IntegrityMonitor:
     def _term(self) -> int:
         found, replicated = self._snapshot[1], 0
         if self._is_comparing:
-            is_replicated = self._differences.is_replicated
-            replicated = self._replicas.term({piece: found[piece] for piece in filter(is_compared, found) if is_replicated(piece)})
+            replicated = self._replicas.term(self._compared_parts(found), found)
         return (replicated + self._differences.term(found)) % MODULUS
+
+    def _compared_parts(self, found: Mapping[Piece, bytes]) -> list[list[Piece]]:
+        """The result is reused, because the training thread would spend 10 us on each parameter after each snapshot."""
+        inputs = list(found), self._differences.trust
+        if inputs != self._parts[0]:
+            self._parts = inputs, parts_of(filter(self._differences.is_replicated, found))
+        return self._parts[1]
 
     def _explain(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         """Find out why the terms of a snapshot do not cancel. Returns True for a corruption."""

@@ -72,9 +72,9 @@ class ReplicaComparison:
         self._exchange = exchange
         self._groups: list[Sequence[int]] = [range(exchange.world_size)] * NUM_PARTS
 
-    def term(self, found: Mapping[Piece, bytes]) -> int:
-        """Return this rank's term of a sum that is 0 if all replicas agree."""
-        digests = [(number, content_digest(pieces, found)) for number, pieces in enumerate(parts_of(found))]
+    def term(self, parts: Sequence[Sequence[Piece]], found: Mapping[Piece, bytes]) -> int:
+        """Return this rank's term of a sum that is 0 if all replicas agree in these `parts_of` a snapshot."""
+        digests = [(number, content_digest(pieces, found)) for number, pieces in enumerate(parts)]
         return sum(balanced_term(digest, self._exchange.rank, group) for digest, group in zip(digests, self._groups, strict=True)) % MODULUS
 
     def examine(self, found: Mapping[Piece, bytes]) -> Mismatch | None:
