@@ -224,7 +224,7 @@ bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent 
 	$(call record,recovery,restart_time,PYTHONPATH=$(abspath $(NVRX)))
 
 bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3 and DDP, against torchrun. An hour.
-	$(call record,random_kills)
+	$(call record,random_kills,random_kills --span 8)
 
 bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
 	$(call record,lost_time)
