@@ -216,8 +216,9 @@ def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape)
 def test_a_loop_resumes_from_any_step_and_again_after_that(tmp_path, capsys, shape, every):
     script = Script(tmp_path, (SHAPES | WITH_WORKERS)[shape])
     expected, results = script.plain(), []
+    updates = 10 if shape == "lists and permutations" else every + 2  # a finished step lies beyond the snapshot, and is compared
     while not any(results):
-        results.append(script.attached(every + 2 + 3 * (shape == "lists and permutations"), every))
+        results.append(script.attached(updates, every))
         assert len(results) < 15
     assert len(results) > 1 and results[-1] == expected
     assert "WARNING" not in capsys.readouterr().err
