@@ -59,7 +59,7 @@ def unseal(kind: str, raw: bytes) -> Json:
     assert match is not None
     magic, number, min_reader, checksum, body = match.groups()
     need(magic.decode() == f"unbroken/{kind}", f"a {magic.decode()}, not a {kind}")
-    need(int(number) <= 7 or int(min_reader) <= 7, "a newer format")
+    need(int(number) <= 8 or int(min_reader) <= 8, "a newer format")
     need(T(magic, number, min_reader, body).hex() == checksum.decode(), f"checksum of a {kind}")
     if int(number) >= 5 and body.startswith(b'"'):
         body = content(base64.b64decode(body[1:-1], validate=True), 256 << 20)
@@ -212,7 +212,7 @@ class Folder:
         raw = (self.path / chunk["pack"]).read_bytes()
         header, trailer = raw[:64], struct.unpack("<QQ32s8x8s", raw[-64:])
         magic, number, min_reader, _, nonce = struct.unpack("<16sIIQ16s16x", header)
-        need((magic, trailer[3]) == (b"unbroken/pack\0\0\0", b"unbr/end") and (number <= 7 or min_reader <= 7), chunk["pack"])
+        need((magic, trailer[3]) == (b"unbroken/pack\0\0\0", b"unbr/end") and (number <= 8 or min_reader <= 8), chunk["pack"])
         need(nonce.hex()[:16] in chunk["pack"] and trailer[0] + trailer[1] + 64 == len(raw), chunk["pack"])
         footer = raw[trailer[0] : -64]
         need(T(header, footer) == trailer[2], f"footer of {chunk['pack']}")

@@ -82,7 +82,7 @@ class ClusterTable(SlotTable):
         for snapshot, choice in self._choices.items():
             is_remote = snapshot not in own and snapshot not in self._given_up
             if is_remote and choice.parts and (not choice.has_copy or snapshot.generation == self.inherited):
-                found.append(MemoryCut(**snapshot._asdict(), slots=()))
+                found.append(snapshot.cut(()))
         return sorted(found, key=SnapshotId.of, reverse=True)
 
     def copy_orders(self, cut: MemoryCut, bytes_per_s: float, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
@@ -122,7 +122,7 @@ class ClusterTable(SlotTable):
     def missing(self, generation: int, step: int, world_size: int) -> list[int]:
         present: set[int] = set()
         for snapshot, remote in self.inventories.snapshots.items():
-            if (snapshot.generation, snapshot.step) == (generation, step):
+            if (snapshot.generation, snapshot.step) == (generation, step) and snapshot.at_boundary:
                 present.update(*(parts[0].ranks for parts in remote.parts.values()))
         return [rank for rank in super().missing(generation, step, world_size) if rank not in present]
 

@@ -64,6 +64,7 @@ class Coordinator(NodeAgent):
         self._table, self._memory = self._registry.table, self._registry.table.memory
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
+        self._registry.has_workers = lambda: self._num_workers() > 0
         self._judge = HangJudge(clock, lambda: itertools.chain([self._watchdog.stall], self._followers.stalls))
         self._arbiter = RetryArbiter(server, self._followers, self._registry, clock)
         self._tasks = BackgroundTasks(server, clock, self._refusal)
@@ -242,12 +243,13 @@ class Coordinator(NodeAgent):
 
     def _opened(self, client: Client, message: m.Opened) -> None:
         only_rank_0(client)
+        base = self._folder.planned()
         journal = self._folder.opened(message)
         journal.add([_event(note, message.step) for note in self._notes])
         self._notes.clear()
         self._absent = {}
         self._arbiter.opened()
-        self._registry.open(journal)
+        self._registry.open(journal, None if base is None else base.cut)
         self._scrub.begin(self._folder.repository, self._directory, self._folder.rules.scrub_s)
         self._copier.begin()
         client.send(structs.replace(message, entry=journal.generation))

@@ -141,12 +141,12 @@ class RunFolder:
             self._is_starting = True  # nothing is withdrawn until `opened`: it may be what this start loads (I2)
         self._start, self._notes, self._news = None, self._news, []
         exists = self._open()
-        choice = self._choose(request, memory, witnessed, {})
         if not exists:
+            self._choose(request, memory, witnessed, {}, 0)  # a start that is refused must not create the lease
             self.take_lease()
-            if self._open():  # another process created the run before we had the lease
-                choice = self._choose(request, memory, witnessed, {})
+            self._open()  # another process may have created the run before we had the lease
         last_step = self._last_step_on_disk() if last_applied is None else last_applied
+        choice = self._choose(request, memory, witnessed, {}, last_step)
         plan = self._plan(request, choice, last_step)
         self._start = _Start(request=request, choice=choice, plan=plan, witnessed=witnessed)
         return plan
@@ -163,14 +163,12 @@ class RunFolder:
         start.exclude[start.choice.key] = message.reason[:MAX_NOTE_CHARS]
         if start.choice.commit is not None and not message.is_unreadable:
             self._condemn(start.choice, message)
-        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude)
-        start.plan = self._plan(start.request, start.choice, start.plan.last_step)
-        return start.plan
+        return self.replan(memory)
 
     def replan(self, memory: Sequence[MemoryCut]) -> Plan:
-        """Choose again, now that more memory snapshots are known."""
+        """Choose again, now that the candidates have changed."""
         start = self._started()
-        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude)
+        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude, start.plan.last_step)
         start.plan = self._plan(start.request, start.choice, start.plan.last_step)
         return start.plan
 
@@ -318,7 +316,7 @@ class RunFolder:
     def _log_state(self) -> LogState | None:
         return self._repository.log.state if self._repository is not None else None
 
-    def _choose(self, request: Begin, memory: Sequence[MemoryCut], witnessed: bool, exclude: dict[Key, str]) -> Choice:
+    def _choose(self, request: Begin, memory: Sequence[MemoryCut], witnessed: bool, exclude: dict[Key, str], last_step: int) -> Choice:
         state = self._log_state()
         lossy = visible(state, lossy=True) if state is not None else ()
         with naming(self.directory, self._lacking or not_used(lossy)):
@@ -331,6 +329,7 @@ class RunFolder:
                 restart_count=request.restart_count,
                 witnessed=witnessed,
                 at_most=request.at_most,
+                last_step=last_step,
             )
             if choice.source == "fresh" and self._repository is not None:
                 require_log(self._repository.log)
@@ -362,6 +361,7 @@ class RunFolder:
             state_root=self._root(choice),
             slots=choice.cut.slots if choice.cut is not None else (),
             milestone=chosen is not None and chosen.milestone,
+            early=choice.point.early,
             stored_world_size=stored_world_size,
             last_step=last_step,
             options=repository.facts.options if repository is not None else request.options,
@@ -382,12 +382,12 @@ class RunFolder:
             return ""
         for commit in self._repository.visible():
             is_retaken = choice.cut.milestone and not commit.milestone  # its state may differ
-            if (commit.step, commit.generation) == (choice.step, choice.generation) and not is_retaken:
+            if (commit.point, commit.generation) == (choice.point, choice.generation) and not is_retaken:
                 return commit.state_root
         return ""
 
     def _last_step_on_disk(self) -> int:
-        """Newest step in the journal of the newest generation, looked for in its last lines; only timings depend on it."""
+        """Newest step in the journal of the newest generation, looked for in its last lines."""
         state = self._log_state()
         newest = max(state.generations, key=lambda g: g.number, default=None) if state is not None else None
         if newest is None:

@@ -153,7 +153,7 @@ class NodeMemory:
         parts = tuple(replace(part, faster_host=routes.address(part.ranks[0], "")) for part in (*order.parts, *order.ends))
         self.copies_from = parts[order.source].ranks[0] if order.total else None
         for snapshot, found in self._snapshots.items():
-            if snapshot.step < order.keeps_from and found.copies:
+            if snapshot.point < order.keeps_from and found.copies:
                 found.copies, found.changing_bytes, found.frozen_bytes = {}, 0, 0
                 self._has_news = True
         self._copier.submit(self._copy, replace(order, parts=parts, ends=()))

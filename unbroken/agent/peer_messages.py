@@ -14,6 +14,7 @@ from msgspec import Struct
 from unbroken.agent.hang import Alarm, Stall
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.core.messages import Committed, DamageFound, Failed, Journal, Ready, Refuse, SnapshotPart, Verdict
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SnapshotId
 
 
@@ -113,7 +114,7 @@ class CopyPart(Struct, frozen=True, tag="copy"):
     If `parts` are only representatives (see `agent.directory`), `ends` has the part to copy and the receiver's own.
 
     `total` is the number of orders that the node gets for this snapshot. With 0 it copies nothing, because another node does.
-    Its copies of steps before `keeps_from` make room for this one.
+    Its copies from before `keeps_from` make room for this one.
     """
 
     id: SnapshotId
@@ -122,7 +123,7 @@ class CopyPart(Struct, frozen=True, tag="copy"):
     bytes_per_s: float
     total: int = 1
     ends: tuple[SnapshotPart, ...] = ()
-    keeps_from: int = 0
+    keeps_from: StepPoint = StepPoint(0)
 
 
 class Left(Struct, frozen=True, tag="left"):

@@ -169,7 +169,7 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
         job.journal.check_folder()
         folder.check_lease()
         full_every = FullEvery(rules.full_steps, rules.full_s)
-        ticket = committer.plan(job.journal.generation, cut.step, holdings, milestone=cut.milestone, full_every=full_every)
+        ticket = committer.plan(job.journal.generation, cut.step, holdings, milestone=cut.milestone, early=cut.early, full_every=full_every)
         written = _ask_all(job, Write(ticket, rules.allow_nonfinite), writer, committer)
         failpoint("drain.written")
         for source in own:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import structs
 
@@ -28,12 +28,10 @@ from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.records import EventRecord, Record
+from unbroken.core.step_point import StepPoint
 from unbroken.core.unprotected import Unprotected
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.tiers.choose import is_object
-
-Stamp = tuple[int, int, bool]
-"""(step, generation, milestone): a snapshot may be taken once more in order to be kept."""
 
 MAX_FATES = 64
 SYNC_LINES = 256
@@ -46,8 +44,17 @@ SYNC_INTERVAL_S = 5.0
 """In a folder, no line waits longer than this, so that readers see it. In a bucket, each sync would add an object."""
 
 
+class Stamp(NamedTuple):
+    """Sorts from old to new. A step may have an early snapshot, one at its boundary, and one more that is to be kept."""
+
+    step: int
+    generation: int
+    milestone: bool = False
+    at_boundary: bool = True
+
+
 def _stamp(cut: MemoryCut) -> Stamp:
-    return cut.step, cut.generation, cut.milestone
+    return Stamp(cut.step, cut.generation, cut.milestone, not cut.early)
 
 
 class SnapshotRegistry:
@@ -59,6 +66,7 @@ class SnapshotRegistry:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.witnessed = False
+        self.has_workers: Callable[[], bool] = bool
         self._tell = tell
         self._folder = folder
         self.persister = Persister(folder, drained)
@@ -69,6 +77,7 @@ class SnapshotRegistry:
         self._held: dict[Stamp, MemoryCut] = {}
         self._newest: MemoryCut | None = None  # the newest usable cut, which may not be held
         self._bases: set[tuple[int, int | None]] = set()
+        self._stored_early: set[tuple[int, int]] = set()  # by step and generation, like `_bases`
         self._announced: set[Stamp] = set()
         self._fates: dict[Stamp, str] = {}
         self._draining: MemoryCut | None = None
@@ -126,22 +135,24 @@ class SnapshotRegistry:
 
     def cuts(self) -> list[MemoryCut]:
         """Cuts that a start may use, newest first: whole, and with every step up to theirs in the journal."""
-        return [cut for cut in self.table.cuts() if self._covered(cut)]
+        return [cut for cut in self.table.cuts() if self._covered(cut) and not self._has_rival(cut)]
 
-    def open(self, journal: LiveJournal) -> None:
-        """A generation has been opened: what is newer than its base is gone."""
+    def open(self, journal: LiveJournal, base: MemoryCut | None = None) -> None:
+        """A generation has been opened, from `base` if that is in memory. What is newer is gone."""
+        if base is not None and base.early:
+            self._stored_early.add(_stamp(base)[:2])
         self.table.discard_after(journal.generation.base_step)
         if self._current is not None:
             self.persister.sync(self._current)
         self._current, self._has_lost_rank, self._has_closed = journal, False, False
         self._restart_ends_s = None
         self._bases &= {stamp[:2] for stamp in self._held}
-        self._bases.add((journal.generation.base_step, journal.generation.parent))
+        self._bases.add((journal.generation.base_step, journal.generation.parent if base is None else base.generation))
         self._journals[journal.generation.number] = journal
         if self._last_committed is not None and self._last_committed > self._base_step:
             self._last_committed = self._last_milestone = None  # given up by this start
         self._announced.clear()
-        for stamp in [stamp for stamp, fate in self._fates.items() if fate == "failed" and stamp[0] == self._base_step]:
+        for stamp in [stamp for stamp, fate in self._fates.items() if fate == "failed" and stamp.step == self._base_step]:
             del self._fates[stamp]  # retry persisting the snapshot that the run resumed from
         self.persister.sync(journal)
         self.settle()
@@ -160,6 +171,7 @@ class SnapshotRegistry:
         self._announced.clear()
         self._fates.clear()
         self._bases.clear()
+        self._stored_early.clear()
         self._last_committed = self._last_milestone = None
         self._unprotected = None
         self._forgotten = self._draining
@@ -174,7 +186,7 @@ class SnapshotRegistry:
         """Record that a rank's slot is READY, so that the snapshot's outcome is reported."""
         if ready.memory_only:
             return
-        self._announced.add((ready.step, ready.generation, ready.milestone))
+        self._announced.add(Stamp(ready.step, ready.generation, ready.milestone))
         if len(self._announced) > MAX_FATES:
             self._announced.discard(min(self._announced))
 
@@ -257,6 +269,8 @@ class SnapshotRegistry:
         if waiting is not None and self._restart_ends_s is not None and not self._is_checkpoint(_stamp(waiting)):
             return
         if self._draining is None and waiting is not None:
+            if waiting.early:
+                self._stored_early.add(_stamp(waiting)[:2])
             self._draining, self._submitted_in = waiting, self.generation
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
             self.persister.submit(PersistJob(waiting, self._folder.repository, journal, self.table.memory, parts, self.receipts))
@@ -269,20 +283,22 @@ class SnapshotRegistry:
         if self._newest is None or not rate:
             return []
         orders = self.table.copy_orders(self._newest, rate, avoided)
-        oldest = self._oldest_needed_copy(self._newest.step) if orders else 0
+        if not orders:
+            return []
+        oldest = self._oldest_needed_copy(self._newest.point)
         return [(agent, structs.replace(order, keeps_from=oldest)) for agent, order in orders]
 
-    def _oldest_needed_copy(self, step: int) -> int:
-        """Return the oldest step whose peer copies must stay while `step` is copied."""
-        older = [stamp for stamp in self._held if stamp[0] < step]
-        copied = [stamp[0] for stamp in older if not self._needs_copies(self._held[stamp])]
-        unwritten = [stamp[0] for stamp in older if stamp not in self._fates and self._must_persist(stamp)]
-        return min([max(copied, default=0), *unwritten])
+    def _oldest_needed_copy(self, newest: StepPoint) -> StepPoint:
+        """Return the oldest snapshot whose peer copies must stay while the newest is copied."""
+        older = {stamp: cut for stamp, cut in self._held.items() if cut.point < newest}
+        copied = [cut.point for cut in older.values() if not self._needs_copies(cut)]
+        unwritten = [cut.point for stamp, cut in older.items() if stamp not in self._fates and self._must_persist(stamp)]
+        return min([max(copied, default=StepPoint(0)), *unwritten])
 
     def drained(self, outcome: Outcome) -> None:
         """Record and broadcast the outcome of a persist job."""
-        step, generation, milestone = _stamp(outcome.cut)
-        left_behind = outcome.cut is self._forgotten or (generation < self.generation and step > self._base_step)
+        step, generation, milestone = outcome.cut.point.last_boundary, outcome.cut.generation, outcome.cut.milestone
+        left_behind = outcome.cut is self._forgotten or (generation < self.generation and outcome.cut.step > self._base_step)
         # a save that spanned a restart may have failed with a lost node, whose share can now be written from its copy
         is_retried = self._submitted_in < self.generation and self._is_base(_stamp(outcome.cut)) and not outcome.is_poisoned
         gate = self.table.memory.gate
@@ -332,6 +348,16 @@ class SnapshotRegistry:
             return False
         journal = self._journals.get(cut.generation)
         return journal is not None and cut.step <= journal.last_applied
+
+    def _has_rival(self, cut: MemoryCut) -> bool:
+        """Return True if the other snapshot of this step is the one in storage. A generation has only one root for each step."""
+        stamp = _stamp(cut)
+        if stamp[:2] in self._stored_early:
+            return not cut.early
+        if not cut.early:
+            return False
+        rivals = (Stamp(cut.step, cut.generation, milestone) for milestone in (False, True))
+        return self._is_base(stamp) or "committed" in map(self._fates.get, rivals)
 
     def _hold(self, cuts: Sequence[MemoryCut]) -> None:
         """Protect the newest cut (for a restart), the cut being persisted, and any cut that must still be persisted.
@@ -389,7 +415,12 @@ class SnapshotRegistry:
             return min(urgent, key=_stamp)
         if not self._folder.rules.persists_all and not self._has_lost_rank:
             waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
-        return max(waiting, key=_stamp, default=None)
+        newest = max(waiting, key=_stamp, default=None)
+
+        # Storing an early snapshot rules out the one at the boundary, which a worker or its rescue may still complete.
+        if newest is not None and newest.early and (self.has_workers() or self.table.is_confirming):
+            return None
+        return newest
 
     def _is_stale(self, writing: MemoryCut, waiting: MemoryCut) -> bool:
         """Return True if a write only delays the last checkpoint of a run that has ended. During training, every write is finished."""
@@ -399,7 +430,7 @@ class SnapshotRegistry:
     def _must_persist(self, stamp: Stamp) -> bool:
         """Return True if a newer snapshot cannot replace this one. With `keep_best`, any checkpoint may turn out to be the best."""
         keep = self._folder.rules.keep
-        return stamp[2] or self._is_base(stamp) or (keep is not None and keep.best is not None and stamp in self._announced)
+        return stamp.milestone or self._is_base(stamp) or (keep is not None and keep.best is not None and stamp in self._announced)
 
     def _is_checkpoint(self, stamp: Stamp) -> bool:
         """Return False for a snapshot that is persisted only because of a failure."""
@@ -411,15 +442,15 @@ class SnapshotRegistry:
 
     def _tell_overtaken(self) -> None:
         """Report snapshots that were superseded before they could be persisted."""
-        newest = max(self._held, default=(-1, -1, False))
+        newest = max(self._held, default=Stamp(-1, -1))
         for stamp in sorted(self._announced):
-            step, generation, milestone = stamp
+            step, generation, milestone, _ = stamp
             if stamp in self._fates:
                 self._announced.discard(stamp)
-            elif stamp < newest and (*stamp, self.world_size) not in self.table.to_hold:
+            elif stamp < newest and SnapshotId(step, generation, milestone, self.world_size) not in self.table.to_hold:
                 missing = self.table.missing(generation, step, self.world_size)
                 why = f"ranks [{name_ranks(missing)}] have none of it" if missing else "writing is slower than the interval"
-                text = f"superseded by step {newest[0]} before it was durable: {why}"
+                text = f"superseded by step {newest.step} before it was durable: {why}"
                 self.write_events([MEMORY_ONLY.record(step, {"reason": text})])
                 self._set_fate(stamp, "superseded")
                 self._announced.discard(stamp)
@@ -428,7 +459,7 @@ class SnapshotRegistry:
     def _tell_gone(self, gone: Mapping[int, str]) -> None:
         """Fail the current generation's announced snapshots that lack a departed rank's part."""
         for stamp in sorted(self._announced):
-            step, generation, milestone = stamp
+            step, generation, milestone, _ = stamp
             if generation != self.generation or stamp in self._fates:
                 continue
             missing = set(self.table.missing(generation, step, self.world_size))

@@ -268,7 +268,7 @@ class NodeAgent(ABC):
         self._require_member(client)
         self._memory.update(self._table)
         for cut in self._table.partial_cuts():
-            if (cut.generation, cut.step, cut.milestone) == (message.generation, message.step, message.milestone):
+            if (cut.generation, cut.step, cut.milestone, cut.early) == (message.generation, message.step, message.milestone, message.early):
                 message = structs.replace(message, slots=cut.slots, parts=self._memory.parts(SnapshotId.of(cut)))
         client.send(structs.replace(message, secret_file=self._memory.secret_file))
 

@@ -191,6 +191,7 @@ def _begin(
     return repository.commit(
         manifests=written,
         milestone=False,
+        early=base.point.early,
         journal_head=journal.head,
         journal_lines=journal.num_lines,
         writer=writer,
@@ -227,7 +228,7 @@ def _journal(
     journal.add(begin)
     journal.add(BRANCHED.record(base.step, facts))
     rank_roots = sorted(pair for manifest in manifests for pair in zip(manifest.ranks, manifest.rank_roots, strict=True))
-    journal.add(root_record(base.step, check_cut(manifests), [root for _, root in rank_roots]))
+    journal.add(root_record(base.step, check_cut(manifests), [root for _, root in rank_roots], early=base.point.early))
     journal.sync()
     return journal
 

@@ -45,11 +45,11 @@ MAX_RANK_ROOTS = 64
 """The journal has one digest in place of more rank roots than this. The manifests have them all."""
 
 
-def root_record(step: int, state_root: str, rank_roots: Sequence[str]) -> RootRecord:
+def root_record(step: int, state_root: str, rank_roots: Sequence[str], *, early: bool = False) -> RootRecord:
     """Return the journal's record of a snapshot. `rank_roots` are in rank order."""
     if len(rank_roots) > MAX_RANK_ROOTS:
         rank_roots = [text_digest(*rank_roots)]
-    return RootRecord(step=step, state_root=state_root, rank_roots=tuple(rank_roots))
+    return RootRecord(step=step, state_root=state_root, rank_roots=tuple(rank_roots), early=early or UNSET)
 
 
 class LiveJournal:
@@ -185,6 +185,7 @@ class Committer:
         holdings: Sequence[Holdings] = (),
         *,
         milestone: bool = False,
+        early: bool = False,
         full_every: FullEvery | None = None,
         tiled: bool = False,
     ) -> Ticket:
@@ -195,6 +196,7 @@ class Committer:
             step: Its step.
             holdings: What each node holds, in node order. A single node may omit it.
             milestone: Never remove this checkpoint.
+            early: See `CommitEntry`.
             full_every: Store deltas between full checkpoints at this interval.
             tiled: See `Ticket`.
 
@@ -209,6 +211,7 @@ class Committer:
             placement=_encoded_placement(tuple(holdings)) if len(holdings) > 1 or tiled else b"",
             encoding=(full_every or FullEvery()).encoding(self.repository.visible(), step, self._clock.utc(), milestone=milestone),
             tiled=tiled,
+            early=early,
         )
 
     def commit(
@@ -257,7 +260,7 @@ class Committer:
             index = self._index(Placement.decode(ticket.placement), receipts, extra)
             needs[self.repository.write_index(whose, index, extra)] = {}
             root = root_of(index)
-        head, num_lines = journal.mark(root_record(ticket.step, root, rank_roots))
+        head, num_lines = journal.mark(root_record(ticket.step, root, rank_roots, early=ticket.early))
         journal.sync()
         failpoint(name)
         self._check_lease()
@@ -274,6 +277,7 @@ class Committer:
             journal_lines=num_lines,
             time=self._clock.utc(),
             indexed=True if ticket.placement else UNSET,
+            early=ticket.early or UNSET,
         )
         return self.repository.publish(entry, whose, needs, writer=self._writer, clock=self._clock)
 

@@ -32,6 +32,7 @@ class Ticket(Struct, frozen=True, kw_only=True):
         placement: A compressed `Placement`, or empty if one node writes the whole state into one manifest.
         encoding: How to compress chunks, or None to store them raw.
         tiled: Split shards by columns and into small chunks, so that a rank of any mesh reads little more than its share.
+        early: See `CommitEntry`.
     """
 
     log_head: int
@@ -41,6 +42,7 @@ class Ticket(Struct, frozen=True, kw_only=True):
     placement: bytes
     encoding: Encoding | None
     tiled: bool
+    early: bool = False
 
 
 class Receipt(Struct, frozen=True, kw_only=True):

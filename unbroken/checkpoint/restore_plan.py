@@ -16,6 +16,7 @@ from msgspec import Struct, structs
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Unreadable
 from unbroken.core.messages import SlotSource
 from unbroken.core.records import CommitEntry, Generation, LogState
+from unbroken.core.step_point import StepPoint
 from unbroken.store.repository import Repository
 
 T = TypeVar("T")
@@ -66,10 +67,18 @@ class MemoryCut(Struct, frozen=True, kw_only=True):
     world_size: int
     slots: tuple[SlotSource, ...]
     milestone: bool = False
+    early: bool = False
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early)
 
     @property
     def key(self) -> Key:
         return "memory", self.step, self.generation
+
+
+Stored = TypeVar("Stored", MemoryCut, CommitEntry)
 
 
 class Choice(Struct, frozen=True, kw_only=True):
@@ -86,6 +95,11 @@ class Choice(Struct, frozen=True, kw_only=True):
     def key(self) -> Key:
         return self.source, self.step, self.generation
 
+    @property
+    def point(self) -> StepPoint:
+        chosen = self.cut or self.commit
+        return StepPoint(self.step) if chosen is None else chosen.point
+
 
 def newest(memory: Sequence[MemoryCut], commits: Sequence[CommitEntry], exclude: Container[Key], at_most: int | None) -> Choice | None:
     """Return the newest candidate up to step `at_most` that is not excluded, or None. At the same step, memory is preferred to disk.
@@ -98,7 +112,7 @@ def newest(memory: Sequence[MemoryCut], commits: Sequence[CommitEntry], exclude:
 
     in_memory = (Choice(source="memory", step=cut.step, generation=cut.generation, cut=cut) for cut in memory)
     on_disk = (Choice(source="disk", step=commit.step, generation=commit.generation, commit=commit) for commit in reversed(commits))
-    return max([*filter(is_allowed, in_memory), *islice(filter(is_allowed, on_disk), 1)], key=lambda choice: choice.step, default=None)
+    return max([*filter(is_allowed, in_memory), *islice(filter(is_allowed, on_disk), 1)], key=lambda choice: choice.point, default=None)
 
 
 def read_newest(
@@ -142,6 +156,7 @@ def choose(
     restart_count: int = 0,
     witnessed: bool = False,
     at_most: int | None = None,
+    last_step: int = 0,
 ) -> Choice:
     """Return the step that a run resumes from. The function is pure.
 
@@ -154,6 +169,7 @@ def choose(
         restart_count: How often the launcher has restarted the job.
         witnessed: The caller saw the job's earlier attempts, and none opened a generation.
         at_most: The newest acceptable step.
+        last_step: The newest step in the journal of the newest generation.
 
     Raises:
         NoCheckpoint: A checkpoint is required and none is usable (I10).
@@ -168,11 +184,30 @@ def choose(
         if (at_most is None or cut.step <= at_most) and (reason := _off_lineage(cut, state)):
             passed.setdefault(cut.key, reason)
     if best := newest(memory, commits, passed, at_most):
+        older = newest(_at_boundaries(memory), _at_boundaries(commits), passed, at_most)
+        if older is not None and _has_failed_early(best, state, last_step):
+            passed[best.key] = "the last restart from it did not get past that step's evaluation or save"
+            best = older
         notes = tuple(f"passed over: {text}" for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step}))
         return structs.replace(best, notes=notes)
     if at_most is not None:
         raise NoCheckpoint(f"no checkpoint of step {at_most} or an earlier one is left to go back to")
     return _nothing_usable(resume, state, passed, restart_count, witnessed)
+
+
+def _at_boundaries(candidates: Sequence[Stored]) -> list[Stored]:
+    return [candidate for candidate in candidates if candidate.point.at_boundary]
+
+
+def _has_failed_early(choice: Choice, state: LogState | None, last_step: int) -> bool:
+    """Return True if the last start has resumed from this early snapshot in vain.
+
+    An evaluation may need something that only a training step of the same process leaves behind, such as its last batch.
+    """
+    if not choice.point.early or state is None:
+        return False
+    last = max(state.generations, key=lambda generation: generation.number)
+    return last.number > choice.generation and last.base_step == choice.step >= last_step
 
 
 def _nothing_usable(resume: Resume, state: LogState | None, passed: Mapping[Key, str], restart_count: int, witnessed: bool) -> Choice:

@@ -38,6 +38,9 @@ elif epochs_trained < num_train_epochs:
         resume_from_checkpoint=resume_from_checkpoint,
         steps_trained_in_current_epoch=steps_trained_in_current_epoch,
         begin_epoch=_begin_epoch,
+        model=model,
+        ignore_keys_for_eval=ignore_keys_for_eval,
+        start_time=locals().get("start_time"),
         rest_of_epoch=_rest_of_epoch,
     )
 """

@@ -19,6 +19,7 @@ from msgspec import Struct
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.records import Generation, Keep, Record
 from unbroken.core.rescue_messages import RescueMessage
+from unbroken.core.step_point import StepPoint
 
 FOLLOWERS_PER_MESSAGE = 1024
 
@@ -138,6 +139,11 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     run_id: str = ""
     notes: tuple[str, ...] = ()
     is_provisional: bool = False
+    early: bool = False
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early)
 
 
 class Replan(Struct, frozen=True, tag="replan"):
@@ -230,6 +236,7 @@ class Ready(Struct, frozen=True, kw_only=True, tag="ready"):
     slot: int
     milestone: bool = False
     memory_only: bool = False
+    early: bool = False
 
 
 class Journal(Struct, frozen=True, kw_only=True, tag="journal"):
@@ -268,7 +275,7 @@ class Leaving(Struct, frozen=True, kw_only=True, tag="leaving"):
 
 
 class Committed(Struct, frozen=True, kw_only=True, tag="committed"):
-    """The checkpoint (step, generation) is visible and durable."""
+    """The checkpoint (step, generation) is visible and durable. Here and in `Failed`, `step` is a `StepPoint.last_boundary`."""
 
     step: int
     generation: int
@@ -367,6 +374,7 @@ class FindSlots(Struct, frozen=True, kw_only=True, tag="find_slots"):
     generation: int
     step: int
     milestone: bool = False
+    early: bool = False
     slots: tuple[SlotSource, ...] = ()
     parts: tuple[SnapshotPart, ...] = ()
     secret_file: str = ""

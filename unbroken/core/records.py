@@ -13,6 +13,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from unbroken.core.limits import KEEP_NEWEST, MAX_COUNT, MAX_POINTER_CHARS
+from unbroken.core.step_point import StepPoint
 
 Digest = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 Pointer = Annotated[str, Meta(max_length=MAX_POINTER_CHARS)]
@@ -71,6 +72,7 @@ class SlotIndex(Struct, frozen=True, kw_only=True):
     milestone: bool
     pieces: tuple[Placed, ...]
     stage: Count = 0
+    early: bool = False
 
 
 class ChunkRef(Struct, frozen=True, kw_only=True):
@@ -289,6 +291,7 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
         journal_head: Chain value of the journal line of `step`.
         journal_lines: Number of lines up to and including it.
         indexed: The last manifest has an index.
+        early: The state is from before the step's evaluation or save. See `core.step_point`.
     """
 
     step: Count
@@ -303,9 +306,15 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
     time: str = ""
     loss: Loss | UnsetType = UNSET
     indexed: bool | UnsetType = UNSET
+    early: bool | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         _require_marker("indexed", self.indexed)
+        _require_marker("early", self.early)
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early is True)
 
 
 class CondemnEntry(Struct, frozen=True, kw_only=True, tag="condemn"):
@@ -429,11 +438,12 @@ class StepRecord(Struct, frozen=True, kw_only=True, tag="step"):
 
 
 class RootRecord(Struct, frozen=True, kw_only=True, tag="root"):
-    """Journal: the roots of a snapshot, written when it has been hashed, before its commit entry."""
+    """Journal: the roots of a snapshot, written when it has been hashed, before its commit entry. `early` is as in that entry."""
 
     step: Count
     state_root: Digest
     rank_roots: tuple[Digest, ...]
+    early: bool | UnsetType = UNSET
 
 
 class BeginRecord(Struct, frozen=True, kw_only=True, tag="begin"):

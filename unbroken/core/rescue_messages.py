@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from unbroken.core.step_point import StepPoint
+
 Address = tuple[str, int]
 
 
@@ -53,6 +55,11 @@ class Hold(Struct, frozen=True, kw_only=True, tag="hold"):
 
     step: int
     gone: tuple[int, ...] = ()
+    early: bool = False
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early)
 
 
 class Held(Struct, frozen=True, kw_only=True, tag="held"):
@@ -60,6 +67,11 @@ class Held(Struct, frozen=True, kw_only=True, tag="held"):
 
     step: int = -1
     refusal: str = ""
+    early: bool = False
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early)
 
 
 class Give(Struct, frozen=True, kw_only=True, tag="give"):

@@ -101,6 +101,10 @@ class PositionedLoader:
             return state | {"trace": {}, "epoch_order": {}}
         return state | {"trace": dict(self._batches.trace), "epoch_order": self._batches.epoch_order}
 
+    def unmoved(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the state between `restore` and the next epoch's `begin` or `enter`. Other code may have changed the samplers since."""
+        return {**saved, "generators": self._read_generators(), "order": self._order.read()}
+
     def resplit(self, saved: dict[str, Any], epoch: int, done: int) -> int | None:
         """Convert a saved state in place to this loader's batch split, so that the epoch continues at its first unused sample.
 

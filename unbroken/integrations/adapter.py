@@ -13,6 +13,7 @@ A subclass describes the trainer, and reports the loop's events in this order, o
             begin_batch(batch)       # for each micro-batch
             end_batch(loss)
             end_step()               # after the optimizer step
+            before_evaluation()      # optional; a restart from there calls resume_step() before start_epoch()
     boundary(last=True)
     close()
 
@@ -183,12 +184,17 @@ class Adapter:
         self._is_replaying = False
         """Whether the loader is repeating the start of an epoch. The generators are its own until `after_fetch`."""
         self._has_started = False
+        self._is_unplaced = False
+        """Whether training has gone on after `resume_step`, and the loader is not positioned yet."""
+        self._moved_position: Mapping[str, Any] | None = None
 
         # The step in progress.
         self._is_in_step = False
         self._digest: str | PendingDigest = ""
         self._samples = 0
         self._dropped: list[Any] = []
+        self._pending: dict[str, Any] | None = None
+        self._may_keep_step = False
 
     # -- what a subclass implements ---------------------------------------------------------------------------------------------
 
@@ -393,6 +399,39 @@ class Adapter:
             self._dropped = []
         self.own_loop.step(skipped=skipped)
         self._is_in_step = False
+        self._may_keep_step = True
+
+    @_if_open
+    def before_evaluation(self, /, **pending: Any) -> None:
+        """Call after `end_step` if an evaluation or a save is due, so that a failure in it does not repeat the step.
+
+        Only the first call after a step counts. An adapter that calls this must also call `resume_step`.
+
+        Args:
+            **pending: Tensors and plain values that `resume_step` returns.
+        """
+        if not self._may_keep_step:
+            return
+        self._may_keep_step = False
+        self._pending = pending
+        try:
+            self.own_loop.before_evaluation()
+        finally:
+            self._pending = None
+
+    def resume_step(self) -> dict[str, Any] | None:
+        """Call after the start-up hooks, and before the first `start_epoch`.
+
+        Returns:
+            The arguments of `before_evaluation` if the run resumes there, and otherwise None. The adapter must then do what followed
+            that call, up to the end of the step.
+        """
+        if not self.is_resumed or self._has_started or not self.own_loop.resumes_early:
+            return None
+        self.rewind()
+        self._is_unplaced = True
+        self._start()
+        return dict(self.own_loop.rank_state["pending"])
 
     @_if_open
     def boundary(self, *, last: bool = False) -> None:
@@ -479,7 +518,9 @@ class Adapter:
     def _whole_rank_state(self) -> dict[str, Any]:
         state = self.rank_state()
         if self._loader is not None:
-            state = state | {"place": self._loader.state()}
+            state = state | {"place": self._saved_position() if self._is_unplaced else self._loader.state()}
+        if self._pending is not None:
+            state = state | {"pending": self._pending}
         return state | self._evaluation.state()
 
     # -- resuming ---------------------------------------------------------------------------------------------------------------
@@ -541,7 +582,10 @@ class Adapter:
             self._evaluation.find(training_loader)
 
     def _saved_position(self) -> Mapping[str, Any] | None:
-        return self.own_loop.rank_state["place"] if self.is_resumed else None
+        if not self.is_resumed:
+            return None
+        saved: Mapping[str, Any] = self._moved_position or self.own_loop.rank_state["place"]
+        return self._tracked.unmoved(saved) if self._is_unplaced else saved
 
     def _restore_loader(self) -> None:
         if self._loader is not None and self.is_resumed:
@@ -551,6 +595,8 @@ class Adapter:
         """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
         if self._loader is None:
             return
+        if self._is_unplaced:
+            self._end_resumed_step(is_mid_epoch=is_mid_epoch)
         streams = self.own_loop.streams
         saved = self._saved_position()
         if not is_mid_epoch:
@@ -565,6 +611,17 @@ class Adapter:
         else:
             streams.write(self._restored_rng)
             self._loader.enter(epoch, streams, saved, done)
+
+    def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
+        """Make the loader's replay lead to the state after the repeated evaluation."""
+        # Once the replay has begun, the state is whole again only after the next fetch.
+        if is_mid_epoch and self.own_loop.split_change is not None:  # the saved position is that of the earlier split
+            self.own_loop.pass_boundary()
+        elif is_mid_epoch:
+            self.own_loop.boundary()
+        self._moved_position = self._saved_position()
+        self._restored_rng = self.own_loop.streams.read()
+        self._is_unplaced = False
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         """See `OwnLoopData.resplit`."""

@@ -7,6 +7,7 @@ step ends where the weights change, and a snapshot inside a group holds the grou
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -117,17 +118,24 @@ class LegacyLoop(TrainerLoop):
         self._num_trained = saved["trained"]
         return self._num_trained + len(self._rest)
 
-    def _place_loader(self, epoch: int) -> None:
+    def _place_loader(self, epoch: int, *, is_mid_epoch: bool) -> None:
         # The saved batches draw random numbers, so they come before the loader's replay.
         self._needs_placing = self._is_in_saved_group
         if not self._needs_placing:
-            super()._place_loader(epoch)
+            super()._place_loader(epoch, is_mid_epoch=is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
-        return {"train_dataloader": _StandIn(self._train_loader) if self._done else None}
+        return {"train_dataloader": _StandIn(self._train_loader) if self._done else None, "first_group": self._num_groups}
 
-    def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, **_: Any) -> None:
-        rest_of_epoch(epoch, train_dataloader, self._num_groups, self._num_trained)
+    def _ending_arguments(self, epoch: int) -> dict[str, Any]:
+        return {"train_dataloader": _StandIn(None), "first_group": sys.maxsize}
+
+    def _keep_step(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        if not (self._rest or self._is_accumulating or self._needs_placing):
+            super()._keep_step(args, named)
+
+    def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, first_group: int, **_: Any) -> None:
+        rest_of_epoch(epoch, train_dataloader, first_group, self._num_trained)
         self._is_replaying = False
         if self._is_accumulating and self.trainer.control.should_training_stop:  # no update will use these gradients
             self._end_step()

@@ -19,8 +19,10 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
+from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
 from unbroken.training.own_loops.held.walk import named_by_class
 from unbroken.training.session.safeguard import guarded
+from unbroken.worker.attach.outputs import forget_later_steps
 
 _START_HOOKS = ("on_train_begin", "on_epoch_begin")
 
@@ -58,6 +60,10 @@ class TrainerLoop(Adapter):
         """The rest of an epoch that is entered in its middle."""
         self._omitted = 0
         """How many batches the next update lacks. After a change of the batch split, an epoch may resume inside an update."""
+        self._updates_per_epoch = 0
+        self._has_just_stepped = False
+        self._repeated: StepEnd | None = None
+        """What a restart has repeated of its first step, until the next one."""
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
@@ -108,6 +114,8 @@ class TrainerLoop(Adapter):
         """Record an optimizer step."""
         self._skipping.close()
         self._progress.updates += 1
+        self._has_just_stepped = True
+        self._repeated = None
         self.end_step(skipped=bool(self.trainer.accelerator.optimizer_step_was_skipped))
 
     @guarded
@@ -137,6 +145,8 @@ class TrainerLoop(Adapter):
         # `_run_epoch` calls these hooks instead, because only it knows the epoch.
         self.wrap(self.trainer.callback_handler, on_epoch_begin=lambda args, state, control, **_: control)
         self.wrap(self.trainer, **{name: getattr(self, f"_{name.strip('_')}") for name in self._wrapped})
+        if hasattr(self.trainer, STEP_END):
+            self.wrap(self.trainer, **{STEP_END: self._log_evaluate_and_save})
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         done = self._progress.updates * change.before["accumulation"]
@@ -150,10 +160,13 @@ class TrainerLoop(Adapter):
 
     def _run_epoch(self, *, epoch: int, **given: Any) -> None:
         """Run all remaining epochs, and then end the Trainer's own loop over them."""
+        self._updates_per_epoch = given["num_update_steps_per_epoch"]
         if self.is_resumed:
             self._continue_run(epoch, given["num_update_steps_per_epoch"])
         else:
             self._begin_run(epoch, given)
+        if self.own_loop.resumes_early:  # even after the last step
+            self._train_epoch(self._progress.epoch, given)
         while not self._is_over():
             if self._has_started:  # those of the first epoch have just run
                 self._call_epoch_hooks(self._progress.epoch)
@@ -241,15 +254,21 @@ class TrainerLoop(Adapter):
         trainer = self.trainer
         self._done = self._batches_done()
         try:
-            self._place_loader(epoch)
-            self._start()
-            self.original["_run_epoch"](**given | self._resuming_arguments(epoch, given), epoch=epoch)
+            is_mid_epoch = self._is_mid_epoch and not self._has_started
+            self._repeat_step_end(epoch, given)
+            if self._repeated is not None and self._ends_epoch():
+                changed = self._ending_arguments(epoch)
+            else:
+                self._place_loader(epoch, is_mid_epoch=is_mid_epoch)
+                self._start()
+                changed = self._resuming_arguments(epoch, given)
+            self.original["_run_epoch"](**given | changed, epoch=epoch)
         except Exception as error:  # raised again: the others must not wait for this rank
             self.leave(error)
             raise
         finally:
             self._tracked.restore_rng()
-            self._batches = None
+            self._batches = self._repeated = None
             trainer.args.ignore_data_skip = self._ignores_data_skip
         self._tracked.end_epoch()
 
@@ -265,22 +284,66 @@ class TrainerLoop(Adapter):
         """Return how many batches of the coming epoch have been fetched before."""
         return int(self._progress.updates * self.trainer.args.gradient_accumulation_steps + self._omitted)
 
-    def _place_loader(self, epoch: int) -> None:
-        if self._has_started:
-            self._position_loader(epoch, 0, is_mid_epoch=False)
-        else:
-            self._position_loader(epoch, self._done, is_mid_epoch=self._is_mid_epoch)
+    def _place_loader(self, epoch: int, *, is_mid_epoch: bool) -> None:
+        self._position_loader(epoch, self._done, is_mid_epoch=is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
         """Prepare the Trainer's `_run_epoch` for a start after those batches, and return the arguments that change."""
         changed: dict[str, Any] = {"resume_from_checkpoint": None, "epochs_trained": epoch, "steps_trained_in_current_epoch": self._done}
         if not self._done:
             return changed
-        # The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead.
-        stand_in = DataLoader[int](range(given["steps_in_epoch"]), generator=torch.Generator())  # type: ignore[arg-type]
-        self.trainer.args.ignore_data_skip = False
         _set_epoch(self._train_loader, epoch)
-        return changed | {"resume_from_checkpoint": _OURS, "train_dataloader": stand_in}
+        return changed | self._stand_in_arguments(given["steps_in_epoch"])
+
+    def _ending_arguments(self, epoch: int) -> dict[str, Any]:
+        """Like `_resuming_arguments`, for an epoch of which only the hooks at its end are left."""
+        done = self._updates_per_epoch * self.trainer.args.gradient_accumulation_steps
+        return {"epochs_trained": epoch, "steps_trained_in_current_epoch": done} | self._stand_in_arguments(done)
+
+    def _stand_in_arguments(self, num_batches: int) -> dict[str, Any]:
+        """The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead."""
+        stand_in = DataLoader[int](range(num_batches), generator=torch.Generator())  # type: ignore[arg-type]
+        self.trainer.args.ignore_data_skip = False
+        return {"resume_from_checkpoint": _OURS, "train_dataloader": stand_in}
+
+    # -- the evaluation and the save after a step -------------------------------------------------------------------------------
+
+    def _log_evaluate_and_save(self, *args: Any, **named: Any) -> Any:
+        """The Trainer calls this after each step, and once more at the end of an epoch."""
+        if self._repeated is not None:
+            args, named = self._repeated.fill_in(args, named)
+        elif self._has_just_stepped:
+            self._has_just_stepped = False
+            self._keep_step(args, named)
+        return self.original[STEP_END](*args, **named)
+
+    @guarded
+    def _keep_step(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        is_last = self._ends_epoch()
+        if not is_long(self.trainer, ends_epoch=is_last):
+            return
+        step_end = StepEnd.of(self.trainer, args, named)
+        if step_end is None:
+            return
+        if is_last:  # a restart will not start the loader for this epoch
+            self._tracked.end_epoch()
+        self.before_evaluation(**step_end._asdict())
+
+    def _repeat_step_end(self, epoch: int, given: dict[str, Any]) -> None:
+        pending = self.resume_step()
+        if pending is None:
+            return
+        if self.trainer.args.should_save:  # this step is logged again
+            forget_later_steps(self.trainer.args.output_dir, self.trainer.state.global_step - 1)
+        self._repeated = StepEnd(**pending)
+        self._repeated.repeat(self.trainer, epoch, given)
+
+    def _is_exhausted(self) -> bool:
+        return self._progress.updates >= self._updates_per_epoch
+
+    def _ends_epoch(self) -> bool:
+        control = self.trainer.control
+        return self._is_exhausted() or bool(control.should_epoch_stop or control.should_training_stop)
 
     # -- the steps --------------------------------------------------------------------------------------------------------------
 

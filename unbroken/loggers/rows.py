@@ -58,7 +58,7 @@ class Rows:
     def committed(self) -> int:
         """Return the newest committed step, or 0. Reads only the log entries since the last call."""
         self._repository.refresh()
-        return max((commit.step for commit in self._repository.visible()), default=0)
+        return max((commit.point.last_boundary for commit in self._repository.visible()), default=0)
 
     def after(self, step: int, upto: int) -> Iterator[Row]:
         """Yield the rows of the committed steps `step + 1` to `upto`. Raises Damaged if the journal lacks one."""
@@ -68,15 +68,27 @@ class Rows:
             end = min(reached.get(generation.number, 0), upto)
             if end <= max(step, generation.base_step):
                 continue
-            for row in self._reader_of(generation, step).rows(end):
+            reader = self._reader_of(generation, step)
+            for row in reader.rows(end):
                 if row.step <= step:
                     continue
                 if row.step != step + 1:
                     raise self._missing(generation, step + 1)
-                yield row
+                yield self._completed(row) if row.step == reader.early_step else row
                 step = row.step
             if step != end:
                 raise self._missing(generation, step + 1)
+
+    def _completed(self, row: Row) -> Row:
+        """Add the metrics of the generations that have resumed before this step's evaluation."""
+        state = self._repository.log.state
+        reached = reach(state)
+        values = dict(row.values)
+        for generation in state.generations:
+            if generation.base_step == row.step <= reached.get(generation.number, -1):
+                values |= _Reader(self._tier, self._repository.lineage, generation).base_metrics()
+        values["samples"] = values.pop("samples")
+        return Row(step=row.step, values=values)
 
     def _reader_of(self, generation: Generation, step: int) -> _Reader:
         """Return a journal's reader, continuing from the previous call's position if possible."""
@@ -98,6 +110,7 @@ class _Reader:
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
         self.generation = generation
         self.given = generation.base_step
+        self.early_step = -1
         self._path = paths.journal(lineage, generation.number)
         self._tail = JournalTail(tier, lineage, generation.number, generation.nonce)
         self._steps: dict[int, dict[str, Any]] = {}
@@ -113,8 +126,22 @@ class _Reader:
             elif isinstance(record, EventRecord) and record.name == METRICS.name and record.step > self.given:
                 self._metrics.setdefault(record.step, {}).update(metrics.decode(record.facts))
             elif isinstance(record, RootRecord):
+                if record.early is True:
+                    self.early_step = record.step
                 yield from self._upto(min(end, record.step))
         yield from self._upto(end)
+
+    def base_metrics(self) -> dict[str, Value]:
+        """Return what the generation has logged for the step that it resumed from."""
+        base = self.generation.base_step
+        found: dict[str, Value] = {}
+        for line in self._tail.read():
+            record = line.record
+            if isinstance(record, StepRecord) and record.step >= base + 2:
+                break
+            if isinstance(record, EventRecord) and (record.name, record.step) == (METRICS.name, base):
+                found |= metrics.decode(record.facts)
+        return found
 
     def _upto(self, step: int) -> Iterator[Row]:
         while self.given < step and self.given + 1 in self._steps:

@@ -91,10 +91,10 @@ class NodeSnapshot:
                 self._listed[index.rank] = [(placed.piece, hashes.fingerprint) for placed, hashes in listed]
                 if any(placed.piece.scope == "logical" for placed in index.pieces):
                     self._stages[index.stage].add(index.rank)
-                steps.add((index.step, index.generation, index.world_size, index.milestone))
+                steps.add((index.step, index.generation, index.world_size, index.milestone, index.early))
         if len(steps) != 1:
             raise Damaged("memory slots", f"hold {len(steps)} different snapshots instead of one")
-        self.step, self.generation, self.world_size, self.milestone = steps.pop()
+        self.step, self.generation, self.world_size, self.milestone, self.early = steps.pop()
         self.ranks = tuple(sorted(self._listed))
 
     @property

@@ -13,6 +13,7 @@ from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import NUM_SLOTS
 from unbroken.core.messages import NeedSlots, SlotSource
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.allocator import create_slot
 from unbroken.snapshot.slots import HEADER_BYTES, Slot
 
@@ -27,10 +28,26 @@ class SnapshotId(NamedTuple):
     generation: int
     milestone: bool
     world_size: int
+    at_boundary: bool = True
 
     @classmethod
     def of(cls, cut: MemoryCut) -> SnapshotId:
-        return cls(cut.step, cut.generation, cut.milestone, cut.world_size)
+        return cls(cut.step, cut.generation, cut.milestone, cut.world_size, not cut.early)
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint(self.step, self.at_boundary)
+
+    def cut(self, slots: tuple[SlotSource, ...]) -> MemoryCut:
+        """Return the cut of this snapshot, given its slots on this node."""
+        return MemoryCut(
+            generation=self.generation,
+            step=self.step,
+            world_size=self.world_size,
+            milestone=self.milestone,
+            early=self.point.early,
+            slots=slots,
+        )
 
 
 @dataclass
@@ -98,9 +115,9 @@ class SlotTable:
         The rank's newest snapshot is spared, because the rescue may fail. Raises UnbrokenError if there is not enough memory.
         """
         slots = self.slots_of(rank)
-        newest = max((slot.step for slot in slots if slot.is_ready), default=-1)
+        newest = max((slot.point for slot in slots if slot.is_ready), default=None)
         for slot in slots:
-            if slot.size_bytes >= request.size_bytes and not (slot.is_ready and slot.step == newest) and slot.claim():
+            if slot.size_bytes >= request.size_bytes and not (slot.is_ready and slot.point == newest) and slot.claim():
                 return slot
         slot = self._create(rank, request, on_disk=False)
         self._entries[self._next] = _Entry(rank, slot)
@@ -132,25 +149,19 @@ class SlotTable:
 
     def partial_cuts(self) -> list[MemoryCut]:
         """Return every snapshot of which this node has a READY slot, newest first, with the slots that it has."""
-        groups: defaultdict[tuple[int, int, bool, int], dict[int, int]] = defaultdict(dict)
+        groups: defaultdict[SnapshotId, dict[int, int]] = defaultdict(dict)
         for number, entry in self._entries.items():
             generation, step, rank, world_size = entry.slot.stamp
             if entry.slot.is_ready and rank == entry.rank < world_size:
-                groups[step, generation, entry.slot.milestone, world_size][rank] = number
+                groups[SnapshotId(step, generation, entry.slot.milestone, world_size, entry.slot.point.at_boundary)][rank] = number
         return [
-            MemoryCut(
-                generation=generation,
-                step=step,
-                world_size=world_size,
-                milestone=milestone,
-                slots=tuple(SlotSource(rank=rank, slot=ranks[rank]) for rank in sorted(ranks)),
-            )
-            for (step, generation, milestone, world_size), ranks in sorted(groups.items(), reverse=True)
+            snapshot.cut(tuple(SlotSource(rank=rank, slot=ranks[rank]) for rank in sorted(ranks)))
+            for snapshot, ranks in sorted(groups.items(), reverse=True)
         ]
 
     def missing(self, generation: int, step: int, world_size: int) -> list[int]:
-        """Ranks without a READY slot of this snapshot."""
-        stamps = {entry.slot.stamp for entry in self._entries.values() if entry.slot.is_ready}
+        """Ranks without a READY slot of this step's boundary."""
+        stamps = {entry.slot.stamp for entry in self._entries.values() if entry.slot.is_ready and entry.slot.point.at_boundary}
         return [rank for rank in range(world_size) if (generation, step, rank, world_size) not in stamps]
 
     def hold(self, cut: MemoryCut) -> bool:

@@ -1,6 +1,6 @@
 """A slot: one rank's part of a snapshot, in a mapped file that outlives the rank.
 
-    0      header: magic, format, state, hold, milestone, generation, step, rank, world size, lengths, index digest, frozen slot ids
+    0      header: magic, format, state, hold, milestone, generation, step, rank, world size, lengths, index digest, frozen slot ids, early
     4096   index: JSON of a `SlotIndex`, followed by the `Hashes` of each piece
     ...    data, starting at a multiple of 4096
 
@@ -28,6 +28,7 @@ from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
 from unbroken.core.os import available_memory_bytes, fill_memory
 from unbroken.core.ports import Buffer
 from unbroken.core.records import SlotIndex
+from unbroken.core.step_point import StepPoint
 
 State = Literal["free", "writing", "ready", "draining"]
 
@@ -46,7 +47,7 @@ _LONG_HASH_BYTES = 1 << 20
 _MADV_POPULATE_READ = 22
 _FREE, _WRITING, _READY = 0, 1, 2
 _STATE_WORD, _HOLD_WORD, _MILESTONE_WORD = 5, 6, 7
-_FROZEN_ID_WORD, _DEPENDS_ON_WORD, _ON_DISK_WORD, _AGENT_CPU_WORD = 32, 33, 34, 35
+_FROZEN_ID_WORD, _DEPENDS_ON_WORD, _ON_DISK_WORD, _AGENT_CPU_WORD, _EARLY_WORD = 32, 33, 34, 35, 36
 _HASHES = struct.Struct("16s16s")
 _FACTS = struct.Struct("<QQQQQQQ32s")
 _FACTS_OFFSET = 32
@@ -127,6 +128,11 @@ class Slot:
     def step(self) -> int:
         """The snapshot's step. Valid only when READY."""
         return int(self._facts()[1])
+
+    @property
+    def point(self) -> StepPoint:
+        """Where in that step it was taken. Valid after `begin`."""
+        return StepPoint.of(self.step, early=self._words[_EARLY_WORD] != 0)
 
     @property
     def milestone(self) -> bool:
@@ -215,6 +221,7 @@ class Slot:
         self._view[: len(MAGIC)] = MAGIC
         self._words[len(MAGIC) // 4] = FORMAT
         self._words[_MILESTONE_WORD] = index.milestone
+        self._words[_EARLY_WORD] = index.early
         self._words[_DEPENDS_ON_WORD] = depends_on
         _FACTS.pack_into(
             self._view,
@@ -273,7 +280,7 @@ class Slot:
             raise Damaged(name, "header has not the magic and format of a slot")
         if not self.is_ready:
             raise Damaged(name, f"is {self.state}, not READY: its writer was interrupted")
-        generation, step, rank, world_size, index_bytes, data_offset, data_bytes, digest = self._facts()
+        generation, step, rank, _, index_bytes, data_offset, data_bytes, digest = self._facts()
         name = f"slot of rank {rank}, generation {generation}, step {step}"
         if index_bytes > min(MAX_JSON_BYTES, self.size_bytes - HEADER_BYTES):
             raise Damaged(name, f"index of {index_bytes} bytes does not fit into {self.size_bytes}")
@@ -286,7 +293,7 @@ class Slot:
             index = msgspec.json.decode(encoded, type=SlotIndex)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise Damaged(name, f"its index cannot be decoded: {error}") from error
-        if (index.generation, index.step, index.rank, index.world_size) != (generation, step, rank, world_size):
+        if (index.generation, index.step, index.rank, index.world_size, index.early) != (*self.stamp, self.point.early):
             raise Damaged(name, "index and header name different snapshots")
         if len(index.pieces) > MAX_PIECES or _data_bytes(index) != data_bytes:
             raise Damaged(name, f"{len(index.pieces)} pieces do not fit {data_bytes} bytes of data")
@@ -327,7 +334,7 @@ def pick(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot
     Empty slots are used first. The oldest READY slot is used only if another READY one remains.
     """
     waiting = [slot for slot in slots if not slot.is_ready and not slot.held]
-    ready = sorted((slot for slot in slots if slot.is_ready), key=lambda slot: (slot.step, slot.stamp[0], slot.milestone))
+    ready = sorted((slot for slot in slots if slot.is_ready), key=lambda slot: (slot.point, slot.stamp[0], slot.milestone))
     overwritable = [slot for slot in ready if not slot.held and not is_awaited(slot)] if len(ready) > 1 else []
     for slot in [*waiting, *overwritable]:
         if slot.claim():

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
+from msgspec.structs import replace
+
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, NoCheckpoint, Permanent, Transient
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, Tier
 from unbroken.core.records import (
@@ -254,6 +256,7 @@ class Repository:
         *,
         manifests: Sequence[tuple[Manifest, ManifestRef]],
         milestone: bool,
+        early: bool = False,
         journal_head: str,
         journal_lines: int,
         writer: Writer,
@@ -263,6 +266,8 @@ class Repository:
         root = check_cut([manifest for manifest, _ in manifests])
         first = manifests[0][0]
         entry = commit_entry(manifests, root, milestone=milestone, journal_head=journal_head, journal_lines=journal_lines, time=clock.utc())
+        if early:
+            entry = replace(entry, early=True)
         whose = Share(first.step, first.generation, first.nonce, first.node, first.world_size)
         commit = self.publish(entry, whose, {ref: pack_ends([manifest]) for manifest, ref in manifests}, writer=writer, clock=clock)
         self._remember(commit, {ref.path: manifest for manifest, ref in manifests})

@@ -21,8 +21,11 @@ from unbroken.core.errors import Damaged, NewerFormat, Permanent, Unreadable
 from unbroken.core.limits import MAX_JSON_BYTES
 from unbroken.core.ports import Tier
 
-FORMAT = 7
+FORMAT = 8
 """The newest format that this version reads."""
+
+EARLY_FORMAT = 8
+"""A commit from before its step's evaluation. An older version would resume from it without that evaluation."""
 
 INDEXED_FORMAT = 7
 """Format of checkpoints with one manifest per node and an index."""

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from unbroken.agent.rescue.record_file import StepPart
 from unbroken.core.rescue_messages import Held
+from unbroken.core.step_point import StepPoint
 
 
 class Assignment(NamedTuple):
@@ -16,23 +17,23 @@ class Assignment(NamedTuple):
     left_out: dict[int, str]
 
 
-def assign(step: int, needed: Iterable[int], records: Mapping[int, StepPart], answers: Mapping[int, Held]) -> Assignment:
+def assign(point: StepPoint, needed: Iterable[int], records: Mapping[int, StepPart], answers: Mapping[int, Held]) -> Assignment:
     """Give each rank to itself if it holds the boundary, and otherwise to the replica with the least work.
 
     Args:
-        step: The boundary to rescue.
+        point: What to rescue.
         needed: The ranks that have no snapshot of it.
         records: The newest step record of each rank that has one.
         answers: What the live ranks of this node have answered.
     """
-    donors: dict[int, list[int]] = {rank: [] for rank, held in sorted(answers.items()) if held.step == step and rank in records}
+    donors: dict[int, list[int]] = {rank: [] for rank, held in sorted(answers.items()) if held.point == point and rank in records}
     left_out = {}
     for rank in sorted(needed, key=lambda rank: (rank not in donors, rank)):
         record = records.get(rank)
         if rank in donors:
             donors[rank].append(rank)
-        elif record is None or record.step != step:
-            left_out[rank] = f"rank {rank} did not reach the end of step {step}"
+        elif record is None or record.point != point:
+            left_out[rank] = f"rank {rank} did not reach the end of step {point.step}"
         elif record.refusal:
             left_out[rank] = f"rank {rank}: {record.refusal}"
         elif replicas := [donor for donor in donors if records[donor].likeness == record.likeness]:
@@ -43,7 +44,7 @@ def assign(step: int, needed: Iterable[int], records: Mapping[int, StepPart], an
 
 
 def _why_no_replica(rank: int, record: StepPart, records: Mapping[int, StepPart], answers: Mapping[int, Held]) -> str:
-    alike = [other for other in sorted(records) if records[other].likeness == record.likeness or records[other].step != record.step]
+    alike = [other for other in sorted(records) if records[other].likeness == record.likeness or records[other].point != record.point]
     for other in (rank, *alike):
         if other in answers and answers[other].refusal:
             return f"rank {other}: {answers[other].refusal}"

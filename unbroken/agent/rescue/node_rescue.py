@@ -31,6 +31,7 @@ from unbroken.core.messages import Message, NeedSlots, Slots
 from unbroken.core.ports import Clock
 from unbroken.core.records import EventRecord
 from unbroken.core.rescue_messages import Borrow, Enlist, Give, Given, Held, Hold, Pair, Recorded, Rescue
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SlotTable
 from unbroken.snapshot.slots import Slot
 
@@ -39,6 +40,7 @@ if TYPE_CHECKING:  # a single node does not load the HTTP server
 
 POLL_S = 0.01
 
+_NOTHING = StepPoint(-1)
 _SILENT = f"it did not answer within {RESCUE_ANSWER_S:g} s. Its process or its device is blocked"
 
 Reply = TypeVar("Reply", Held, Given)
@@ -60,7 +62,7 @@ class NodeRescue:
         self._guardian: Guardian | None = None
         self._running: Iterator[None] | None = None
         self._waiting: list[Client] = []
-        self._tried_step = -1
+        self._tried = _NOTHING
         self._left_out: Sequence[int] | None = ()
         self._gone: tuple[int, ...] = ()
         self.answers: dict[type[Struct], Callable[[Client, Any], None]] = {
@@ -77,10 +79,10 @@ class NodeRescue:
         """Begin a rescue, unless one is running or the newest boundary has been tried."""
         if self._running is not None or self._generation != self._journal.generation:
             return
-        step = max((record.step for record in self._read(self._files).values()), default=-1)
-        if step > self._tried_step:
-            self._tried_step, self._left_out = step, None
-            self._running = self._rescue(step)
+        point = max((record.point for record in self._read(self._files).values()), default=_NOTHING)
+        if point > self._tried:
+            self._tried, self._left_out = point, None
+            self._running = self._rescue(point)
 
     def wait(self) -> Iterator[float]:
         """Begin a rescue, and yield seconds to wait until it is over."""
@@ -129,36 +131,36 @@ class NodeRescue:
         if self._guardian is not None:
             self._guardian.close()
         self._files, self._rescuers, self._guardian = {}, {}, None
-        self._running, self._tried_step, self._left_out = None, -1, ()
+        self._running, self._tried, self._left_out = None, _NOTHING, ()
         self._gone = ()
 
     # The procedure
 
-    def _rescue(self, step: int) -> Iterator[None]:
+    def _rescue(self, point: StepPoint) -> Iterator[None]:
         began_s = self._clock.monotonic()
         guardian = self._guardian if self._guardian is not None and self._guardian.is_paired else None
-        if guardian is None and not self._lacking(self._ranks, step):
+        if guardian is None and not self._lacking(self._ranks, point):
             return
         question = None if guardian is None else guardian.ask_ward()
 
         held: dict[int, Held] = {}
-        hold = Hold(step=step, gone=self._gone)
+        hold = Hold(step=point.step, early=point.early, gone=self._gone)
         yield from self._ask({rank: (hold, []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S)
         has_lost_rank = len(held) < len(self._ranks)
         held |= {rank: Held(refusal=_SILENT) for rank in self._rescuers.keys() - held.keys()}
-        step = self._tried_step = max(step, *(one.step for one in held.values()), -1)  # the ranks may have been just before a boundary
-        yield from self._until(lambda: not self._is_copying(step), began_s + RESCUE_ANSWER_S)
+        point = self._tried = max([point, *(one.point for one in held.values())])  # the ranks may have been just before a boundary
+        yield from self._until(lambda: not self._is_copying(point), began_s + RESCUE_ANSWER_S)
         files = dict(self._files)
-        needed = self._lacking(self._ranks, step)
-        donors, left_out = assign(step, needed, self._read(files), held)
+        needed = self._lacking(self._ranks, point)
+        donors, left_out = assign(point, needed, self._read(files), held)
 
         self._left_out = for_guardian = [] if guardian is None else list(left_out)
         if guardian is not None and question is not None:
             yield from self._until_answered(guardian, question, began_s)
             adopted = self._adopted(guardian, question)
             files |= {rank: guardian.kept[rank] for rank in adopted if rank in guardian.kept}
-            needed = [rank for rank in needed if rank not in for_guardian] + self._lacking(adopted, step)
-            donors, left_out = assign(step, needed, self._read(files), held)
+            needed = [rank for rank in needed if rank not in for_guardian] + self._lacking(adopted, point)
+            donors, left_out = assign(point, needed, self._read(files), held)
 
         given: dict[int, Given] = {}
         orders = {} if left_out else {donor: tuple(ranks) for donor, ranks in donors.items() if ranks}
@@ -170,12 +172,12 @@ class NodeRescue:
         yield from self._ask(requests, Given, given, began_s + RESCUE_S)
         self._slots_changed()
 
-        reasons = [*left_out.values(), *self._why_not_given(orders, given, step)]
+        reasons = [*left_out.values(), *self._why_not_given(orders, given, point)]
         stood_in_for = sorted(rank for donor, ranks in orders.items() for rank in ranks if rank != donor)
         has_lost_rank |= any(rank not in self._ranks for rank in needed)
         # The other nodes would all say the same.
         if (needed or reasons) and (0 in self._ranks or has_lost_rank or any(one.refusal for one in given.values())):
-            self._journal.write_events([self._event(step, reasons, stood_in_for, began_s)])
+            self._journal.write_events([self._event(point, reasons, stood_in_for, began_s)])
 
     def _ask(
         self, requests: Mapping[int, tuple[Message, list[int]]], kind: type[Reply], replies: dict[int, Reply], deadline_s: float
@@ -211,32 +213,33 @@ class NodeRescue:
             return told
         return sorted(guardian.kept)
 
-    def _why_not_given(self, orders: Mapping[int, Sequence[int]], given: Mapping[int, Given], step: int) -> Iterator[str]:
+    def _why_not_given(self, orders: Mapping[int, Sequence[int]], given: Mapping[int, Given], point: StepPoint) -> Iterator[str]:
         for donor, ranks in orders.items():
             if donor in given and given[donor].refusal:
                 yield f"rank {donor}: {given[donor].refusal}"
-            elif self._lacking(ranks, step):
+            elif self._lacking(ranks, point):
                 yield f"rank {donor} " + (f"did not finish within {RESCUE_S:g} s" if donor in self._rescuers else "ended during the rescue")
 
-    def _event(self, step: int, reasons: Sequence[str], stood_in_for: list[int], began_s: float) -> EventRecord:
+    def _event(self, point: StepPoint, reasons: Sequence[str], stood_in_for: list[int], began_s: float) -> EventRecord:
         seconds = round(self._clock.monotonic() - began_s, 3)
         if reasons:
-            return NOT_RESCUED.record(step, {"reason": reasons[0], "seconds": seconds})
-        return RESCUED.record(step, {"stood_in_for": stood_in_for, "seconds": seconds})
+            return NOT_RESCUED.record(point.step, {"reason": reasons[0], "seconds": seconds})
+        return RESCUED.record(point.step, {"stood_in_for": stood_in_for, "seconds": seconds})
 
     def _read(self, files: Mapping[int, RecordFile]) -> dict[int, StepPart]:
         parts = {rank: record.step_part() for rank, file in files.items() if (record := file.read()) is not None}
         return {rank: part for rank, part in parts.items() if part.generation == self._generation}
 
-    def _slots_of(self, rank: int, step: int) -> list[Slot]:
-        return [slot for slot in self._table.slots_of(rank) if slot.stamp[:3] == (self._generation, step, rank)]
+    def _slots_of(self, rank: int, point: StepPoint) -> list[Slot]:
+        wanted = self._generation, point.step, rank
+        return [slot for slot in self._table.slots_of(rank) if slot.stamp[:3] == wanted and slot.point == point]
 
-    def _lacking(self, ranks: Sequence[int], step: int) -> list[int]:
-        return [rank for rank in ranks if not any(slot.is_ready for slot in self._slots_of(rank, step))]
+    def _lacking(self, ranks: Sequence[int], point: StepPoint) -> list[int]:
+        return [rank for rank in ranks if not any(slot.is_ready for slot in self._slots_of(rank, point))]
 
-    def _is_copying(self, step: int) -> bool:
+    def _is_copying(self, point: StepPoint) -> bool:
         """Return True while a live rank is copying this step from its accelerator in the background."""
-        return any(slot.state == "writing" for rank in self._rescuers for slot in self._slots_of(rank, step))
+        return any(slot.state == "writing" for rank in self._rescuers for slot in self._slots_of(rank, point))
 
     # Answers
 

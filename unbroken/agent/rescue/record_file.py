@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from unbroken.core.os import memory_file
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slots import checksum
 
 MAX_RECORD_BYTES = 15 << 20
@@ -26,7 +27,7 @@ _HEADER = struct.Struct("<Q16sQ16s")
 
 
 class StepPart(Struct, frozen=True, array_like=True):
-    """What a rank writes at each boundary.
+    """What a rank writes at each boundary, and `early` before an evaluation.
 
     Attributes:
         likeness: Equal on ranks whose large state has the same layout and the same sampled values.
@@ -40,6 +41,11 @@ class StepPart(Struct, frozen=True, array_like=True):
     likeness: bytes = b""
     refusal: str = ""
     pieces: Raw = Raw(msgspec.msgpack.encode([]))
+    early: bool = False
+
+    @property
+    def point(self) -> StepPoint:
+        return StepPoint.of(self.step, early=self.early)
 
 
 class Record(NamedTuple):

@@ -252,13 +252,15 @@ def _compare(history: History, repository: Repository, reference: Repository) ->
     if elsewhere:
         problems.append(f"step {elsewhere[0]}: skipped in one of both runs and applied in the other ({len(elsewhere)} such steps)")
     mine, theirs = history.roots(), other.roots()
-    unequal = sorted(step for step in mine.keys() & theirs.keys() if mine[step] != theirs[step])
+    differing = {step for step in mine.keys() & theirs.keys() if mine[step] != theirs[step]}
+    at_other_points = {step for step in differing if (mine[step] in history.early_roots) != (theirs[step] in other.early_roots)}
+    unequal = sorted(differing - at_other_points)
     if unequal:
         where = _differing_pieces(repository, reference, unequal)
         problems.append(f"step {unequal[0]}: the state root differs from the reference's ({len(unequal)} such steps){where}")
     if losses_equal is False or unequal:
         problems += _born_otherwise(repository.facts.options, reference.facts.options)
-    comparable = history.final_step in theirs and history.final_step > 0
+    comparable = history.final_step in theirs.keys() - at_other_points and history.final_step > 0
     if not comparable:
         problems.append(f"reference: has no state root at step {history.final_step}: bring both runs to the same step")
     return losses_equal, comparable and not unequal, problems

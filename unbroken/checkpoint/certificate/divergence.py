@@ -89,5 +89,5 @@ class _Told:
                 record = line.record
                 if isinstance(record, StepRecord) and generation.base_step < record.step <= end:
                     yield record
-                elif isinstance(record, RootRecord) and generation.base_step <= record.step <= end:
+                elif isinstance(record, RootRecord) and record.early is not True and generation.base_step <= record.step <= end:
                     self.roots[record.step] = bytes.fromhex(record.state_root)

@@ -97,6 +97,7 @@ class History:
         lossy: Its generations that resumed from a quantised checkpoint.
         corruptions: The silent data corruptions that it detected.
         approximations: Its surviving steps that were approximated, which list `num_listed` samples.
+        early_roots: The roots from before a step's evaluation, its ancestors' included. Other runs need not have them.
     """
 
     lineage: str
@@ -112,6 +113,7 @@ class History:
     corruptions: list[Corruption] = field(default_factory=list)
     approximations: list[Approximation] = field(default_factory=list)
     num_listed: int = 0
+    early_roots: set[str] = field(default_factory=set)
 
     @property
     def final_step(self) -> int:
@@ -142,6 +144,9 @@ class History:
         """State roots of surviving steps, by step."""
         known = self.inherited.roots() if self.inherited else {}
         known |= {step: root for a in self.own for step, root in a.roots.items() if a.base < step <= a.end}
+        for attempt in self.own:  # one that has repeated an evaluation may have saved that step again
+            if known.get(attempt.base) in self.early_roots and attempt.base in attempt.roots:
+                known[attempt.base] = attempt.roots[attempt.base]
         if self.final is not None:
             known[self.final.step] = self.final.state_root
         return known
@@ -190,6 +195,7 @@ def _inherit(history: History, branch: BranchEntry, repository: Repository, expe
     inherited = read_history(parent, expected, (branch.generation, branch.step))
     inherited.problems += [text for text in parent.log.damage if text not in inherited.problems]
     history.inherited = inherited
+    history.early_roots |= inherited.early_roots
     history.problems += [f"lineage {parent.lineage}: {text}" for text in inherited.problems]
     history.samples_as_ordered = inherited.samples_as_ordered
     saved = inherited.roots().get(branch.step)
@@ -284,6 +290,8 @@ class _Reader:
         history.num_listed += len(history.approximations[-1].samples)
 
     def _take_root(self, number: int, record: RootRecord) -> None:
+        if record.early is True:
+            self._history.early_roots.add(record.state_root)
         known = self._attempt.roots.setdefault(record.step, record.state_root)
         if known != record.state_root:
             self._problem(f"{self._path} line {number}: root of step {record.step} is not the one that was committed")
@@ -345,14 +353,23 @@ def _check_bases(history: History) -> None:
         if begin is None or attempt.generation.parent is None or begin.source == "fresh":
             continue
         saved, loaded = _saved_root(attempt, by_number), begin.loaded_root
+        if loaded in history.early_roots and any(other.roots.get(attempt.base) == loaded for other in history.own):
+            continue  # the step's later checkpoint, if there is one, was incomplete or damaged
         if isinstance(begin.loss, Loss):  # a quantised checkpoint records the root of its exact original
             loaded = begin.loss.exact_root
             history.lossy.append((attempt, begin.loss))
         where = f"generation {attempt.generation.number}, continued at step {attempt.base} from {begin.source}"
+        if saved is None and _is_given_up(attempt, history):
+            continue
         if saved is None:
             history.problems.append(f"{where}: no root of that step is stored to compare with the one loaded")
         elif saved != loaded:
             history.problems.append(f"{where}: the root loaded is not the root saved")
+
+
+def _is_given_up(attempt: Attempt, history: History) -> bool:
+    """Return True if a later generation has gone back beyond this one's base, which may then never have been written."""
+    return any(later.generation.number > attempt.generation.number and later.base < attempt.base for later in history.own)
 
 
 def _saved_root(attempt: Attempt, by_number: Mapping[int, Attempt]) -> str | None:

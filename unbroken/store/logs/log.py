@@ -30,7 +30,17 @@ from unbroken.core.records import (
     Writer,
 )
 from unbroken.store import paths
-from unbroken.store.sealed import ENCODED_FORMAT, INDEXED_FORMAT, PLAIN_FORMAT, QUANTISED_FORMAT, SHARDED_FORMAT, read_bounded, seal, unseal
+from unbroken.store.sealed import (
+    EARLY_FORMAT,
+    ENCODED_FORMAT,
+    INDEXED_FORMAT,
+    PLAIN_FORMAT,
+    QUANTISED_FORMAT,
+    SHARDED_FORMAT,
+    read_bounded,
+    seal,
+    unseal,
+)
 
 RECENT_GENERATIONS = 16
 """Each entry repeats this many generations, so that a lost generation entry does no harm."""
@@ -358,6 +368,8 @@ class Log:
 def _format_of(line: LogEntry) -> int:
     """Return the lowest format that supports every commit in the entry and its summary."""
     commits = (line.summary.commits if line.summary is not None else ()) + ((line.entry,) if isinstance(line.entry, CommitEntry) else ())
+    if any(commit.point.early for commit in commits):
+        return EARLY_FORMAT
     formats = {"full": PLAIN_FORMAT, "incremental": ENCODED_FORMAT, "sharded": SHARDED_FORMAT, "quantised": QUANTISED_FORMAT}
     return max((formats[commit.kind] if commit.indexed is UNSET else INDEXED_FORMAT for commit in commits), default=PLAIN_FORMAT)
 

@@ -181,6 +181,7 @@ class OwnLoop:
         # The safeguard starts only now: after an error in a restore, the state is neither the script's nor the snapshot's.
         self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
         self._bad_steps = context.bad_steps
+        self._is_inside = self.resumes_early
         self._anomalies = OwnAnomalies(self._session, self._stop_saving)
         self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
@@ -229,6 +230,8 @@ class OwnLoop:
         """See `LOOP_VERSION`."""
         self._buffers = track_buffers(self._state, exchange, self._wrappers.values()) if self.version == 1 else None
         self.is_resumed = plan.source != "fresh"
+        self.resumes_early = plan.early
+        """Whether the restored step's evaluation or save has to be repeated. Its boundary is then open after `enter`."""
         self._unchecked: Plan | None = plan if self.is_resumed else None
         """The plan of a restart, until its first step has checked the data."""
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
@@ -359,6 +362,7 @@ class OwnLoop:
             self._held.begin()
         self._session.stop.underway()
         self._session.heartbeat.mark(Phase.BODY)
+        self._boundary_open |= self.resumes_early
         if not self.is_resumed and not self.completed:
             self._boundary_open = True
             self.boundary()
@@ -589,6 +593,17 @@ class OwnLoop:
         )
 
     @guarded
+    def before_evaluation(self) -> None:
+        """Keep the step just recorded, so that a failure before its boundary need not repeat it. Call at most once for each step."""
+        if self._boundary_open and not self._joins.is_inside:
+            with Interrupt().waiting():
+                self._session.before_evaluation([self._flags])
+
+    def pass_boundary(self) -> None:
+        """Leave out the coming boundary, because the loop cannot describe its position there."""
+        self._boundary_open = False
+
+    @guarded
     def boundary(self, *, last: bool = False) -> None:
         """Take a snapshot if one is due. Call after the step's logging and evaluation.
 
@@ -708,7 +723,7 @@ class OwnLoop:
 
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
-        has_not_trained = self._unchecked is not None and self.completed > 0 and not self._is_inside
+        has_not_trained = self._unchecked is not None and self.completed > 0 and not (self._is_inside or self.resumes_early)
         has_trainer = self._data.job is not None
         if has_not_trained and has_trainer and self._session.is_active and self._session.exchange.rank == 0:
             logger.warning(

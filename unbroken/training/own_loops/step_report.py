@@ -99,7 +99,7 @@ class ReportGatherer:
 
 
 def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None) -> StepTotal:
-    """Combine the reports with an all-reduce of 696 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
+    """Combine the reports with an all-reduce of 704 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
     if losses is not None:
         report = _with_losses(report, [0.0])
     loss = from_bits(report.loss) if report.loss else 0.0
@@ -180,6 +180,7 @@ def _counts(report: StepReport) -> list[int]:
         report.flags.memory_deferred,
         report.flags.storage_slow,
         report.flags.memory_missing,
+        report.flags.early_deferred,
         report.flags.snapshot_sum,
         report.flags.replica_sum,
     ]
@@ -187,9 +188,11 @@ def _counts(report: StepReport) -> list[int]:
 
 def _total(counts: list[int], units: tuple[str, ...], loss_sum: float) -> StepTotal:
     samples, num_losses = counts[:2]
-    skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned, deferred, is_slow, is_missing = map(bool, counts[2:-2])
+    skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned, deferred, is_slow, is_missing, early_deferred = map(
+        bool, counts[2:-2]
+    )
     flags = Flags(stop, snapshot_next, agent_lost, poisoned, snapshot_sum=counts[-2], replica_sum=counts[-1], memory_deferred=deferred)
-    flags = msgspec.structs.replace(flags, storage_slow=is_slow, memory_missing=is_missing)
+    flags = msgspec.structs.replace(flags, storage_slow=is_slow, memory_missing=is_missing, early_deferred=early_deferred)
     return StepTotal(units, samples, loss_sum, num_losses, skipped, flags, wrote_buffers)
 
 

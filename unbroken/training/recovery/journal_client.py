@@ -72,7 +72,7 @@ class JournalClient:
         journal._aligned_s = journal._compensated_s = self._aligned_s
         clock = [msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),)) for r in kept]
         journal._uncovered.extend(clock)
-        metrics = [event for event in self._uncovered_metrics if event.step > plan.step]
+        metrics = [event for event in self._uncovered_metrics if event.step > plan.point.last_boundary]
         journal._uncovered_metrics.extend(metrics)
         records: list[StepRecord | EventRecord] = [*clock, *metrics]
         in_order = sorted(records, key=lambda record: record.step)  # a step stays before its metrics

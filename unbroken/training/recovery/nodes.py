@@ -164,7 +164,7 @@ class Nodes:
         """Find the planned step in the memory of all nodes. Parts of it may be there even if the plan names a checkpoint."""
         if not self.followers and (plan.source == "disk" or len(plan.slots) >= plan.stored_world_size):
             return InMemory(plan.slots)
-        question = FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone)
+        question = FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone, early=plan.early)
 
         def ask() -> tuple[FindSlots, bytes]:
             found = link.ask(question, FindSlots)[0]

@@ -62,7 +62,7 @@ class Snapshots:
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
         unwritten_step: The step that the run has resumed from if the agent has yet to persist it, else -1.
         incomplete_step: A step of whose memory snapshot some rank has no part.
-        fingerprints: The step and the fingerprints of the newest snapshot.
+        fingerprints: The step and the fingerprints of the newest snapshot at a boundary.
     """
 
     def __init__(self, link: AgentClient, clock: Clock, rank: int, world_size: int, generation: int, *, directory: str = "") -> None:
@@ -151,7 +151,15 @@ class Snapshots:
         return HiddenCost(hidden.delay_s, hidden.cpu_s + agent_s)
 
     def take(
-        self, items: list[Item], step: int, *, milestone: bool, wait_s: float, overlap: bool = False, memory_only: bool = False
+        self,
+        items: list[Item],
+        step: int,
+        *,
+        milestone: bool,
+        wait_s: float,
+        overlap: bool = False,
+        memory_only: bool = False,
+        early: bool = False,
     ) -> Taken | None:
         """Take a snapshot. A failure is a warning and never ends training (I9).
 
@@ -162,6 +170,7 @@ class Snapshots:
             wait_s: How long to wait for a free slot.
             overlap: Return while an accelerator's tensors are still being copied. `settle` reports the outcome.
             memory_only: Do not have it persisted. Taking the same step again without this flag needs no second copy.
+            early: The step's evaluation or save is still to come. See `core.step_point`.
 
         Returns:
             The timings, or None if there is no snapshot.
@@ -171,13 +180,14 @@ class Snapshots:
         self.error = ""
         failpoint("capture.begin")
         try:
-            if self._newest is not None and self._newest.memory_only and self._newest.step == step and not milestone:
-                return self._persist_newest(self._newest)
+            newest = self._newest
+            if newest is not None and newest.memory_only and newest.step == step and not (newest.early or milestone):
+                return self._persist_newest(newest)
             layout = self._layout_for(items, memory_only=memory_only)
             frozen = [items[number] for number in layout.frozen]
             staged = self._frozen.stage(frozen) if frozen or self._frozen.id else {}
             index, size = layout.place(items, staged.keys())
-            index = structs.replace(index, generation=self._generation, step=step, milestone=milestone)
+            index = structs.replace(index, generation=self._generation, step=step, milestone=milestone, early=early)
             planned = self._clock.monotonic()
             self.reserve(size, shrink=step > 0)
             self.pin_for(items)
@@ -200,7 +210,7 @@ class Snapshots:
         failpoint("capture.ready")
         return Taken(step, copied - copying, self._clock.monotonic() - began, size, setup_s=prepared - planned)
 
-    def trail(self, recorded: Recorded, *, is_polite: bool) -> TrailingSnapshot | None:
+    def trail(self, recorded: Recorded, *, is_polite: bool, early: bool = False) -> TrailingSnapshot | None:
         """Begin a memory-only snapshot that is copied behind the next step. Returns None if no slot is free.
 
         Raises:
@@ -222,6 +232,7 @@ class Snapshots:
             self._pages[slot],
             self._frozen,
             generation=self._generation,
+            early=early,
             device=self._device,
             is_polite=is_polite,
             layout_for=partial(self._layout_for, memory_only=True),
@@ -291,7 +302,8 @@ class Snapshots:
 
     def _publish(self, slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes], *, memory_only: bool) -> None:
         finish_slot(slot, index, hashes)
-        self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
+        if not index.early:  # the ranks compare one snapshot of each step
+            self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
         ready = Ready(
             generation=index.generation,
             step=index.step,
@@ -299,6 +311,7 @@ class Snapshots:
             slot=self._slots.index(slot),
             milestone=index.milestone,
             memory_only=memory_only,
+            early=index.early,
         )
         self._link.send(ready)
         self._newest = ready
@@ -382,8 +395,10 @@ class Snapshots:
         return sum(map(self._is_being_written, self._slots)) >= NUM_SLOTS
 
     def _is_being_written(self, slot: Slot) -> bool:
-        is_for_storage = slot in self._awaited_until or slot.step == self.unwritten_step
-        return slot.held and is_for_storage and not self._link.knows_outcome(slot.step, slot.milestone)
+        step = slot.point.last_boundary
+        is_base = step == self.unwritten_step and slot.stamp[0] < self._generation
+        is_for_storage = slot in self._awaited_until or is_base
+        return slot.held and is_for_storage and not self._link.knows_outcome(step, slot.milestone)
 
     def _wait_for_slot(self, wait_s: float, *, memory_only: bool) -> Slot | None:
         is_kept = self._is_needed if memory_only else self._is_awaited

@@ -90,7 +90,7 @@ def open_reader(plan: Plan, local: NodeSnapshot | None, memory: InMemory, stored
         if memory.peers:
             from unbroken.snapshot.transfer import peer_sources  # a single node does not load ZeroMQ
 
-            snapshot = SnapshotId(plan.step, plan.stored_generation, plan.milestone, plan.stored_world_size)
+            snapshot = SnapshotId(plan.step, plan.stored_generation, plan.milestone, plan.stored_world_size, not plan.early)
             sources += stack.enter_context(peer_sources(memory.secret, snapshot, memory.peers))
         yield SnapshotReader(sources, stored)
 

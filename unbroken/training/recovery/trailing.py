@@ -71,12 +71,13 @@ class TrailingSnapshot:
         frozen: FrozenSlot,
         *,
         generation: int,
+        early: bool,
         device: torch.device | None,
         is_polite: bool,
         layout_for: Callable[[Sequence[Item]], SlotLayout],
         publish: Callable[[SlotIndex, Mapping[Piece, Hashes]], None],
     ) -> None:
-        self.step = recorded.step
+        self.step, self.early = recorded.step, early
         self.python_s = self.capture_s = 0.0
         self.size_bytes = 0
         self._recorded, self._slot, self._pages, self._frozen = recorded, slot, pages, frozen
@@ -104,7 +105,7 @@ class TrailingSnapshot:
         index, self.size_bytes = layout.place(items, staged.keys())
         if self.size_bytes > self._slot.size_bytes:
             raise NeedsSlots("the state has grown")
-        index = structs.replace(index, generation=self._generation, step=self.step, milestone=False)
+        index = structs.replace(index, generation=self._generation, step=self.step, milestone=False, early=self.early)
         if not self._pages.prepare() and self._device is not None:
             raise Discarded("the slot is not pinned")
 

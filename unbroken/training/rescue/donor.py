@@ -7,12 +7,15 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec import structs
+
 from unbroken.agent.client import AgentClient
 from unbroken.agent.rescue.record_file import Record
 from unbroken.core.messages import Slots
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece
 from unbroken.core.rescue_messages import Borrow
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.copying import Capture, Replicas, begin_slot, finish_slot, is_frozen, left_to_others, plan_slot
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import fastest_mapping
@@ -29,7 +32,7 @@ class Donor:
 
     context: RunContext
     link: AgentClient
-    step: int
+    point: StepPoint
     outline: Outline
     replicas: Replicas
     live: Sequence[Item]
@@ -58,6 +61,7 @@ class Donor:
                 stage=world_size + rank,  # other ranks may have ordinary snapshots of this step, which list other pieces
                 elsewhere=others | known.keys(),
             )
+            index = structs.replace(index, early=part.early)
             known |= {piece: self.hashes[piece.pointer] for piece in others if piece.pointer in self.hashes}
             (slot,) = self._borrow(rank, slot_bytes(index), 1)
             stack.callback(slot.close)

@@ -73,7 +73,7 @@ class Recorder:
         self._is_auditing = False
         self._audit_s, self._audit_due_s = 0.0, -math.inf
 
-    def mark(self, counters: Counters) -> Boundary:
+    def mark(self, counters: Counters, *, may_audit: bool = True) -> Boundary:
         """Remember this boundary. Raises InDoubt if it cannot be rescued, and whatever reading the state raises."""
         self.boundary = None
         if self._is_auditing:  # no optimizer has run, so this audit is repeated
@@ -82,7 +82,7 @@ class Recorder:
         if not self._budget.allows():
             raise InDoubt(TOO_COSTLY)
         began_s = self._clock.monotonic()
-        is_audit_due = began_s >= self._audit_due_s
+        is_audit_due = may_audit and began_s >= self._audit_due_s
         if self._objection and not is_audit_due:
             raise InDoubt(self._objection)
 

@@ -26,6 +26,7 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Hello, Plan
 from unbroken.core.ports import failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
+from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.rescue.boundary import InDoubt
@@ -72,13 +73,13 @@ class Rescuer:
                 self._duty.has_guardian = True
 
     @contextlib.contextmanager
-    def at_boundary(self, checkpointer: Checkpointer, *, is_resumable: bool) -> Iterator[None]:
+    def at_boundary(self, checkpointer: Checkpointer, *, is_resumable: bool, early: bool = False) -> Iterator[None]:
         """Leave a step record, and keep a rescue away from the slots while the block takes a snapshot."""
         if not self._context.policy.continues:  # such a policy outlives the script's groups
             require_intact_groups(self._context.device)
         with self._gate:
             if self._duty is not None and checkpointer.counters.step:
-                self._duty.record(checkpointer, is_resumable=is_resumable)
+                self._duty.record(checkpointer, is_resumable=is_resumable, early=early)
                 checkpointer.memory.schedule.charge(self._budget.take_charge())
             try:
                 yield
@@ -124,7 +125,7 @@ class _Duty:
         self.unique_ranks: frozenset[int] = frozenset()
         self.reserve: Reserve | None = None
         self._checkpointer: Checkpointer | None = None
-        self._counters, self._recorded_step, self._refusal = Counters(), -1, ""
+        self._counters, self._recorded, self._refusal = Counters(), StepPoint(-1), ""
         self.link = _connect(context)
         try:
             enlisted, fds = self.link.ask(
@@ -141,11 +142,14 @@ class _Duty:
 
     # The training thread
 
-    def record(self, checkpointer: Checkpointer, *, is_resumable: bool) -> None:
+    def record(self, checkpointer: Checkpointer, *, is_resumable: bool, early: bool = False) -> None:
         counters = checkpointer.counters
-        self._checkpointer, self._counters, self._recorded_step = checkpointer, counters, counters.step
+        self._checkpointer, self._counters = checkpointer, counters
+        self._recorded = StepPoint.of(counters.step, early=early)
         self.has_left, self._refusal = False, ""
-        has_seen_update, self._has_seen_update = self._has_seen_update, False
+        has_seen_update = self._has_seen_update
+        if not early:
+            self._has_seen_update = False
         wanted = checkpointer.wanted
         milestone = self._context.config.is_milestone(counters.step) or (wanted is not None and wanted.milestone)
         try:
@@ -153,10 +157,10 @@ class _Duty:
             if self._context.device.type != "cpu":
                 self.reserve = reserve_of(self._context.device)
             if is_resumable:
-                boundary = self.recorder.mark(counters)
+                boundary = self.recorder.mark(counters, may_audit=not early)  # an audit ends with the next update
                 checkpointer.memory.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
                 checkpointer.journal_metrics()  # the step will not be repeated
-                self._file.write(record)
+                self._file.write(_as_early(record) if early else record)
                 if has_seen_update:  # an update that runs no hook, such as one in a CUDA graph, would not wait for a trailing snapshot
                     checkpointer.memory.recorded = boundary
             else:
@@ -181,11 +185,12 @@ class _Duty:
     def _refuse(self, reason: str) -> None:
         self.recorder.boundary, self._refusal = None, reason
         with contextlib.suppress(OSError):
-            self._file.write(Record(b"", msgspec.msgpack.encode(StepPart(self._generation, self._recorded_step, refusal=reason))))
+            part = StepPart(self._generation, self._recorded.step, refusal=reason, early=self._recorded.early)
+            self._file.write(Record(b"", msgspec.msgpack.encode(part)))
 
     def _tell_refusal(self) -> None:
         if not self._has_told and self._context.exchange.rank == 0:
-            logger.info(f"Step {self._recorded_step} cannot be rescued, so a failure goes back to the newest snapshot: {self._refusal}")
+            logger.info(f"Step {self._recorded.step} cannot be rescued, so a failure goes back to the newest snapshot: {self._refusal}")
         self._has_told = True
 
     def _before_update(self, *_: Any) -> None:
@@ -223,7 +228,7 @@ class _Duty:
             self._answer_give(None)
             return
         try:
-            self._gate.wait_for(lambda: not self._is_about_to_arrive(hold.step), CATCH_UP_S)
+            self._gate.wait_for(lambda: not self._is_about_to_arrive(hold.point), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
                     if self._checkpointer is not None and not self._checkpointer.memory.stop_trailing():
@@ -236,16 +241,17 @@ class _Duty:
                 except Exception as error:  # noqa: BLE001  such as an error of the device
                     self.link.send(Held(refusal=_reason(error)))
                 else:
-                    self.link.send(Held(step=self._recorded_step))
+                    self.link.send(Held(step=self._recorded.step, early=self._recorded.early))
                     self._answer_give(donor)
                     return
         finally:
             self._gate.release()
         self._answer_give(None)
 
-    def _is_about_to_arrive(self, step: int) -> bool:
+    def _is_about_to_arrive(self, point: StepPoint) -> bool:
         """Return True if the ranks have finished a step whose boundary this one has yet to reach."""
-        return not (self.has_left or self._is_closed) and self._recorded_step < max(step, self._counters.step)
+        is_behind = self._recorded < point or self._recorded.step < self._counters.step
+        return is_behind and not (self.has_left or self._is_closed)
 
     def _hold(self) -> Donor:
         boundary, checkpointer = self.recorder.boundary, self._checkpointer
@@ -254,7 +260,7 @@ class _Duty:
         if checkpointer.integrity.is_suspect(boundary.step):
             raise InDoubt("it is suspected of corrupting data")
         failpoint("rescue.begin")
-        return Donor(self._context, self.link, boundary.step, boundary.outline, checkpointer.replicas, *boundary.verify())
+        return Donor(self._context, self.link, self._recorded, boundary.outline, checkpointer.replicas, *boundary.verify())
 
     def _answer_give(self, donor: Donor | None) -> None:
         give, fds = self.link.expect(Give, RESCUE_S)
@@ -272,10 +278,15 @@ class _Duty:
                 file.close()
 
 
+def _as_early(record: Record) -> Record:
+    part = msgspec.structs.replace(record.step_part(), early=True, milestone=False)
+    return Record(record.outline, msgspec.msgpack.encode(part))
+
+
 def _give(donor: Donor | None, give: Give, files: Sequence[RecordFile]) -> None:
     for rank, file in zip(give.ranks, files, strict=True):
         record = file.read()
-        if donor is None or record is None or record.step_part().step != donor.step:
+        if donor is None or record is None or record.step_part().point != donor.point:
             raise InDoubt(f"the step record of rank {rank} has changed")
         donor.give(rank, record, give.elsewhere)
 

@@ -53,6 +53,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off":
         logger.info("A node has no memory for a third snapshot slot. A failure while a checkpoint is written may go back to it.")
     logger.info(_describe_start(context, plan))
+    if plan.early:
+        logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
         logger.info(f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step {plan.last_step}: {_why_repeated(context, plan)}.")
     if not context.has_logged_settings:  # a process that rolls back or outlives another has logged them already

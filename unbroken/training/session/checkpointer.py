@@ -71,6 +71,7 @@ class Checkpointer:
 
         self.evaluations = LongEvaluations()
         self._milestone_step = -1
+        self._repeated_step = generation.plan.step if generation.plan.early else -1
         self._wanted: SaveRequest | None = None
 
     @property
@@ -128,6 +129,7 @@ class Checkpointer:
             distrusted=steering.distrusted if steering else 0,
             memory_deferred=context.saving.is_off or not self.memory.is_ready(),
             memory_missing=self.memory.is_missing,
+            early_deferred=context.saving.is_off or not self.memory.is_ready_early(),
             storage_slow=self._is_first_rank and is_slow,
         )
 
@@ -165,6 +167,11 @@ class Checkpointer:
     def can_compare(self, step: int) -> bool:
         """See `StepJournal.can_compare`."""
         return self._steps.can_compare(step)
+
+    def before_evaluation(self, rank_flags: list[Flags]) -> None:
+        """Take an early snapshot if all ranks can afford one. Uses no collective."""
+        if not any(flags.early_deferred or flags.agent_lost for flags in rank_flags):
+            self._saver.snapshot_in_memory(early=True)
 
     def boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.
@@ -240,8 +247,8 @@ class Checkpointer:
         if is_final and not is_agent_lost:
             self._ending.replace_lost_agent(milestone, wait=not stop, may_defer=True)
 
-        # No flags have travelled before step 1, so the schedule keeps its own first decision.
-        if not is_first:
+        # No flags have travelled before the first step of a process, so the schedule keeps its own first decision.
+        if not is_first and step != self._repeated_step:
             is_postponed = self._schedule.due and put_off
             self._schedule.due = rank_flags[0].snapshot_next or is_postponed
 

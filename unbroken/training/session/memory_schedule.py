@@ -19,6 +19,9 @@ BUDGET = 0.01
 RESERVED = 0.005
 """The share that snapshots keep whatever that work costs, if no replica can stand in for a killed rank."""
 
+EARLY_BUDGET = 0.0025
+"""The further share for the snapshots before evaluations and saves."""
+
 FIRST_AFTER_S = 2.0
 """The training time before the first one, whose cost is not known yet."""
 
@@ -64,6 +67,7 @@ class MemorySchedule:
         self._has_trailed = False  # the last snapshot did
         self._ended_s = clock.monotonic()
         self._has_failed = False
+        self._early_due_s = self._ended_s
         self._spent_s = 0.0
         self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
 
@@ -77,6 +81,16 @@ class MemorySchedule:
             return False
         costs_s = self._costs_s[trails] or ([FIRST_TRAILING_S] if trails else [])
         return is_affordable(costs_s, self._clock.monotonic() - self._ended_s, self._num_nodes, self._spent_s)
+
+    def can_afford_early(self) -> bool:
+        """Return True if this rank is ready for a snapshot before the evaluation or save of the coming step."""
+        if self._every is not None:
+            return self._every != "off"
+        return not self._has_failed and self._clock.monotonic() >= self._early_due_s
+
+    def took_early(self, cost_s: float) -> None:
+        """Record such a snapshot. It does not delay the others."""
+        self._early_due_s = self._clock.monotonic() + max(cost_s / EARLY_BUDGET, GAP_PER_NODE_S * (self._num_nodes - 1))
 
     def is_due(self, step: int, *, is_deferred: bool) -> bool:
         """Return True to take a snapshot at the boundary of `step`. `is_deferred` tells whether any rank could not afford one."""

@@ -11,6 +11,7 @@ from unbroken.agent.client import AgentLost
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import TRAILING_WAIT_S
 from unbroken.core.log import logger
+from unbroken.core.step_point import StepPoint
 from unbroken.state.tree import Item
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.outline import Outline
@@ -66,7 +67,7 @@ class MemorySnapshots:
         )
         self._trailing: TrailingSnapshot | None = None
         self._start_s = 0.0  # what starting it cost the training thread
-        self._due_step = -1
+        self._due = StepPoint(-1)
         self._was_recorded = self._is_missing = self._needs_slots = False
         self._num_discards = 0
         self._paused_until_s = 0.0
@@ -80,26 +81,30 @@ class MemorySnapshots:
         """Return True if this rank can afford a snapshot at the coming boundary, and has a slot for it."""
         return self.schedule.can_afford(trails=self._was_recorded and self._may_trail()) and self._snapshots.has_spare_slot()
 
+    def is_ready_early(self) -> bool:
+        """Like `is_ready`, for a snapshot before the step's evaluation or save."""
+        return self.schedule.can_afford_early() and self._snapshots.has_spare_slot()
+
     def is_due(self, rank_flags: Sequence[Flags]) -> bool:
         """Return True to call `take` at this boundary. Call at every boundary."""
         self._was_recorded = self.recorded is not None
         if any(rank.memory_missing for rank in rank_flags):
-            self._snapshots.incomplete_step = self._due_step
+            self._snapshots.incomplete_step = self._due.step
         return self.schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
 
-    def take(self, began_s: float) -> None:
+    def take(self, began_s: float, *, early: bool = False) -> None:
         """Take or begin a snapshot of this step, unless it would have to wait for a slot. The stall counts from `began_s`."""
-        step = self._counters.step
-        if step == self._due_step:
+        point = StepPoint.of(self._counters.step, early=early)
+        if point == self._due:
             return
         self.collect()
-        self._due_step, self._is_missing = step, True
+        self._due, self._is_missing = point, True
         if not self._snapshots.has_spare_slot():
             return
         if self.recorded is not None and self._may_trail() and not self._needs_slots:
             self._trail(self.recorded, began_s)
         else:
-            self._take_now(step, began_s)
+            self._take_now(point.step, began_s)
 
     def before_update(self) -> None:
         """Return once the state may be written."""
@@ -114,7 +119,8 @@ class MemorySnapshots:
             return
         self._trailing = None
         stall_s = self._start_s + trailing.work.delay_s
-        self.schedule.add_hidden(trailing.work.delay_s + GIL_SHARE * trailing.python_s, 0.0)
+        if not trailing.early:
+            self.schedule.add_hidden(trailing.work.delay_s + GIL_SHARE * trailing.python_s, 0.0)
         error = trailing.work.result.exception()
         if error is None:
             self._num_discards = 0
@@ -142,7 +148,7 @@ class MemorySnapshots:
 
     def _trail(self, recorded: Recorded, began_s: float) -> None:
         try:
-            self._trailing = self._snapshots.trail(recorded, is_polite=self._cores.exist())
+            self._trailing = self._snapshots.trail(recorded, is_polite=self._cores.exist(), early=self._due.early)
         except AgentLost:  # the next step reports it
             return
         except (UnbrokenError, torch.OutOfMemoryError):
@@ -150,7 +156,7 @@ class MemorySnapshots:
             return
         if self._trailing is not None:
             self._is_missing, self._start_s = False, self._clock.monotonic() - began_s
-            self.schedule.took(recorded.step, self._start_s, trails=True)
+            self._charge(self._start_s, trails=True)
 
     def _take_now(self, step: int, began_s: float) -> None:
         try:
@@ -158,14 +164,21 @@ class MemorySnapshots:
         except TypeError:  # the next checkpoint reports what cannot be stored
             self.schedule.failed()
             return
-        taken = self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=True, memory_only=True)
+        early = self._due.early  # an evaluation may swap the weights, and a failed overlap would end all overlapping
+        taken = self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=not early, memory_only=True, early=early)
         if taken is not None:
             self._is_missing = self._needs_slots = False
             stall_s = self._clock.monotonic() - began_s
             self._journal(Taken(step, taken.capture_s, stall_s, taken.size_bytes))
-            self.schedule.took(step, stall_s - taken.setup_s)
+            self._charge(stall_s - taken.setup_s, trails=False)
         elif self._snapshots.error:
             self.schedule.failed()
+
+    def _charge(self, stall_s: float, *, trails: bool) -> None:
+        if self._due.early:
+            self.schedule.took_early(stall_s)
+        else:
+            self.schedule.took(self._due.step, stall_s, trails=trails)
 
     def _outlined_pieces(self) -> list[Item]:
         """Return the pieces without a traversal, or none if there is no current outline."""

@@ -73,8 +73,8 @@ class Saver:
         world_size = context.exchange.world_size
 
         self.plan = plan
-        self.saved_step = -1 if plan.source == "fresh" else plan.step
-        self.pending = Pending(plan.step, milestone=False) if plan.source == "memory" else None
+        self.saved_step = -1 if plan.source == "fresh" else plan.point.last_boundary
+        self.pending = Pending(self.saved_step, milestone=False) if plan.source == "memory" else None
         self.has_slots = True
         self.schedule = SnapshotSchedule(config.interval, self._clock, counters.step)
 
@@ -85,7 +85,7 @@ class Saver:
         self.snapshots = Snapshots(context.link, self._clock, self._rank, world_size, plan.generation, directory=folder)
         self.snapshots.persists_all = config.keep_best is not None
         if plan.source == "memory" and not plan.state_root:
-            self.snapshots.unwritten_step = plan.step
+            self.snapshots.unwritten_step = self.saved_step
 
         self.memory = MemorySnapshots(context, self.snapshots, counters, self.pieces, self._journal_capture)
         self.reporter = Reporter(context, plan, self._rank)
@@ -220,20 +220,20 @@ class Saver:
         self.tuner.saved(stall_s, self.plan.generation)
 
     @without_collections()
-    def snapshot_in_memory(self) -> None:
+    def snapshot_in_memory(self, *, early: bool = False) -> None:
         """Take a snapshot that is not persisted, unless it would have to wait for a slot."""
         if self.journal.is_muted:  # the other replicas are the copies meanwhile
             return
         self.attach_group()
-        self._context.saving.call(self._capture_in_memory)
+        self._context.saving.call(partial(self._capture_in_memory, early=early))
 
-    def _capture_in_memory(self) -> None:
+    def _capture_in_memory(self, *, early: bool) -> None:
         self.settle(wait=True)
         if self.has_saved_step:
             return
         began_s = self._clock.monotonic()
         self.journal_metrics()
-        self.memory.take(began_s)
+        self.memory.take(began_s, early=early)
 
     # Their outcome
 

@@ -222,6 +222,11 @@ class Session:
             raise Fenced(self.context.link.fenced)
         return stop or (trial is not None and (last or step >= trial.last_step))
 
+    def before_evaluation(self, flags: list[Flags]) -> None:
+        """Protect the step just applied during its evaluation or save. The driver must be able to resume there (`core.step_point`)."""
+        with self.heartbeat.within(Phase.SAVE), self.rescuer.at_boundary(self.checkpointer, is_resumable=True, early=True):
+            self.checkpointer.before_evaluation(flags)
+
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""

@@ -47,6 +47,7 @@ class Flags(Struct, frozen=True, array_like=True):
         memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary, or has no slot for it.
         storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set by rank 0.
         memory_missing: The rank has no part of the newest memory snapshot, so the others need not keep theirs.
+        early_deferred: Like `memory_deferred`, for a snapshot before the step's evaluation or save.
     """
 
     stop: bool = False
@@ -63,6 +64,7 @@ class Flags(Struct, frozen=True, array_like=True):
     memory_deferred: bool = False
     storage_slow: bool = False
     memory_missing: bool = False
+    early_deferred: bool = False
 
 
 class RankFacts(Struct, frozen=True):

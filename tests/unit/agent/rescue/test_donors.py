@@ -6,6 +6,7 @@ import pytest
 from unbroken.agent.rescue.donors import assign
 from unbroken.agent.rescue.record_file import MAX_RECORD_BYTES, Record, RecordFile, StepPart
 from unbroken.core.rescue_messages import Held
+from unbroken.core.step_point import StepPoint
 
 HOLDS = Held(step=7)
 
@@ -15,12 +16,12 @@ def records(*likenesses, step=7):
 
 
 def test_absent_ranks_are_spread_over_their_own_replicas():
-    found = assign(7, range(6), records(b"a", b"b", b"a", b"b", b"a", b"a"), {0: HOLDS, 1: HOLDS, 2: HOLDS})
+    found = assign(StepPoint(7), range(6), records(b"a", b"b", b"a", b"b", b"a", b"a"), {0: HOLDS, 1: HOLDS, 2: HOLDS})
     assert found == ({0: [0, 4], 1: [1, 3], 2: [2, 5]}, {})
 
 
 def test_a_replica_stands_in_for_a_live_rank_whose_update_has_begun():
-    assert assign(7, range(2), records(b"a", b"a"), {0: Held(refusal="updating"), 1: HOLDS}) == ({1: [1, 0]}, {})
+    assert assign(StepPoint(7), range(2), records(b"a", b"a"), {0: Held(refusal="updating"), 1: HOLDS}) == ({1: [1, 0]}, {})
 
 
 @pytest.mark.parametrize(
@@ -34,7 +35,7 @@ def test_a_replica_stands_in_for_a_live_rank_whose_update_has_begun():
     ],
 )
 def test_I18_a_rank_without_a_record_and_a_replica_of_the_same_step_is_left_out(known, answer, reason):
-    assert assign(7, [1], known, {0: answer}).left_out == {1: reason}
+    assert assign(StepPoint(7), [1], known, {0: answer}).left_out == {1: reason}
 
 
 def test_I18_a_record_whose_writer_was_killed_is_not_read(monkeypatch):

@@ -216,7 +216,7 @@ def test_another_rank_than_0_decides_nothing(make_rig: Callable[..., Checkpointe
     one = make_rig()
     one.context.exchange.rank = 1
     other = Checkpointer(one.context, one.generation, one.reattach)
-    assert other.flags(True) == Flags(stop=True, snapshot_next=False, memory_deferred=True)
+    assert other.flags(True) == Flags(stop=True, snapshot_next=False, memory_deferred=True, early_deferred=True)
 
 
 @pytest.mark.parametrize(("told", "last", "stops"), [(STOP, False, True), (QUIET, True, False), ([Flags(), Flags(stop=True)], False, True)])

@@ -1,0 +1,29 @@
+"""The two points of a step at which its state can be saved.
+
+A step ends at its boundary, after its evaluation and the trainer's own save. These may take long, and they change the small state.
+A trainer therefore also takes an *early* snapshot before them. A restart from that one repeats them, and reaches the same boundary.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class StepPoint(NamedTuple):
+    """Sorts from old to new."""
+
+    step: int
+    at_boundary: bool = True
+
+    @classmethod
+    def of(cls, step: int, *, early: bool) -> StepPoint:
+        return cls(step, not early)
+
+    @property
+    def early(self) -> bool:
+        return not self.at_boundary
+
+    @property
+    def last_boundary(self) -> int:
+        """The newest step of which a restart from here repeats nothing. Whoever waits for a step to be saved goes by this."""
+        return self.step - self.early
