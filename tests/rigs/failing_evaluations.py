@@ -1,5 +1,6 @@
 """The trainings of `noisy_loaders`, with failures in their evaluations and saves."""
 
+import os
 import warnings
 
 import unbroken
@@ -60,6 +61,31 @@ def hugging_face(directory, loading, faults, callbacks=(), **arguments):
             faults.at("save", self.state.global_step)
 
     return noisy_loaders.hugging_face(directory, loading, trainer_type=Failing, **{"logging_steps": 2} | arguments), faults.log
+
+
+def lightning(directory, loading, faults, checkpoint=None, patience=None, **arguments):
+    """`checkpoint` has the arguments of a ModelCheckpoint."""
+    from lightning.pytorch import callbacks
+
+    class Failing(callbacks.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            faults.at("step", trainer.global_step + 1)
+
+        def on_validation_epoch_end(self, trainer, module):
+            if not trainer.sanity_checking:
+                module.log("validated", module.validated)
+                faults.at("evaluation", trainer.global_step)
+
+        def on_save_checkpoint(self, trainer, *_):
+            faults.at("save", trainer.global_step)
+
+        def on_train_end(self, trainer, _):
+            faults.log = [trainer.fit_loop.state_dict()]
+
+    added = [Failing(), callbacks.ModelCheckpoint(os.environ["TMPDIR"], **checkpoint or {"save_top_k": 0})]
+    if patience is not None:
+        added.append(callbacks.EarlyStopping("validated", patience=patience))
+    return noisy_loaders.lightning(directory, loading, callbacks=added, **arguments), faults.log
 
 
 def _is_timing(name):

@@ -127,11 +127,11 @@ class FakeRank:
             generation=max(self.generation, 0), step=step, rank=self.rank, world_size=self.world_size, milestone=milestone, pieces=placed
         )
 
-    def freeze(self, step: int, milestone: bool = False) -> Slot | None:
+    def freeze(self, step: int, milestone: bool = False, *, early: bool = False) -> Slot | None:
         """Fill a slot; it is READY, and nobody has been told."""
         slot = pick(self.slots)
         if slot is not None:
-            view = slot.begin(self.index(step, milestone))
+            view = slot.begin(replace(self.index(step, milestone), early=early))
             view[:] = pieces_of(self.state, self.own)[1]
             view.release()
             slot.finish()

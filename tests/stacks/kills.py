@@ -41,9 +41,9 @@ def is_listening(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def survive(recipe, folder, kills):
+def survive(recipe, folder, kills, env=None):
     plain = recipe.start(folder / "plain").finish()
-    job = recipe.start(folder / "attached", attach=[], kills=kills).finish()
+    job = recipe.start(folder / "attached", attach=[], kills=kills, env=env).finish()
     assert job.outcome["restarts"] == len(kills.split(",")) and job.steps().count(1) == 1
     assert recipe.final_weights(job) == recipe.final_weights(plain)
     assert_certified(job)
@@ -74,7 +74,8 @@ def test_axolotl_on_one_rank(tmp_path, inputs):
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")  # the final checkpoint is read in this process
 def test_torchtitans_own_entry_point(tmp_path, inputs):
-    job, _ = survive(recipes.torchtitan(inputs), tmp_path, "step:3:1,save:8:0")
+    job, _ = survive(recipes.torchtitan(inputs), tmp_path, "step:3:1,save:8:0", {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"})
+    assert job.steps().count(8) == 1, "only the save is repeated"
     assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == ["step-12", "step-4", "step-8"]
 
 

@@ -102,11 +102,12 @@ def test_megatron_is_killed_in_a_step_an_evaluation_and_its_own_save(tmp_path, a
     plain, last = alone(flags, ranks), ranks - 1
     kills = f"forward:4:{last}:hold,evaluate:5:{last},save:8:0"
     job = recipes.megatron(flags, ranks).start(
-        tmp_path, attach=[], kills=kills, env={"SABOTAGE_WORKERS": "1", "UNBROKEN_SNAPSHOT_EVERY": "1"}
+        tmp_path, attach=[], kills=kills, env={"SABOTAGE_WORKERS": "1", "SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"}
     )
     kill_when_held(job, last)
     job.finish()
     assert job.outcome["restarts"] == 3 and job.steps().count(1) == 1
+    assert job.steps()[-5:] == [5, 6, 7, 8, 9] and job.steps().count(5) == 1, "only the evaluation and the save are repeated"
     assert "successfully loaded checkpoint" not in job.output, "a restart reads none of Megatron's own checkpoints"
     assert_same(checkpoint(job), checkpoint(plain))
     assert_same(checkpoint(job, 8), checkpoint(plain, 8))

@@ -415,12 +415,11 @@ class SnapshotRegistry:
             return min(urgent, key=_stamp)
         if not self._folder.rules.persists_all and not self._has_lost_rank:
             waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
-        newest = max(waiting, key=_stamp, default=None)
 
         # Storing an early snapshot rules out the one at the boundary, which a worker or its rescue may still complete.
-        if newest is not None and newest.early and (self.has_workers() or self.table.is_confirming):
-            return None
-        return newest
+        if any(cut.early for cut in waiting) and (self.has_workers() or self.table.is_confirming):
+            waiting = [cut for cut in waiting if not cut.early]
+        return max(waiting, key=_stamp, default=None)
 
     def _is_stale(self, writing: MemoryCut, waiting: MemoryCut) -> bool:
         """Return True if a write only delays the last checkpoint of a run that has ended. During training, every write is finished."""

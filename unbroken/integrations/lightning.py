@@ -26,6 +26,7 @@ from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
 from unbroken.integrations.lightning_skip import SkippedStep
+from unbroken.integrations.lightning_step_end import ends_epoch, repeat_step_end, saves_after_batch
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
@@ -66,7 +67,7 @@ _STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelPara
 _USED = {
     "_checkpoint_connector": ("dump_checkpoint", "_get_lightning_module_state_dict"),
     "fit_loop": ("_combined_loader", "_data_fetcher", "_last_train_dl_reload_epoch", "on_iteration_done"),
-    "fit_loop.epoch_loop": ("_results",),
+    "fit_loop.epoch_loop": ("_results", "_should_check_val_fx"),
     "fit_loop.epoch_loop.val_loop": ("_combined_loader", "_last_val_dl_reload_epoch"),
 }
 """Private attributes of a Trainer's parts that the callback uses without wrapping them."""
@@ -118,7 +119,7 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self._loop is not None:
-            self._loop.computed(outputs)
+            self._loop.computed(outputs, self)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self._loop is not None:
@@ -171,7 +172,7 @@ class FittedLoop(Adapter):
             (self._validation, {"setup_data": self._create_validation_loaders}),
             (fit, {"run": self._run, "_load_combined_loader_states": self._loader_created, "on_run_end": self._training_ends}),
             (fit, {"on_advance_start": self._call_epoch_hooks, "on_advance_end": self._epoch_ends}),
-            (fit.epoch_loop, {"on_run_start": self._epoch_begins}),
+            (fit.epoch_loop, {"on_run_start": self._epoch_begins, "advance": self._advance}),
             (fit.epoch_loop, {"_on_before_fetch": self._before_fetch, "_on_after_fetch": self._after_fetch}),
         ]
         # Check all first, so that a refused Trainer stays as it was.
@@ -216,7 +217,7 @@ class FittedLoop(Adapter):
         self._own.restore(saved["own"], self._without_dirpath)
 
     @guarded
-    def computed(self, outputs: Any) -> None:
+    def computed(self, outputs: Any, callback: UnbrokenCallback) -> None:
         """Record the end of a batch, and of the step if an optimizer was called."""
         trainer = self.trainer
         self.end_batch(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
@@ -226,6 +227,21 @@ class FittedLoop(Adapter):
         self._read_counters()
         has_overflowed = is_engine(trainer.model) and not trainer.model.was_step_applied()
         self.end_step(skipped=self._scale < earlier_scale or has_overflowed)
+        if saves_after_batch(trainer, callback):
+            self._keep_step()
+
+    @guarded
+    def _before_validation(self, fetcher: Any) -> None:
+        validates = bool(self._fit.epoch_loop._should_check_val_fx(fetcher))
+        if validates or ends_epoch(self.trainer):
+            self._keep_step(validates=validates)
+
+    def _keep_step(self, **pending: bool) -> None:
+        if not self._may_keep_step or builtin.uses_leftover_gradients(self.trainer):
+            return
+        if ends_epoch(self.trainer):  # a restart will not start the loader for this epoch
+            self._tracked.end_epoch()
+        self.before_evaluation(**pending)
 
     def _read_counters(self) -> None:
         self._num_updates = _updates(self.trainer)
@@ -269,6 +285,8 @@ class FittedLoop(Adapter):
         if self._progress.is_mid and self._has_start_hooks():
             self._remember()
         self._progress.step_back()
+        if self.own_loop.resumes_early:
+            self._progress.allow_epoch()
 
     def _has_start_hooks(self) -> bool:
         owners = [self.trainer.lightning_module, *self.trainer.callbacks]
@@ -308,6 +326,8 @@ class FittedLoop(Adapter):
     @property
     def _is_order_drawn(self) -> bool:
         """Whether the order is drawn before the epoch's hooks. Lightning creates the first iterator early, and workers read ahead."""
+        if self._is_resuming and self.own_loop.resumes_early:  # the replay must wait for the repeated validation
+            return False
         is_first = not self._progress.epoch or self._fit.epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
         return bool(self._tracked.starts_early and is_first)
 
@@ -395,6 +415,9 @@ class FittedLoop(Adapter):
         """Start an epoch after its hooks. The last step of the previous epoch ends here."""
         self.rewind()
         self._own.begin_pass()
+        if self.own_loop.resumes_early and not self._has_started:
+            self._continue_step(fetcher)
+            return
         if not self._is_order_drawn:
             self._begin_order()
         if self._has_started:
@@ -407,6 +430,23 @@ class FittedLoop(Adapter):
             self._begin_order()  # that epoch had its iterator before the snapshot, so undo what `iter()` has just drawn
         if self._tracked.unskipped:
             _read_up_to(fetcher, self._tracked.unskipped)
+
+    def _continue_step(self, fetcher: Any) -> None:
+        """Repeat the validation or save of the restored step, and then start the rest of its epoch, if there is one."""
+        repeat_step_end(self.trainer, fetcher, **self.resume_step() or {})
+        if self._fit.epoch_loop.done:
+            self._is_resuming = False
+            return
+        self._begin_order()
+        if self._tracked.starts_early and not self._progress.epoch:  # Lightning would keep the iterator that it made at its start
+            iter(fetcher)
+        self.original["on_run_start"](fetcher)
+        if self._tracked.unskipped:
+            _read_up_to(fetcher, self._tracked.unskipped)
+
+    def _advance(self, fetcher: Any) -> None:
+        self.original["advance"](fetcher)
+        self._before_validation(fetcher)
 
     def _epoch_ends(self) -> None:
         """End an epoch. If `max_steps` has cut it short, keep its metric sums."""

@@ -22,6 +22,11 @@ def changes_state_at_start(trainer: Any) -> bool:
     return bool(_of_kind(trainer, _FINETUNING, _SWA))
 
 
+def uses_leftover_gradients(trainer: Any) -> bool:
+    """Return True if a later epoch may read the gradients of this step. See `hidden_state`."""
+    return bool(_of_kind(trainer, _SWA))
+
+
 def finalizers(trainer: Any) -> list[Any]:
     """Return the callbacks whose `on_train_end` turns the training state into the final model. Checkpoints hold the state before that."""
     return _of_kind(trainer, _SWA, _PRUNING)

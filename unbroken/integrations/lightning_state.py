@@ -113,6 +113,14 @@ class Progress:
             counted.ready = counted.started = counted.processed
         self._trainer.accumulate_grad_batches = self._accumulation  # a GradientAccumulationScheduler insists on it, and sets its own
 
+    def allow_epoch(self) -> None:
+        """Make Lightning start that epoch even if the restored step is the last. `enter` follows."""
+        self._trainer.should_stop = False
+        loop = self._fit.epoch_loop
+        if loop.max_steps > 0:
+            for counted in (loop.automatic_optimization.optim_progress.optimizer.step, loop.manual_optimization.optim_step_progress):
+                counted.total.completed = min(counted.total.completed, loop.max_steps - 1)
+
     def enter(self) -> None:
         """Set Lightning's counters to the saved position."""
         saved = self._saved

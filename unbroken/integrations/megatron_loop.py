@@ -18,12 +18,14 @@ from unbroken.core.log import logger
 from unbroken.integrations import megatron_state as job
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.hooks import replaced
+from unbroken.integrations.huggingface_state import filled
 from unbroken.integrations.megatron_state import RecordedBatches
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, configure
 from unbroken.training.context import device_of
+from unbroken.training.session.safeguard import guarded
 from unbroken.worker.attach.trainings import has_run
 
 UNPROTECTED = (
@@ -44,6 +46,9 @@ class MegatronLoop(Adapter):
     _chunks: list[Any]
     _has_tried = False
     _has_loaded = False
+    _last_step: dict[str, Any] | None = None
+    """The counters before the last step and its result. With these, a restart passes through that iteration without computing."""
+    _repeated: dict[str, Any] | None = None
 
     def install(self) -> None:
         self.wrap(
@@ -101,7 +106,7 @@ class MegatronLoop(Adapter):
         if not self.trainer.get_args().use_checkpoint_opt_param_scheduler:  # the schedule is known only after Megatron's load
             self._try_to_open(chunks, optimizer, scheduler)
         if self.is_resumed:
-            return self._engine.progress["iteration"], self._engine.progress[FLOPS]
+            return self._first_counters()["iteration"], self._first_counters()[FLOPS]
         self._has_loaded = True
         return self.original["load_checkpoint"](chunks, optimizer, scheduler, *args, **kwargs)
 
@@ -109,13 +114,19 @@ class MegatronLoop(Adapter):
         chunks, optimizer, scheduler = self.original["setup_model_and_optimizer"](*args, **kwargs)
         self._try_to_open(chunks, optimizer, scheduler)
         if self.is_resumed:
-            job.write_progress(self.trainer, self._engine.progress)
+            job.write_progress(self.trainer, self._first_counters())
             if self._engine.has_stale_weights:
                 for chunk in chunks:
                     chunk.start_param_sync(force_sync=True)
         elif self.is_open:  # Megatron may have loaded a checkpoint since
             self._read_counters()
         return chunks, optimizer, scheduler
+
+    def _first_counters(self) -> Mapping[str, Any]:
+        """Return where a resumed loop begins. To repeat an evaluation or a save, that is one iteration earlier."""
+        if self.own_loop.resumes_early:
+            return dict(self.own_loop.rank_state["pending"]["counters"])
+        return self._engine.progress
 
     def _try_to_open(self, chunks: Any, optimizer: Any, scheduler: Any) -> None:
         if self._has_tried or optimizer is None:
@@ -153,9 +164,12 @@ class MegatronLoop(Adapter):
         self._engine.progress = job.read_progress(self.trainer)
         self._engine.updates = self._largest(self._engine.read_updates())
 
+    def _device(self) -> torch.device:
+        return device_of({"": torch.nn.ModuleList(self._chunks)})
+
     def _largest(self, value: int) -> int:
         """Return the maximum over all ranks."""
-        values = torch.tensor([value], device=device_of({"": torch.nn.ModuleList(self._chunks)}))
+        values = torch.tensor([value], device=self._device())
         dist.all_reduce(values, dist.ReduceOp.MAX)
         return int(values.item())
 
@@ -166,8 +180,9 @@ class MegatronLoop(Adapter):
         if not self.is_open:
             return train(*args, **kwargs)
         given = _bound(train, args, kwargs).arguments
-        was_finished = self.is_resumed and self._is_finished()
-        self.start_epoch()  # only now, because the loaders have drawn their seeds
+        was_finished = self.is_resumed and self._is_finished() and not self.own_loop.resumes_early
+        self._repeated = self.resume_step()  # only now, because the loaders have drawn their seeds
+        self.start_epoch()
         with RecordedBatches(given["train_data_iterator"]) as self._batches:
             result = train(*args, **kwargs)
         self.close()
@@ -179,7 +194,10 @@ class MegatronLoop(Adapter):
         train_step = self.original["train_step"]
         if not self.is_open:
             return train_step(*args, **kwargs)
+        if self._repeated is not None:
+            return self._pass_through(self._repeated["result"])
         self.before_fetch()
+        counters = job.read_progress(self.trainer)
         self._batches.forget()  # those of --iterations-to-skip
         count = self.trainer.get_num_microbatches()
         if self.skips_step:
@@ -195,7 +213,25 @@ class MegatronLoop(Adapter):
             return result
         self._engine.updates += not is_skipped
         self.end_step(skipped=bool(is_skipped))
+        self._last_step = {"counters": counters, "result": list(result)}
         return result
+
+    def _pass_through(self, result: list[Any]) -> tuple[Any, ...]:
+        """Stand in for the step that the restored state includes."""
+        self._repeated = None
+        with self.own_loop.streams.aside():
+            self._batches.skip(self.trainer.get_num_microbatches())
+        self.trainer.get_rerun_state_machine().current_iteration += 1
+        return tuple(filled(None, result, self._device()))
+
+    @guarded
+    def _keep_step(self, iteration: int) -> None:
+        step, self._last_step = self._last_step, None
+        if step is None or not job.evaluates_or_saves(self.trainer, iteration) or job.counts_warm_up(self.trainer):
+            return
+        flops = self._engine.progress[FLOPS]
+        self._engine.progress = job.read_progress(self.trainer, iteration, flops)
+        self.before_evaluation(counters=step["counters"] | {"iteration": iteration - 1, FLOPS: flops}, result=step["result"])
 
     def _record_batches(self, count: int, losses: Mapping[str, Any]) -> None:
         """Megatron has averaged the loss over the micro-batches and the replicas. Only the last pipeline stage knows it."""
@@ -224,6 +260,7 @@ class MegatronLoop(Adapter):
         given = _bound(training_log, args, kwargs).arguments
         metrics = {label: given[name] for name, label in _LOGGED.items() if given.get(name) is not None}
         self.log({**given["loss_dict"], **metrics})
+        self._keep_step(given["iteration"])
         return training_log(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:

@@ -109,6 +109,20 @@ def train_iters(megatron: Any) -> int:
     return int(settings.train_iters or 0)
 
 
+def evaluates_or_saves(megatron: Any, iteration: int) -> bool:
+    """Return True if an evaluation or one of Megatron's own checkpoints is due after this iteration."""
+    args = megatron.get_args()
+    intervals = [args.eval_interval if args.eval_iters else None, args.save_interval if args.save else None]
+    return any(iteration % interval == 0 for interval in intervals if interval)
+
+
+def counts_warm_up(megatron: Any) -> bool:
+    """Return True if Megatron relies on the first iterations of a process to compute."""
+    args = megatron.get_args()
+    has_graphs = getattr(args, "cuda_graph_impl", "none") != "none"
+    return has_graphs or getattr(args, "distributed_timeout_seconds_after_init", None) is not None
+
+
 def data_name(args: Any) -> str:
     """Return a short name for the training data. A blend can list thousands of files."""
     values = filter(None, (getattr(args, option, None) for option in _DATA_OPTIONS))

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.training.session.safeguard import guarded
 
 
 class _Step:
@@ -82,6 +83,8 @@ class TitanLoop(Adapter):
         self._requested_step = step
         self.open()
         is_loaded = self.is_resumed or bool(self.original["load"](step=step))
+        if self.resume_step() is not None:
+            _save_and_validate(self.trainer)
         self.start_epoch()
         return is_loaded
 
@@ -104,7 +107,16 @@ class TitanLoop(Adapter):
                 self.abandon()
             raise
         self.end_step()
+        self._keep_step()
         return result
+
+    @guarded
+    def _keep_step(self) -> None:
+        trainer = self.trainer
+        if _validates(trainer) and trainer.parallel_dims.pp_enabled:  # a pipeline is set up by its first pass, which must train
+            return
+        if _saves(trainer) or _validates(trainer):
+            self.before_evaluation()
 
     def _forward_backward(self, *, input_dict: Any, labels: Any, **kwargs: Any) -> Any:
         dims = self.trainer.parallel_dims
@@ -124,6 +136,22 @@ class TitanLoop(Adapter):
         if dims.pp_enabled and not self.trainer.pp_has_last_stage:  # such a rank logs a placeholder for the loss
             metrics = {name: value for name, value in metrics.items() if "loss" not in name}
         self.log(metrics)
+
+
+def _saves(trainer: Any) -> bool:
+    should_save = getattr(trainer.checkpointer, "_should_save", None)  # another kind of manager may lack it
+    return should_save is not None and bool(should_save(trainer.step, trainer.step == trainer.config.training.steps))
+
+
+def _validates(trainer: Any) -> bool:
+    return bool(trainer.config.validator.enable and trainer.validator.should_validate(trainer.step))
+
+
+def _save_and_validate(trainer: Any) -> None:
+    """Do what follows `train_step` in torchtitan's loop."""
+    trainer.checkpointer.save(trainer.step, last_step=trainer.step == trainer.config.training.steps)
+    if _validates(trainer):
+        trainer.validator.validate(trainer.model_parts, trainer.step)
 
 
 def _origin(manager: Any, step: int) -> Origin | None:

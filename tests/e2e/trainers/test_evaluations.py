@@ -5,7 +5,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 
 import unbroken
 from tests.rigs import noisy_loaders
-from tests.rigs.failing_evaluations import Faults, hugging_face, until_done
+from tests.rigs.failing_evaluations import Faults, hugging_face, lightning, until_done
 from tests.rigs.noisy_loaders import Failure, Loading
 from unbroken.loggers.rows import Rows
 from unbroken.store.tiers.disk import DiskTier
@@ -64,6 +64,29 @@ def test_the_trainer_repeats_an_evaluation_inside_an_epoch_at_its_end_and_after_
 )
 def test_so_it_does_with_its_options(directory, planned, options):
     check(hugging_face, directory, Loading(), planned, **options)
+
+
+@pytest.mark.parametrize("loading", LOADINGS)
+def test_lightning_repeats_a_validation_inside_an_epoch_at_its_end_and_after_the_last_step(directory, loading):
+    check(lightning, directory, loading, [*evaluations(1, 4, 5, 8, 15), ("step", 7), ("step", 10)], val_check_interval=1)
+
+
+@LONG
+@pytest.mark.parametrize("loading", [Loading(), Loading(workers=2, persistent=True)], ids=["main", "persistent"])
+@pytest.mark.parametrize(
+    ("planned", "options"),
+    [
+        ([("evaluation", 5), ("save", 10), ("save", 15)], {"val_check_interval": 1.0, "checkpoint": {"every_n_epochs": 1}}),
+        ([("save", 2), ("save", 10), ("save", 12)], {"checkpoint": {"every_n_train_steps": 2}, "max_steps": 12}),
+        (evaluations(1, 5), {"accumulate_grad_batches": 2, "val_check_interval": 2}),
+        (evaluations(3, 6), {"limit_train_batches": 3, "num_sanity_val_steps": 0}),
+        (evaluations(5, 10, 11), {"reload_dataloaders_every_n_epochs": 2, "val_check_interval": 1}),
+        (evaluations(3, 8), {"patience": 1}),
+    ],
+    ids=["epochs", "saves", "accumulation", "limits", "reload", "early_stopping"],
+)
+def test_so_does_lightning_with_its_options(directory, loading, planned, options):
+    check(lightning, directory, loading, planned, **options)
 
 
 def test_what_a_repeated_evaluation_does_to_the_data_lasts(directory):

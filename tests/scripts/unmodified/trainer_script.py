@@ -19,6 +19,8 @@ parser = argparse.ArgumentParser()
 parser.add_argument("output_dir")
 parser.add_argument("trainings", type=int, nargs="?", default=1)
 parser.add_argument("--accumulation", type=int, default=1)
+parser.add_argument("--steps", type=int, default=12)
+parser.add_argument("--eval-steps", type=int, default=5)
 parser.add_argument("--deepspeed")
 parser.add_argument("--local_rank", "--local-rank", type=int)
 given = parser.parse_args()
@@ -29,12 +31,12 @@ model = Model()
 for number in range(given.trainings):
     args = TrainingArguments(
         f"{given.output_dir}/{number}",
-        max_steps=12,
+        max_steps=given.steps,
         per_device_train_batch_size=2,
         gradient_accumulation_steps=given.accumulation,
         learning_rate=1e-2,
         eval_strategy="steps",
-        eval_steps=5,
+        eval_steps=given.eval_steps,
         save_steps=4,
         use_cpu=True,
         disable_tqdm=True,

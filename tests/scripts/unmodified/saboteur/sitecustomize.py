@@ -3,7 +3,7 @@
 SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps and ranks. Each fires once. The action "hold" in a fourth
 field waits for a signal instead. Records go to the folder SABOTAGE_DIR.
 
-With SABOTAGE_WORKERS, each rank lists its pid and steps.
+With SABOTAGE_WORKERS, each rank lists its pid and steps. SABOTAGE_PAUSE_S stretches each save and each batch of an evaluation.
 
 For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume from its newest checkpoint.
 """
@@ -32,6 +32,8 @@ def reach(moment, step):
         show_worker(step)
     if moment == "step" and rank == "0":
         record("step", step)
+    if moment in ("evaluate", "save"):
+        time.sleep(float(os.environ.get("SABOTAGE_PAUSE_S", "0")))
     for plan in os.environ.get("SABOTAGE", "").split(","):
         fired = os.path.join(os.environ["SABOTAGE_DIR"], plan)
         if plan.split(":")[:3] == [moment, str(step), rank] and not os.path.exists(fired):
