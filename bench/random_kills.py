@@ -4,10 +4,13 @@
     python -m bench.random_kills --layouts zero3 --arms nodes
     python -m bench.random_kills --layouts zero3 --throughput 3
 
-Two CPU ranks train a GPT-2 with 38 MB of state per layer. Each step sleeps for 1.5 s, which simulates an accelerator. This process kills a
-random rank, at a random moment within `--span` seconds, which begin about 4 s after the first step of each attempt. torchrun's job saves
-every 60 s, so its span is always that long. The time lost runs from the last step before a kill to the first step beyond it, less a usual
-step, so it includes repeated steps.
+Two CPU ranks train a GPT-2 with 38 MB of state per layer. Each step sleeps for 1.5 s, which simulates an accelerator. This process kills
+each rank equally often, at a random moment within `--span` seconds, which begin about 4 s after the first step of each attempt. torchrun's
+job saves every 60 s, so its span is always that interval. Of ten kills, one falls into each tenth of the span. The arms take turns in
+`--rounds` jobs each.
+
+The time lost runs from the last step before a kill to the first step beyond it, less a usual step, so it includes repeated steps.
+torchrun's job may be killed again before it has caught up, and the steps that it still had to repeat then count at their usual time.
 
 The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and kills all processes of a node.
 `--throughput` alternates the plain and the attached command, without kills, for 65 s each.
@@ -27,6 +30,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -41,6 +45,8 @@ THROUGHPUT_S = 65.0
 
 SETTLE_S = 30.0
 """A launcher gets this long to learn the script's imports before the first kill, and a new spare before each."""
+
+AFTER_RESTART_S = 4.0
 
 WARM_UP_STEPS = 2
 """Of each process. They are left out of the usual step."""
@@ -65,6 +71,13 @@ class Step(NamedTuple):
     number: int
     time_s: float
     pid: int
+
+
+class Kill(NamedTuple):
+    """A moment as a fraction of the span, and a rank."""
+
+    fraction: float
+    rank: int
 
 
 class Job:
@@ -113,22 +126,27 @@ class Job:
             time.sleep(0.1)
 
     def kill(self, rank: int, at_s: float) -> None:
-        """Kill a rank at that time, and wait until the job is beyond the step that it had reached."""
+        """Kill a rank at that time, and wait for the first step of the restart."""
         time.sleep(max(0.0, at_s - time.time()))
         last = self.steps()[-1]
         self.killed_s.append(time.time())
         self._strike(rank)
-        self.until(lambda steps: steps[-1].pid != last.pid and steps[-1].number > last.number + 1)
+        self.until(lambda steps: steps[-1].pid != last.pid)
 
-    def phases(self) -> dict[str, float]:
-        """Return the mean duration of each phase of a restart on rank 0. The first begins at the kill."""
+    def catch_up(self) -> None:
+        """Wait until the job is beyond the step that it had reached before the last kill."""
+        reached = attempts_of(self.steps())[-2][-1].number
+        self.until(lambda steps: steps[-1].number > reached)
+
+    def phases(self) -> dict[str, list[float]]:
+        """Return the durations of each phase of the restarts on rank 0. The first begins at the kill."""
         marks = [line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()]
         found: dict[str, list[float]] = {}
         for killed_s, attempt in zip(self.killed_s, attempts_of(self.steps())[1:], strict=True):
             ends = [(name, float(time_s)) for name, time_s, pid in marks if int(pid) == attempt[0].pid]
             for (_, began_s), (name, end_s) in pairwise([("", killed_s), *ends, ("first step", attempt[0].time_s)]):
                 found.setdefault(name, []).append(end_s - began_s)
-        return {name: round(statistics.mean(seconds), 2) for name, seconds in found.items()}
+        return found
 
 
 class JobOfNodes(Job):
@@ -161,8 +179,8 @@ class JobOfNodes(Job):
         pid = self.steps(rank)[-1].pid
         next(node for node in self._nodes if pid in (process.pid for process in node.processes())).kill()
 
-    def kill(self, rank: int, at_s: float) -> None:
-        super().kill(rank, at_s)
+    def catch_up(self) -> None:
+        super().catch_up()
         self._add_node()
         time.sleep(SETTLE_S)
 
@@ -174,16 +192,38 @@ def attempts_of(steps: list[Step]) -> list[list[Step]]:
     return list(found.values())
 
 
-def summarise(steps: list[Step]) -> dict[str, Any]:
-    attempts = attempts_of(steps)
-    step_s = statistics.mean(b.time_s - a.time_s for attempt in attempts for a, b in pairwise(attempt[WARM_UP_STEPS:]))
-    lost_s, repeated = [], []
-    for before, after in pairwise(attempts):
-        beyond = next(step for step in after if step.number > before[-1].number)
-        lost_s.append(round(beyond.time_s - before[-1].time_s - step_s, 1))
-        repeated.append(before[-1].number + 1 - after[0].number)
-    mean = {"mean_lost_s": round(statistics.mean(lost_s), 1)} if lost_s else {}
-    return {"step_s": round(step_s, 3), **mean, "lost_s": lost_s, "steps_repeated": repeated}
+def usual_step_s(steps: list[Step]) -> float:
+    return statistics.mean(b.time_s - a.time_s for attempt in attempts_of(steps) for a, b in pairwise(attempt[WARM_UP_STEPS:]))
+
+
+@dataclass
+class Losses:
+    """What the kills have cost the jobs of one arm."""
+
+    step_s: list[float] = field(default_factory=list)
+    lost_s: list[float] = field(default_factory=list)
+    steps_repeated: list[int] = field(default_factory=list)
+    phases_s: dict[str, list[float]] = field(default_factory=dict)
+
+    def add(self, job: Job) -> None:
+        self.step_s.append(usual_step_s(job.steps()))
+        for before, after in pairwise(attempts_of(job.steps())):
+            last = before[-1]
+            reached = next((step for step in after if step.number > last.number), after[-1])
+            gained_s = (reached.number - last.number) * self.step_s[-1]
+            self.lost_s.append(round(reached.time_s - last.time_s - gained_s, 1))
+            self.steps_repeated.append(last.number + 1 - after[0].number)
+        for name, seconds in job.phases().items():
+            self.phases_s.setdefault(name, []).extend(seconds)
+
+    def summary(self) -> dict[str, Any]:
+        return {
+            "step_s": round(statistics.mean(self.step_s), 3),
+            "mean_lost_s": round(statistics.mean(self.lost_s), 1),
+            "lost_s": self.lost_s,
+            "steps_repeated": self.steps_repeated,
+            "mean_phases_s": {name: round(statistics.mean(seconds), 2) for name, seconds in self.phases_s.items()},
+        }
 
 
 @contextlib.contextmanager
@@ -198,18 +238,16 @@ def running(arm: str, layout: str, layers: int) -> Iterator[Job]:
             job.process.wait(TIMEOUT_S)
 
 
-def kill_repeatedly(arm: str, layout: str, options: argparse.Namespace) -> dict[str, Any]:
-    draw = random.Random(options.seed)
-    span_s = SAVE_S if arm == "torchrun" else options.span
-    with running(arm, layout, options.layers) as job:
-        if arm != "torchrun":
-            time.sleep(SETTLE_S)
-        for _ in range(options.kills):
-            began_s = attempts_of(job.steps())[-1][0].time_s + draw.uniform(3, 5)
-            if arm != "torchrun":  # its saves count from the start of the attempt
-                began_s = max(began_s, time.time())
-            job.kill(draw.randrange(RANKS), began_s + draw.uniform(0, span_s))
-        return summarise(job.steps()) | {"mean_phases_s": job.phases()}
+def kill_repeatedly(job: Job, arm: str, kills: list[Kill], span_s: float) -> None:
+    if arm != "torchrun":
+        time.sleep(SETTLE_S)
+    for fraction, rank in kills:
+        first_s = attempts_of(job.steps())[-1][0].time_s
+        if arm == "torchrun":  # waiting for it to catch up would move the kills towards the end of its interval
+            job.kill(rank, first_s + fraction * SAVE_S)
+        else:
+            job.kill(rank, max(first_s + AFTER_RESTART_S, time.time()) + fraction * span_s)
+            job.catch_up()
 
 
 def throughput(layout: str, options: argparse.Namespace) -> dict[str, Any]:
@@ -218,14 +256,23 @@ def throughput(layout: str, options: argparse.Namespace) -> dict[str, Any]:
         for arm in sorted(step_s, reverse=bool(number % 2)):
             with running(arm, layout, options.layers) as job:
                 time.sleep(THROUGHPUT_S)
-                step_s[arm].append(summarise(job.steps())["step_s"])
+                step_s[arm].append(round(usual_step_s(job.steps()), 4))
     return {"step_s": step_s, "over_plain": [round(plain / ours, 4) for plain, ours in zip(*step_s.values(), strict=True)]}
 
 
 def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:
     if options.throughput:
         return throughput(layout, options)
-    return {arm: kill_repeatedly(arm, layout, options) for arm in options.arms}
+    draw = random.Random(options.seed)
+    kills = [Kill((part + draw.random()) / options.kills, (part + 1) % RANKS) for part in range(options.kills)]
+    draw.shuffle(kills)
+    found = {arm: Losses() for arm in options.arms}
+    for number in range(options.rounds):
+        for arm in options.arms:
+            with running(arm, layout, options.layers) as job:
+                kill_repeatedly(job, arm, kills[number :: options.rounds], options.span)
+                found[arm].add(job)
+    return {arm: losses.summary() for arm, losses in found.items()}
 
 
 def main() -> None:
@@ -234,6 +281,7 @@ def main() -> None:
     parser.add_argument("--layouts", nargs="+", choices=("zero2", "zero3", "fsdp2", "ddp"), default=["zero3", "ddp"])
     parser.add_argument("--arms", nargs="+", choices=("unbroken", "torchrun", "nodes"), default=["unbroken", "torchrun"])
     parser.add_argument("--kills", type=int, default=10)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--layers", type=int, default=19)
     parser.add_argument("--span", type=float, default=SAVE_S, help="in seconds, except for torchrun")
     parser.add_argument("--throughput", type=int, default=0, metavar="ROUNDS")
