@@ -20,7 +20,7 @@ import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from typing_extensions import Unpack
@@ -54,41 +54,22 @@ from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
 from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
+from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
-from unbroken.training.own_loops.step_report import ReportGatherer, StepReport, StepTotal, add_reports, on_device
+from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
+from unbroken.training.own_loops.uneven_steps import UnevenSteps
 from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.rewind import Rewind
-from unbroken.training.session.checkpointer import SaveRequest
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.safeguard import Safeguard, guarded
 from unbroken.training.session.session import DriverHooks, Session
-from unbroken.training.step.facts import Flags, bits
+from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt
 
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
-
-
-class _Unit(NamedTuple):
-    """A micro-batch of this rank."""
-
-    digest: str | PendingDigest
-    samples: int
-    loss: Any
-
-
-class _Step(NamedTuple):
-    """A finished step of this rank."""
-
-    units: list[_Unit]
-    skipped: bool
-    metrics: dict[str, Any]
-
-    def own_loss(self) -> float:
-        """Return this rank's loss. Waits for the device."""
-        return sum(float(unit.loss) for unit in self.units if unit.loss is not None)
 
 
 class _LoopRewind(Rewind):
@@ -161,20 +142,16 @@ class OwnLoop:
         self.loss = float("nan")
 
         # The step in progress.
-        self._units: list[_Unit] = []
+        self._units: list[MicroBatch] = []
         self._early_metrics: dict[str, Any] = {}
         self._has_data = False
         self._has_computed = False
 
-        # PyTorch's `Join`.
         self._joins = JoinWatcher(self._leaving_join, self._left_join)
-        self._has_voted = False
-        self._uneven_steps: list[_Step] = []
-        """The steps of this rank since another one has run out of data inside `Join`."""
-
         context = RunContext(directory, self._config, self._state, data, device, self._clock, moments)
         hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
         self._session = Session(context, hooks)
+        self._uneven = UnevenSteps(self._session)
         seeded = self.streams.read()
         self._session.open()
 
@@ -285,7 +262,7 @@ class OwnLoop:
     @property
     def completed(self) -> int:
         """The number of steps since the run was created."""
-        return self._session.counters.step + len(self._uneven_steps)
+        return self._session.counters.step + len(self._uneven.steps)
 
     @property
     def recomputes_step(self) -> bool:
@@ -421,14 +398,14 @@ class OwnLoop:
         failpoint("step.backward")
         if torch.is_tensor(loss):
             loss = sharded.local(loss.detach())
-        self._units.append(_Unit(digest, samples, loss))
+        self._units.append(MicroBatch(digest, samples, loss))
 
     @guarded
     def drop(self, batches: Sequence[Any]) -> None:
         """Record the batches of a step that is left out."""
         self._bad_steps.keep(self.completed + 1, batches)
         samples = sum(num_samples(batch.indices if isinstance(batch, FailedBatch) else batch) for batch in batches)
-        self._units.append(_Unit(content_digest(batches), samples, None))
+        self._units.append(MicroBatch(content_digest(batches), samples, None))
 
     @guarded
     def keeps_overflowing(self, losses: Sequence[Any]) -> None:
@@ -448,29 +425,31 @@ class OwnLoop:
         self.safeguard.call(lambda: self._step(skipped=skipped))
         if self.safeguard.is_off:  # drivers count their steps with `completed`
             self._session.counters.step = number
-            self._uneven_steps = []
+            self._uneven.steps = []
 
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
-        step = _Step(self._units, skipped or self.skips_step, self._early_metrics)
+        step = RankStep(self._units, skipped or self.skips_step, self._early_metrics)
         self._units = []
         self._early_metrics = {}
         self._has_computed = False
         self._session.heartbeat.mark(Phase.COLLECTIVE)
         if self._joins.has_lost_ranks():  # they take no part in our collective, so `_left_join` records the step
-            self._uneven_steps.append(step)
+            self._uneven.steps.append(step)
         else:
             self._record(step)
         self._session.heartbeat.done()
         failpoint("step.applied")
-        if not self._uneven_steps:
+        if not self._uneven.steps:
             self._require_sound()
 
-    def _record(self, step: _Step, *, is_uneven: bool = False) -> None:
+    def _record(self, step: RankStep, *, is_uneven: bool = False) -> None:
         """Combine the ranks' reports of a step, journal it and open its boundary."""
         counters = self._session.counters
-        report, losses = self._report(step)
+        flags = self._session.checkpointer.flags(self._session.stop.requested)
+        wrote_buffers = self._buffers is not None and self._buffers.were_written()
+        report, losses = step.report(self._session.exchange.device, flags, wrote_buffers=wrote_buffers)
         failpoint("step.reduce")
         with _as_lost(f"step {counters.step + 1} was applied, but"):
             total = self._combine(self._session.exchange, report, losses)
@@ -488,10 +467,10 @@ class OwnLoop:
         counters.skipped += applied.status == "skipped"
         self._session.checkpointer.stepped(0, applied, self._clock.monotonic())
         self._boundary_open = True
-        self._has_voted = False
+        self._uneven.has_voted = False
         self.log(step.metrics)
 
-    def _judge_loss(self, applied: Applied, step: _Step) -> None:
+    def _judge_loss(self, applied: Applied, step: RankStep) -> None:
         loss = None if applied.loss_bits == NO_LOSS else applied.loss
         if applied.status == "applied":
             self._anomalies.judge(loss, step.own_loss)
@@ -504,12 +483,8 @@ class OwnLoop:
             self._anomalies.poisoned(self._flags.poisoned, self._session.context.link.poison or "an earlier state was not finite")
 
     def _all_go_on(self, *, goes_on: bool) -> bool:
-        """Inside `Join`, ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
-        if self._has_voted:
-            return False
-        self._has_voted = True
         with _as_lost(f"after step {self.completed},"):
-            return all(self._session.exchange.share(goes_on, bool))
+            return self._uneven.all_go_on(goes_on=goes_on)
 
     @guarded
     def _leaving_join(self) -> None:
@@ -520,32 +495,17 @@ class OwnLoop:
     @guarded
     def _left_join(self) -> None:
         """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
-        steps = self._uneven_steps
-        self._uneven_steps = []
         checkpointer = self._session.checkpointer
-        own = len(steps), self._has_computed, self._boundary_open, checkpointer.wanted
         with _as_lost("at the end of a Join block,"):
-            ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
-            lengths, has_gradients, is_open, requests = zip(*ranks, strict=True)
-            num_steps = max(lengths)
-            if num_steps:  # a rank without data has not stepped its optimizer, so the replicas differ from now on
-                checkpointer.integrity.expect_differences()
-
-        steps += [_Step([], False, {})] * (num_steps - len(steps))
-        for step in steps:
+            end = self._uneven.meet(has_gradients=self._has_computed, has_boundary=self._boundary_open)
+        for step in end.steps:
             checkpointer.pass_over([self._flags])
             self._record(step, is_uneven=True)
-        for request in filter(None, requests):  # a rank without data has not run the code that asked for a save
-            checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
-
-        # No snapshot holds gradients, so the boundary is lost if any rank has begun to accumulate.
-        has_unsaved_step = num_steps > 0 or any(is_open)
-        self._boundary_open = has_unsaved_step and not any(has_gradients)
-        if not self._boundary_open:
+        if not end.has_boundary:
             checkpointer.pass_over([self._flags])
-        self._is_inside = self._boundary_open or any(has_gradients)
-        self._has_voted = False
-        if num_steps:
+        self._boundary_open = end.has_boundary
+        self._is_inside = end.has_boundary or end.has_gradients
+        if end.steps:
             self._require_sound()
 
     def _check_data(self, step: int) -> None:
@@ -562,21 +522,6 @@ class OwnLoop:
         if reason:
             journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
             journal.event(DIVERGED.record(step - 1, {"reason": f"{INEXACT_RESUME}: {reason}"}))
-
-    def _report(self, step: _Step) -> tuple[StepReport, torch.Tensor | None]:
-        """Return this rank's report, and its losses if they can stay on the device."""
-        losses = [unit.loss for unit in step.units]
-        unread = on_device(losses, self._session.exchange.device)
-        must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
-        report = StepReport(
-            units=tuple(str(unit.digest) for unit in step.units),
-            samples=sum(unit.samples for unit in step.units),
-            loss=bits(sum(float(loss) for loss in losses)) if must_read else "",
-            skipped=step.skipped,
-            flags=self._session.checkpointer.flags(self._session.stop.requested),
-            wrote_buffers=self._buffers is not None and self._buffers.were_written(),
-        )
-        return report, unread
 
     def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
         """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
@@ -652,12 +597,12 @@ class OwnLoop:
             return
         checkpointer = self._session.checkpointer
         is_unsaved = bool(checkpointer.num_unsaved) and not self._has_computed
-        if self.completed and not self._uneven_steps and (self._boundary_open or is_unsaved):
+        if self.completed and not self._uneven.steps and (self._boundary_open or is_unsaved):
             checkpointer.log(metrics)
             return
         kept = self._early_metrics
-        if self._uneven_steps and not self._has_computed:
-            kept = self._uneven_steps[-1].metrics
+        if self._uneven.steps and not self._has_computed:
+            kept = self._uneven.steps[-1].metrics
         for name, value in metrics.items():  # the script may overwrite a tensor before the step ends
             kept[name] = value.detach().clone() if torch.is_tensor(value) else value
 
@@ -690,7 +635,7 @@ class OwnLoop:
     @guarded
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
-        if (self._boundary_open or self._uneven_steps) and not self._session.is_closed:
+        if (self._boundary_open or self._uneven.steps) and not self._session.is_closed:
             self._session.checkpointer.want(milestone, False, explicit=False)
 
     @guarded

@@ -1,0 +1,63 @@
+"""The collectives with which the ranks agree on their steps inside PyTorch's `Join`. `joins` tells a loop where it is in such a block."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from unbroken.training.own_loops.rank_step import RankStep
+from unbroken.training.session.checkpointer import SaveRequest
+from unbroken.training.session.session import Session
+
+
+class BlockEnd(NamedTuple):
+    """Where the ranks stand at the end of a block.
+
+    Attributes:
+        steps: This rank's steps that are still to be recorded. It has empty ones in place of those that only others have made.
+        has_gradients: A rank has begun to accumulate the next step.
+        has_boundary: The last step can still be saved.
+    """
+
+    steps: list[RankStep]
+    has_gradients: bool
+    has_boundary: bool
+
+
+class UnevenSteps:
+    """One rank's part.
+
+    Attributes:
+        steps: Its steps since another rank has run out of data.
+        has_voted: Whether `all_go_on` was called since the last step.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.steps: list[RankStep] = []
+        self.has_voted = False
+
+    def all_go_on(self, *, goes_on: bool) -> bool:
+        """Ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
+        if self.has_voted:
+            return False
+        self.has_voted = True
+        return all(self._session.exchange.share(goes_on, bool))
+
+    def meet(self, *, has_gradients: bool, has_boundary: bool) -> BlockEnd:
+        """Call on all ranks at the end of a block."""
+        checkpointer = self._session.checkpointer
+        steps, self.steps = self.steps, []
+        self.has_voted = False
+        own = len(steps), has_gradients, has_boundary, checkpointer.wanted
+        ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
+        lengths, with_gradients, with_boundary, requests = zip(*ranks, strict=True)
+
+        steps += [RankStep([], False, {})] * (max(lengths) - len(steps))
+        if steps:  # a rank without data has not stepped its optimizer, so the replicas differ from now on
+            checkpointer.integrity.expect_differences()
+        for request in filter(None, requests):  # nor has it run the code that asked for a save
+            checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
+
+        # No snapshot holds gradients, so the boundary is lost if any rank has begun to accumulate.
+        has_unsaved_step = bool(steps) or any(with_boundary)
+        return BlockEnd(steps, any(with_gradients), has_unsaved_step and not any(with_gradients))
