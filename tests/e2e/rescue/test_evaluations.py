@@ -13,7 +13,7 @@ from tests.rigs.nodes import Node
 from tests.rigs.outside_kills import RANKS, TORCHRUN, strike
 from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
-from tests.rigs.rescues import restarts
+from tests.rigs.rescues import RESCUE_ALONE, restarts
 from tests.rigs.waiting import Gate, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
@@ -44,10 +44,17 @@ def outcome(folder, steps=12):
     return weights, [(entry["step"], entry["eval_loss"]) for entry in log]
 
 
-def test_I18_replicas_stand_in_for_a_rank_that_dies_as_an_evaluation_or_save_begins(tmp_path):
-    start(tmp_path / "plain", []).finish()
-    job = start(tmp_path / "job", [], attach=[], kills="evaluate:5:1,save:8:0,evaluate:12:2").finish()
-    assert job.steps() == list(range(1, 13)) and job.outcome["restarts"] == 3
+@pytest.mark.parametrize(
+    ("env", "kills"),
+    [(RESCUE_ALONE, "evaluate:5:1,evaluate:12:0"), (EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"}, "save:8:0,forward:11:2")],
+    ids=["rescue", "snapshots"],
+)
+def test_I18_a_replica_dies_in_an_evaluation_in_a_save_and_in_the_step_after_an_evaluation(tmp_path, env, kills):
+    arguments = ["--eval-batch", 2]
+    start(tmp_path / "plain", arguments).finish()
+    job = start(tmp_path / "job", arguments, env, attach=[], kills=kills).finish()
+    assert job.steps() == list(range(1, 13)) and job.outcome["restarts"] == 2
+    assert "that follows step 10" not in job.errors
     assert outcome(job.folder) == outcome(tmp_path / "plain")
     assert unbroken.open(job.run).certify().problems == []
 

@@ -21,6 +21,7 @@ parser.add_argument("trainings", type=int, nargs="?", default=1)
 parser.add_argument("--accumulation", type=int, default=1)
 parser.add_argument("--steps", type=int, default=12)
 parser.add_argument("--eval-steps", type=int, default=5)
+parser.add_argument("--eval-batch", type=int, default=8)
 parser.add_argument("--deepspeed")
 parser.add_argument("--local_rank", "--local-rank", type=int)
 given = parser.parse_args()
@@ -33,6 +34,7 @@ for number in range(given.trainings):
         f"{given.output_dir}/{number}",
         max_steps=given.steps,
         per_device_train_batch_size=2,
+        per_device_eval_batch_size=given.eval_batch,
         gradient_accumulation_steps=given.accumulation,
         learning_rate=1e-2,
         eval_strategy="steps",
