@@ -1,6 +1,9 @@
 """A failure in a trainer's evaluation or save repeats no step, and the job ends as the plain script does."""
 
+import random
+
 import pytest
+import torch
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 import unbroken
@@ -90,15 +93,23 @@ def test_so_does_lightning_with_its_options(directory, loading, planned, options
 
 
 def test_what_a_repeated_evaluation_does_to_the_data_lasts(directory):
+    class Masks:
+        """Collates for training and for evaluation, with one generator."""
+
+        def __init__(self):
+            self.dice = random.Random(0)
+
+        def __call__(self, rows):
+            return {"x": torch.stack([row["x"] for row in rows]) * self.dice.random()}
+
     class Curriculum(TrainerCallback):
         def __init__(self, trainer):
-            self.trainer = trainer
+            trainer.data_collator = Masks()
 
         def on_evaluate(self, args, state, control, **_):
-            self.trainer.train_dataset.epoch += 7 * (state.global_step == 5)
             control.should_epoch_stop = state.global_step == 8
 
-    check(hugging_face, directory, Loading(), evaluations(5, 8), eval_steps=1, callbacks=[Curriculum])
+    check(hugging_face, directory, Loading(), evaluations(2, 5, 8), eval_steps=1, callbacks=[Curriculum])
 
 
 def test_the_metrics_the_best_checkpoint_and_the_certificate_are_those_of_a_run_without_failures(directory, tmp_path):
