@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ from unbroken.core.ownership import (
     Names,
     ShardKey,
     ShardMap,
+    Tiling,
     disagreements,
     leaf_digests,
     shard_key,
@@ -106,10 +108,26 @@ def _compare_replicas(exchange: Exchange, shards: ShardMap, digests: Mapping[Sha
 
 def _owned_ranges(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]) -> Iterator[_Range]:
     """Yield this rank's byte ranges, in host memory. Uses collectives."""
+    needs = cache(Tiling.needs)  # tensors of one shape share their tiling
+    local: list[tuple[ShardKey, int, range]] = []
+    straddling: list[_Span] = []
     for pointer, tiling, span in shards.share(exchange.rank):
-        if not tiling.is_sharded:
-            yield _Range(pointer, span.start, [_slice(own[pointer, tiling.whole], span.start, span.stop or None)])
-    rounds = _rounds(shards, exchange.rank)
+        needed = needs(tiling, span) if tiling.is_sharded else {tiling.whole: span}
+        remote = {box: part for box, part in needed.items() if exchange.rank not in tiling.holders[box]}
+        if remote or len(needed) != 1:
+            straddling.append((pointer, span, remote))
+        else:
+            local += [((pointer, box), span.start, part) for box, part in needed.items()]
+
+    # The collectives come first. A rank that hashed its own shards between two of them would keep all others waiting.
+    yield from _assembled_ranges(exchange, shards, own, straddling)
+    for key, start, part in local:
+        yield _Range(key[0], start, [_slice(own[key], part.start, part.stop or None)])
+
+
+def _assembled_ranges(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data], straddling: list[_Span]) -> Iterator[_Range]:
+    """Yield the ranges that consist of several shards, and serve those of the other ranks."""
+    rounds = _rounds(straddling)
     rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
     for spans in rounds:
         requests: defaultdict[int, list[tuple[ShardKey, int, int]]] = defaultdict(list)
@@ -131,19 +149,17 @@ def _owned_ranges(exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, D
             yield _Range(pointer, span.start, [tiling.assemble([box], read) for box in tiling.boxes(span)])
 
 
-def _rounds(shards: ShardMap, rank: int) -> list[list[_Span]]:
+def _rounds(spans: list[_Span]) -> list[list[_Span]]:
     """Group a rank's ranges so that it receives at most SPAN_BYTES at a time."""
     rounds: list[list[_Span]] = []
     room = -1
-    for pointer, tiling, span in shards.share(rank):
-        if tiling.is_sharded:
-            remote = {box: needed for box, needed in tiling.needs(span).items() if rank not in tiling.holders[box]}
-            size = sum(map(len, remote.values()))
-            if size > room:
-                rounds.append([])
-                room = SPAN_BYTES
-            rounds[-1].append((pointer, span, remote))
-            room -= size
+    for pointer, span, remote in spans:
+        size = sum(map(len, remote.values()))
+        if size > room:
+            rounds.append([])
+            room = SPAN_BYTES
+        rounds[-1].append((pointer, span, remote))
+        room -= size
     return rounds
 
 

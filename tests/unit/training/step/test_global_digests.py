@@ -1,5 +1,8 @@
 """Ranks compute the digests of full tensors from their shards, without gathering."""
 
+from collections import defaultdict
+from threading import get_ident
+
 import pytest
 import torch
 
@@ -10,6 +13,7 @@ from unbroken.core.errors import CheckFailed
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ownership import shard_piece
 from unbroken.core.records import Piece
+from unbroken.training.step import global_digests
 from unbroken.training.step.global_digests import whole_digests
 
 SHAPES = {"/few": (2, 3), "/empty": (0, 4), "/large": (3001, 1000)}
@@ -42,3 +46,23 @@ def test_a_diverged_replica_and_a_missing_shard_are_named():
         all_ranks(3, lambda e: whole_digests(e, [(Piece(pointer="/n", dtype="py:int"), b"1", str(e.rank // 2))]))
     with pytest.raises(CheckFailed, match="do not make up /large"):
         all_ranks(2, lambda e: whole_digests(e, shards(e.rank, 3, 0)))
+
+
+def test_no_rank_hashes_its_own_shards_while_another_waits_for_a_leaf(monkeypatch):
+    events, route = defaultdict(list), global_digests.route
+    monkeypatch.setattr(global_digests, "SPAN_BYTES", 1)  # each leaf that travels gets a round
+    monkeypatch.setattr(global_digests, "route", lambda e, *args: events[e.rank].append("route") or route(e, *args))
+
+    def hash_in_order(ranges, act, size_bytes):
+        return [events[ranks[get_ident()]].append(size_bytes(one)) or act(one) for one in ranges]
+
+    def run(exchange):
+        ranks[get_ident()] = exchange.rank
+        whole_digests(exchange, shards(exchange.rank, 3, 0))
+
+    ranks = {}
+    monkeypatch.setattr(global_digests, "on_own_cores", hash_in_order)
+    all_ranks(3, run)
+    for found in events.values():
+        first_own = next(number for number, event in enumerate(found) if event != "route" and event > LEAF_BYTES)
+        assert found[first_own:].count("route") == 1, "only the digests are still to be sent"
