@@ -44,6 +44,10 @@ def patch_transformers(module: ModuleType) -> None:
 
     def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
         from unbroken.integrations.huggingface import UnbrokenCallback
+        from unbroken.integrations.weight_sync import skipping_weight_sync
+
+        def require_restore() -> None:
+            callback._must_resume = True
 
         callback = UnbrokenCallback(directory)
         ours = [callback, LogCutter()] if is_continued(directory) else [callback]
@@ -51,7 +55,8 @@ def patch_transformers(module: ModuleType) -> None:
             trainer.add_callback(one)
         try:
             checkpoint = callback.checkpoint_to_load(trainer, given.get("resume_from_checkpoint"))
-            return train(trainer, **given | {"resume_from_checkpoint": checkpoint})
+            with skipping_weight_sync(trainer, directory, require_restore):
+                return train(trainer, **given | {"resume_from_checkpoint": checkpoint})
         finally:
             for one in ours:
                 trainer.remove_callback(one)
@@ -68,6 +73,24 @@ def patch_transformers(module: ModuleType) -> None:
 
     module.Trainer.train = attached_train
     give_way_to(module.Trainer, "_save_checkpoint", "save_model")
+
+
+def patch_pretrained(module: ModuleType) -> None:
+    """Give `save_pretrained` the storage to itself, and shorten `from_pretrained` under ZeRO 3."""
+    give_way_to(module.PreTrainedModel, "save_pretrained")
+    load = module.PreTrainedModel.from_pretrained.__func__
+    uses_zero3 = module.is_deepspeed_zero3_enabled
+
+    @functools.wraps(load)
+    def from_pretrained(*args: Any, **kwargs: Any) -> Any:
+        if attachment_in_force() is None or not uses_zero3():
+            return load(*args, **kwargs)
+        from unbroken.integrations.zero3_pretrained import skipping_empty_transfers
+
+        with skipping_empty_transfers(module):
+            return load(*args, **kwargs)
+
+    module.PreTrainedModel.from_pretrained = classmethod(from_pretrained)
 
 
 def patch_lightning(module: ModuleType) -> None:

@@ -27,7 +27,7 @@ PATCHES = {
     "keras.src.optimizers.base_optimizer": ".without_trainer:patch_keras",
     "torch.serialization": ".own_checkpoints:patch_torch_save",
     "safetensors.torch": ".own_checkpoints:patch_safetensors",
-    "transformers.modeling_utils": ".outputs:patch_pretrained",
+    "transformers.modeling_utils": "unbroken.integrations.attaching:patch_pretrained",
     "transformers.integrations.integration_utils": ".log_files:patch_trainer_folder",
     "transformers.training_args": ".log_files:patch_trainer_folder",
     "lightning.fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",

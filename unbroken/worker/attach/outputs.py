@@ -37,11 +37,6 @@ def patch_llamafactory(module: ModuleType) -> None:
     module.LogCallback.on_init_end = on_init_end
 
 
-def patch_pretrained(module: ModuleType) -> None:
-    """Give `save_pretrained` the storage to itself."""
-    give_way_to(module.PreTrainedModel, "save_pretrained")
-
-
 def give_way_to(kind: type | ModuleType, *names: str) -> None:
     """Pause the writing of our checkpoints while one of these methods runs."""
 
