@@ -19,7 +19,8 @@ import torch.distributed as dist
 
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
-from unbroken.integrations.hooks import replaced
+from unbroken.integrations.hooks import replaced, with_method
+from unbroken.integrations.zero3_unread import read_all_but
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure
@@ -61,7 +62,9 @@ def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable
         if not any(one is trainer.model for one in objects):
             return prepare(*objects, **options)
         patch.close()
-        if not _all_agree(_may_skip(trainer, directory), trainer.args.device):
+        skips = all_agree(_may_skip(trainer, directory), trainer.args.device)
+        read_all_but(trainer.model.parameters() if skips else ())
+        if not skips:
             return prepare(*objects, **options)
         require_restore()
         without_sync = _without_deepspeed_sync if trainer.is_deepspeed_enabled else _without_ddp_sync
@@ -73,7 +76,8 @@ def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable
         yield
 
 
-def _all_agree(agrees: bool, device: torch.device) -> bool:
+def all_agree(agrees: bool, device: torch.device) -> bool:
+    """Return True if all ranks pass True."""
     objections = torch.tensor([int(not agrees)], device=device)
     dist.all_reduce(objections)
     return not objections.item()
@@ -185,14 +189,3 @@ def without_collective(method: Callable[..., Any], name: str) -> Callable[..., A
             return method(*args, **given)
 
     return local_method
-
-
-@contextlib.contextmanager
-def with_method(kind: type, name: str, method: Callable[..., Any]) -> Iterator[None]:
-    """Replace a method of a class for a while."""
-    original = getattr(kind, name)
-    setattr(kind, name, method)
-    try:
-        yield
-    finally:
-        setattr(kind, name, original)

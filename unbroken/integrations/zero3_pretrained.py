@@ -3,6 +3,7 @@
 Each weight travels three times. DeepSpeed broadcasts it when its layer is built, although transformers has turned the initialisation off.
 transformers then gathers it, overwrites it on rank 0 and broadcasts it again. Only the last transfer carries values, so the model is the
 same without the other two, whether or not a restore follows. No decision here depends on the rank or on a tensor's values.
+A restart also puts off the last one: see `zero3_unread`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,13 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import nn
 
-from unbroken.integrations.hooks import replaced
-from unbroken.integrations.weight_sync import is_from, with_method, without_collective
+from unbroken.integrations.hooks import replaced, with_method
+from unbroken.integrations.weight_sync import all_agree, is_from, without_collective
+from unbroken.integrations.zero3_unread import leaving_unread
+from unbroken.training.recovery.attempts import attempt
 
 
 @contextlib.contextmanager
@@ -80,6 +84,10 @@ class _EmptyWeights:
         for method in (_post_init_method, _zero_init_param, _partition):
             self._patches.enter_context(with_method(self._zero_init, method.__name__, method))
 
+    def _is_restart(self) -> bool:
+        device = importlib.import_module("deepspeed.accelerator").get_accelerator().current_device_name()
+        return all_agree(attempt() > 0, torch.device(device))
+
     def skip_gathers(self, modeling_utils: ModuleType) -> None:
         """While transformers loads the files, only allocate the whole tensor for an empty weight."""
         load, gather = modeling_utils._load_state_dict_into_zero3_model, self._zero_init._all_gather
@@ -94,6 +102,9 @@ class _EmptyWeights:
             return gather(zero, param_list, **given)  # it passes over those that are whole now
 
         def load_files(*args: Any, **given: Any) -> Any:
+            if self._is_restart():
+                with leaving_unread(self._empty):
+                    return load(*args, **given)
             with with_method(self._zero_init, "_all_gather", _all_gather):
                 return load(*args, **given)
 

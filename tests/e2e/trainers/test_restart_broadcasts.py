@@ -16,7 +16,7 @@ def results(job, rank):
     return {tuple(json.loads(line)) for line in (job.folder / f"results-{rank}").read_text().splitlines()}
 
 
-@pytest.mark.parametrize("cases", ["ddp ddp+reader", "zero2", "zero3 zero3+pretrained"])
+@pytest.mark.parametrize("cases", ["ddp ddp+reader", "zero2 zero3", "zero3+pretrained"])
 def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path, cases):
     command = ["torchrun", "--standalone", f"--nproc-per-node={RANKS}", UNMODIFIED / "unequal_weights.py", *cases.split()]
     path = [ENGINES] if "zero" in cases else []
@@ -29,4 +29,4 @@ def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path
         assert any(has_broadcast for _, _, has_broadcast in expected)
         assert results(killed, rank) == {(case, digest, "reader" in case) for case, digest, _ in expected}
         if "pretrained" in cases:
-            assert [(job.folder / f"transfers-{rank}").read_text() for job in (plain, killed)] == ["3", "1"]
+            assert [(job.folder / f"transfers-{rank}").read_text() for job in (plain, killed)] == ["3", "10"], "one for each start"

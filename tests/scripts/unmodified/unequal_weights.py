@@ -100,6 +100,13 @@ def values_of(parameter):
     return parameter.detach().numpy().tobytes()
 
 
+def sum_of(parameter):
+    import deepspeed
+
+    with deepspeed.zero.GatheredParameters([parameter]):
+        return parameter.sum().item()
+
+
 def train(case):
     layout, _, variant = case.partition("+")
     torch.manual_seed(RANK)
@@ -107,6 +114,7 @@ def train(case):
     teacher = copy.deepcopy(model).lm_head.weight.detach()
     if variant == "pretrained":
         model.save_pretrained("base")
+        transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=1, n_embd=4, n_head=2, vocab_size=9)).save_pretrained("other")
         dist.barrier()
     options = {"use_cpu": True, "ddp_backend": "gloo", "report_to": "none", "save_strategy": "no", "disable_tqdm": True}
     arguments = transformers.TrainingArguments(case, max_steps=STEPS, ddp_broadcast_buffers=True, deepspeed=zero_config(layout), **options)
@@ -114,7 +122,10 @@ def train(case):
         broadcasts.clear()
         gathers.clear()
         model = Extended.from_pretrained("base")
-        Path(f"transfers-{RANK}").write_text(str((broadcasts + gathers).count(4 * PROBE)))
+        with open(f"transfers-{RANK}", "a") as file:
+            print((broadcasts + gathers).count(4 * PROBE), end="", file=file)
+        reference = transformers.GPT2LMHeadModel.from_pretrained("other")
+        seen["sum"] = sum_of(model.transformer.h[0].mlp.c_fc.weight)
     model.register_buffer("offset", torch.rand(3), persistent=False)
     model.lm_head.requires_grad_(False)
     model.transformer.h[0].attn.c_proj.requires_grad_(False)
@@ -125,6 +136,8 @@ def train(case):
     broadcasts.clear()
     trainer.train()
     digest = hashlib.sha256(b"".join(map(values_of, model.parameters()))).hexdigest()
+    if variant == "pretrained":
+        digest += str(sum_of(reference.transformer.wte.weight))
     with open(f"results-{RANK}", "a") as file:
         print(json.dumps([case, digest, 4 * PROBE in broadcasts]), file=file)
 
