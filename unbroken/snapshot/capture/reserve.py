@@ -126,6 +126,11 @@ def reserve_of(device: torch.device) -> Reserve:
     return Reserve(device)
 
 
+def is_reserve_in_use() -> bool:
+    """Return True if this thread must not allocate on its accelerator."""
+    return _in_use.get() is not None
+
+
 def copier(device: torch.device) -> DeviceCopy | ReservedCopy:
     """Begin one capture's work on a device, within the reserve if this thread uses it."""
     reserve = _in_use.get()

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence, Set
+from itertools import compress
+from operator import ne
 from typing import Any
 
 import msgspec
@@ -21,15 +23,12 @@ from unbroken.agent.rescue.record_file import Record, StepPart
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES, Capture
-from unbroken.snapshot.capture.reserve import joined_bytes
+from unbroken.snapshot.capture.sampling import Sampler, window_of
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
 from unbroken.training.context import Counters
 from unbroken.training.outline import VERSION, Outline, Values
-
-NUM_SAMPLES = 32
-"""Elements of each tensor."""
 
 MAX_OWN_BYTES = 1 << 20
 """A rank's own tensor is recorded by value up to this size, because no replica has it."""
@@ -44,21 +43,6 @@ class InDoubt(UnbrokenError):
     """The live state is not known to be that of the boundary."""
 
 
-class Sampler:
-    """Reads a few elements of each tensor. It keeps no views, which would hold on to memory that the script moves elsewhere."""
-
-    def __init__(self, items: Sequence[Item]) -> None:
-        self.tensors = [item.data for item in items if not isinstance(item.data, bytes)]
-        groups: dict[Any, list[tuple[torch.Tensor, tuple[int], tuple[int]]]] = defaultdict(list)
-        for tensor in self.tensors:
-            groups[tensor.device, tensor.dtype].append((tensor, *_window(tensor)))
-        self._groups = [list(zip(*group, strict=True)) for group in groups.values()]
-
-    def read(self) -> bytes:
-        with torch.no_grad():
-            return b"".join(joined_bytes(list(map(torch.Tensor.as_strided, *group))) for group in self._groups)
-
-
 class Division:
     """Divides the tensors of an outline into those that a record holds by value, and those that it watches."""
 
@@ -66,7 +50,8 @@ class Division:
         self.outline, self.rewritten = outline, rewritten
         self.copied, self.watched = _divide(outline.model_tensors, rewritten)
         self.encoded = msgspec.msgpack.encode([*_by_value(outline.fixed), *_by_reference(self.watched)])
-        self.sampler = Sampler(self.watched)
+        self.tensors = _tensors_of(self.watched)
+        self.sampler = Sampler(self.tensors)
 
 
 class Boundary:
@@ -86,10 +71,11 @@ class Boundary:
         copied, watched = _divide(moving, division.rewritten)
         self._copied = [*division.copied, *copied]
         self.watched = [*division.watched, *watched]
-        self._samplers = [division.sampler, Sampler(watched)]
-        self._versions = self._read_versions()
+        self._tensors = [*division.tensors, *_tensors_of(watched)]
+        self._samplers = [division.sampler, Sampler(_tensors_of(watched))]
+        self._versions, self._addresses = self._read_versions(), self._read_addresses()
         self._writes = self.outline.writes(optimizer_values)
-        self._samples = self._read_samples()
+        self._samples = b"".join(sampler.read() for sampler in self._samplers)
         self._entries = [*_by_value([*self._copied, *(item for item in moving if isinstance(item.data, bytes))]), *_by_reference(watched)]
         self._likeness = checksum(
             b"".join([self.outline.layout.encode(), *(item.piece.pointer.encode() for item in watched), self._samples])
@@ -151,23 +137,23 @@ class Boundary:
     def written_weights(self) -> set[str]:
         """Return the trained weights that an in-place operation has written, even if it has left their values unchanged."""
         versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
-        return {item.piece.pointer for item, (now, _), (before, _) in versions if now != before and item.piece.kind == "parameter"}
+        return {item.piece.pointer for item, now, before in versions if now != before and item.piece.kind == "parameter"}
 
     def touched(self) -> set[str]:
         """Return the watched tensors that have been written or moved. Raises InDoubt if a value is seen to have changed."""
         if self.outline.writes(self.outline.optimizer_values()) != self._writes:
             raise InDoubt(f"the optimizer's state or a sharded weight has been written since the end of step {self.step}")
-        if self._read_samples() != self._samples:
+        if b"".join(sampler.read_again() for sampler in self._samplers) != self._samples:
             raise InDoubt(f"weights have been written since the end of step {self.step}")
-        versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
-        return {item.piece.pointer for item, now, before in versions if now != before}
+        written = compress(self.watched, map(ne, self._read_versions(), self._versions))
+        moved = compress(self.watched, map(ne, self._read_addresses(), self._addresses))
+        return {item.piece.pointer for item in (*written, *moved)}
 
-    def _read_versions(self) -> list[tuple[int, int]]:
-        watched = [tensor for sampler in self._samplers for tensor in sampler.tensors]
-        return list(zip(map(VERSION, watched), map(torch.Tensor.data_ptr, watched), strict=True))
+    def _read_versions(self) -> list[int]:
+        return list(map(VERSION, self._tensors))
 
-    def _read_samples(self) -> bytes:
-        return b"".join(sampler.read() for sampler in self._samplers)
+    def _read_addresses(self) -> list[int]:
+        return list(map(torch.Tensor.data_ptr, self._tensors))
 
 
 def hash_items(items: Sequence[Item]) -> dict[str, Hashes]:
@@ -206,6 +192,10 @@ def _divide(items: Sequence[Item], rewritten: Set[str]) -> tuple[list[Item], lis
     return copied, watched
 
 
+def _tensors_of(items: Sequence[Item]) -> list[torch.Tensor]:
+    return [item.data for item in items if not isinstance(item.data, bytes)]
+
+
 def _by_value(items: Sequence[Item]) -> list[Entry]:
     with torch.no_grad():
         values = iter(to_host([item.data.reshape(-1) for item in items if not isinstance(item.data, bytes)]))
@@ -218,16 +208,7 @@ def _by_reference(items: Sequence[Item]) -> list[Entry]:
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return a view of the elements that a `Sampler` reads."""
-    return tensor.as_strided(*_window(tensor))
-
-
-def _window(tensor: torch.Tensor) -> tuple[tuple[int], tuple[int]]:
-    """Return the size and stride of a sample that is spread over a tensor's memory."""
-    if not tensor.numel():
-        return (0,), (1,)
-    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    stride = span // NUM_SAMPLES | 1  # odd, so that the samples are not all in one column
-    return (min(NUM_SAMPLES, (span - 1) // stride + 1),), (stride,)
+    return tensor.as_strided(*window_of(tensor))
 
 
 def to_host(vectors: Sequence[torch.Tensor]) -> list[memoryview]:

@@ -1,0 +1,126 @@
+"""Read a few elements of many tensors.
+
+A view of each tensor costs microseconds at every step, and views that are kept would hold on to memory that the script moves elsewhere.
+While the tensors stay where they are, one kernel therefore gathers all elements by their addresses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from unbroken.snapshot.capture.reserve import is_reserve_in_use, joined_bytes
+from unbroken.state.tensors import host_bytes
+
+NUM_SAMPLES = 32
+"""Elements of each tensor."""
+
+_FLAT_ADDRESS_SPACES = ("cpu", "cuda")
+_INTEGER_OF_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Sampler:
+    """Samples tensors whose shapes and dtypes stay the same."""
+
+    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+        groups: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = defaultdict(list)
+        for tensor in tensors:
+            groups[tensor.device, tensor.dtype].append(tensor)
+        self._groups = list(map(_Group, groups.values()))
+
+    def read(self) -> bytes:
+        """Return the samples. For the training thread, at a boundary."""
+        return b"".join(group.read() for group in self._groups)
+
+    def read_again(self) -> bytes:
+        """Return the samples, in any thread."""
+        return b"".join(group.read_again() for group in self._groups)
+
+
+class _Group:
+    """The tensors of one device and dtype."""
+
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
+        self._tensors = tensors
+        self._sizes, self._strides = zip(*map(window_of, tensors), strict=True)
+        self._last_addresses: list[int] = []
+        self._gather: _Gather | None = None
+        self._may_gather = True
+
+    def read(self) -> bytes:
+        addresses = self._addresses()
+        if self._gather is not None and self._gather.addresses == addresses:
+            return self._gather.read()
+
+        # The views also prove that each tensor has memory behind its address.
+        samples = self._read_views()
+        if self._may_gather and addresses == self._last_addresses:
+            self._gather = self._checked_gather(addresses, samples)
+            self._may_gather = self._gather is not None
+        self._last_addresses = addresses
+        return samples
+
+    def read_again(self) -> bytes:
+        gather = self._gather
+        if gather is None or is_reserve_in_use():  # a gather allocates its result
+            return self._read_views()
+
+        # The storages keep the memory if the script assigns to `.data` meanwhile.
+        _storages = list(map(torch.Tensor.untyped_storage, self._tensors))
+        if gather.addresses != self._addresses():
+            return self._read_views()
+        return gather.read()
+
+    def _addresses(self) -> list[int]:
+        return list(map(torch.Tensor.data_ptr, self._tensors))
+
+    def _read_views(self) -> bytes:
+        with torch.no_grad():
+            return bytes(joined_bytes(list(map(torch.Tensor.as_strided, self._tensors, self._sizes, self._strides))))
+
+    def _checked_gather(self, addresses: list[int], samples: bytes) -> _Gather | None:
+        """Return a gather that has given the same samples as the views, or None."""
+        first = self._tensors[0]
+        if first.device.type not in _FLAT_ADDRESS_SPACES or first.itemsize not in _INTEGER_OF_SIZE or not samples:
+            return None
+        windows = list(zip(addresses, self._sizes, self._strides, strict=True))
+        if any(size and not address for address, (size,), _ in windows):  # a subclass without memory of its own
+            return None
+        elements = np.concatenate([address + first.itemsize * stride * np.arange(size) for address, (size,), (stride,) in windows])
+        if (elements % first.itemsize).any():
+            return None
+        with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # it needs a private function of torch
+            gather = _Gather(addresses, torch.from_numpy(elements), _INTEGER_OF_SIZE[first.itemsize], first.device)
+            if gather.read() == samples:
+                return gather
+        return None
+
+
+class _Gather:
+    """Reads the `elements` at absolute addresses. It owns none of them, so it is valid only while the tensors are at `addresses`."""
+
+    def __init__(self, addresses: list[int], elements: torch.Tensor, dtype: torch.dtype, device: torch.device) -> None:
+        self.addresses = addresses
+        start, end = int(elements.min()), int(elements.max()) + dtype.itemsize
+        self._indices = ((elements - start) // dtype.itemsize).to(device)
+        self._extent, self._dtype = (start, device, end - start), dtype
+
+    def read(self) -> bytes:
+        # The span has gaps, so a tool that inspects all tensors would crash on it. It is neither kept nor shown to the script's modes.
+        with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+            span = self._indices.new_empty(0, dtype=self._dtype)
+            samples = span.set_(torch._C._construct_storage_from_data_pointer(*self._extent)).take(self._indices)
+        return bytes(host_bytes(samples))
+
+
+def window_of(tensor: torch.Tensor) -> tuple[tuple[int], tuple[int]]:
+    """Return the size and stride of a sample that is spread over a tensor's memory."""
+    if not tensor.numel():
+        return (0,), (1,)
+    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    stride = span // NUM_SAMPLES | 1  # odd, so that the samples are not all in one column
+    return (min(NUM_SAMPLES, (span - 1) // stride + 1),), (stride,)
