@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import chain
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
-from unbroken.state import sharded, unportable
-from unbroken.state.flatten import Item, flatten
+from unbroken.state import pointers, sharded, tensors, unportable
+from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState
+from unbroken.state.engine import MASTER
+from unbroken.state.flatten import ALIAS, Item, flatten
 from unbroken.state.model_state import folded
 from unbroken.state.optimizer_state import OptimizerState
 
-_FORM = attrgetter("__class__", "shape", "dtype", "layout")
+_FORM = (attrgetter("__class__"), attrgetter("dtype"), attrgetter("layout"))
+_SHAPE = attrgetter("shape")
+
+
+class _Source(NamedTuple):
+    """An item without its value, the position of that among the live values, and its range if it is a part of a flat tensor."""
+
+    item: Item
+    position: int | None = None
+    part: slice | None = None
 
 
 class OptimizerPieces:
@@ -24,21 +35,27 @@ class OptimizerPieces:
 
     Args:
         optimizers: A view of each optimizer, by its key.
+        arrange: See `TrainingState.arrangement`.
         extended: See `ModelState`.
     """
 
-    def __init__(self, optimizers: Mapping[str, OptimizerState], *, extended: bool) -> None:
-        self._optimizers, self._extended = optimizers, extended
-        self._structure: list[Any] = []
-        self._template: list[tuple[Item, int | None]] | None = None
+    def __init__(self, optimizers: Mapping[str, OptimizerState], arrange: Callable[[list[Item]], list[Item]], *, extended: bool) -> None:
+        self._optimizers, self._arrange, self._extended = optimizers, arrange, extended
+        self._is_flat = all(isinstance(view, PartitionedOptimizerState) for view in optimizers.values())
+        self._known: tuple[list[Any], list[_Source] | None] = [], None
 
     def items(self) -> list[Item]:
-        """Return the result of `optimizer_items`."""
-        return self._per_parameter() + _other_items(self._optimizers, extended=self._extended)
+        """Return the arranged result of `optimizer_items`."""
+        per_parameter = self._of_flat_tensors() if self._is_flat else self._arrange(self._of_own_tensors())
+        return per_parameter + self._arrange(_other_items(self._optimizers, extended=self._extended))
 
-    def _per_parameter(self) -> list[Item]:
+    def _live(self) -> tuple[list[Any], list[Any]]:
+        """Return the keys and the entries of all `optimizer.state`."""
         states = [state for view in self._optimizers.values() for state in view.live_states()]
-        entries = list(chain.from_iterable(state.values() for state in states))
+        return list(chain(*states)), list(chain.from_iterable(state.values() for state in states))
+
+    def _of_own_tensors(self) -> list[Item]:
+        parameters, entries = self._live()
         if set(map(type, entries)) != {dict}:
             return _state_items(self._optimizers)
         values = list(chain.from_iterable(map(dict.values, entries)))
@@ -46,12 +63,31 @@ class OptimizerPieces:
             return _state_items(self._optimizers)
 
         shards = list(map(sharded.local, values))
-        structure = [list(map(id, chain(*states))), list(map(tuple, entries)), list(map(_FORM, shards)), len(set(map(id, shards)))]
-        if self._template is None or structure != self._structure:
+        structure = _structure_of(parameters, entries, shards)
+        known, template = self._known
+        if template is None or structure != known:
             items = _state_items(self._optimizers)
-            self._structure, self._template = structure, _template_of(items, shards)
+            self._known = structure, _template_of(items, shards)
             return items
-        return [item if position is None else Item(item.piece, shards[position], mesh=item.mesh) for item, position in self._template]
+        return _filled(template, shards)
+
+    def _of_flat_tensors(self) -> list[Item]:
+        """DeepSpeed has few tensors, of which each parameter has a range. The arrangement is remembered too, because it is slow."""
+        masters, entries = self._live()
+        if set(map(type, entries)) != {dict} or not all(map(torch.is_tensor, masters)):
+            return self._arrange(_state_items(self._optimizers))
+        entries = [{MASTER: master} | entry for master, entry in zip(masters, entries, strict=True)]
+        values = list(chain.from_iterable(map(dict.values, entries)))
+        if not all(map(_is_flat_or_count, values)):
+            return self._arrange(_state_items(self._optimizers))
+
+        structure = [list(map(type, values)), *_structure_of(masters, entries, list(filter(torch.is_tensor, values)))]
+        known, template = self._known
+        if template is None or structure != known:
+            items = self._arrange(_state_items(self._optimizers))
+            self._known = structure, _template_of_ranges(items, entries)
+            return items
+        return _filled(template, [value.detach() if torch.is_tensor(value) else flatten(value)[0].data for value in values])
 
 
 def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:
@@ -73,15 +109,73 @@ def _other_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) ->
     return items
 
 
-def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[tuple[Item, int | None]] | None:
+def _is_flat_or_count(value: Any) -> bool:
+    if torch.is_tensor(value):
+        return tensors.is_plain(value) and value.dim() <= 1 and value.is_contiguous()
+    return type(value) is int
+
+
+def _structure_of(parameters: list[Any], entries: list[dict[Any, Any]], values: list[torch.Tensor]) -> list[Any]:
+    """The lists are flat, because an object per tensor would bring the next full garbage collection closer."""
+    return [
+        list(map(id, parameters)),
+        list(map(len, entries)),
+        list(chain.from_iterable(entries)),
+        [list(map(read, values)) for read in _FORM],
+        list(map(torch.Tensor.dim, values)),
+        list(chain.from_iterable(map(_SHAPE, values))),
+        len(set(map(id, values))),
+    ]
+
+
+def _filled(template: list[_Source], values: list[Any]) -> list[Item]:
+    items = []
+    for item, position, part in template:
+        if position is None:
+            items.append(item)
+            continue
+        value = values[position] if part is None else values[position][part]
+        items.append(Item(item.piece, value, item.is_partial, None, item.mesh))
+    return items
+
+
+def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[_Source] | None:
     """Replace each item's tensor by its position. Returns None if a piece is an alias, a view or a part of a tensor subclass."""
     positions = {id(shard): position for position, shard in enumerate(shards)}
-    template: list[tuple[Item, int | None]] = []
+    template = []
     for item in items:
         if id(item.data) in positions:
-            template.append((Item(item.piece, b"", mesh=item.mesh), positions[id(item.data)]))
+            template.append(_Source(Item(item.piece, b"", mesh=item.mesh), positions[id(item.data)]))
         elif item.piece.kind == "container":
-            template.append((item, None))
+            template.append(_Source(item))
         else:
             return None
+    return template
+
+
+def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> list[_Source] | None:
+    """Like `_template_of`, for the items of `PartitionedOptimizerState.state`. A parameter's master precedes its other state."""
+    numbers = {entry[MASTER].untyped_storage().data_ptr(): number for number, entry in enumerate(entries)}
+    if len(numbers) < len(entries):  # a view does not tell to which of two masters in one storage it belongs
+        return None
+    keys = [(number, pointers.token(key)) for number, entry in enumerate(entries) for key in entry]
+    positions = {key: position for position, key in enumerate(keys)}
+
+    template = []
+    ranges: dict[str, tuple[int, slice]] = {}
+    for item in items:
+        if item.piece.kind == "container":
+            template.append(_Source(item))
+            continue
+        parameter, _, key = item.piece.pointer.rpartition("/")
+        if key == MASTER and isinstance(item.data, torch.Tensor):
+            number = numbers.get(item.data.untyped_storage().data_ptr())
+            if number is None or not entries[number][MASTER].dim():
+                return None
+            start = item.data.storage_offset() - entries[number][MASTER].storage_offset()
+            ranges[parameter] = number, slice(start, start + len(item.data))
+        if parameter not in ranges or item.piece.dtype == ALIAS:
+            return None
+        number, part = ranges[parameter]
+        template.append(_Source(Item(item.piece, b"", item.is_partial), positions[number, key], None if key == "step" else part))
     return template

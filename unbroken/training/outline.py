@@ -28,6 +28,9 @@ VERSION = attrgetter("_version")
 """Code that runs for each tensor at each step uses `map`, which takes a third of the time of a comprehension."""
 
 _FORM = attrgetter("requires_grad", "shape", "dtype")
+_TRAINING = attrgetter("training")
+_LOCAL_TENSOR = attrgetter("_local_tensor")
+_PARTITION = attrgetter("ds_tensor")
 _CONTAINERS = (dict, list, tuple)
 _ENDS_OF_NAME_LISTS = tuple(f"/{name}" for name in NAME_LISTS)
 _READ_FROM_MODULES = ("module_state", "cache")
@@ -53,8 +56,8 @@ class Outline:
     def __init__(self, context: RunContext) -> None:
         self._context, state = context, context.state
         self._optimizers = state.optimizer_views()
-        self._optimizer_pieces = OptimizerPieces(self._optimizers, extended=state.models.extended)
         self._arrange = state.arrangement(self._optimizers)
+        self._optimizer_pieces = OptimizerPieces(self._optimizers, self._arrange, extended=state.models.extended)
         model = self._arrange(state.models.items())
         self.model_tensors = [item for item in model if not isinstance(item.data, bytes)]
         self.fixed = [*(item for item in model if isinstance(item.data, bytes)), *self._name_lists(), *context.facts()]
@@ -71,8 +74,9 @@ class Outline:
         self._entries = self._registered()  # kept alive, so that no other object gets one of their ids
         self._tensors = [entry for entry in self._entries if isinstance(entry, torch.Tensor)]
         self._tied = [item.tied for item in model if item.tied]
-        self._indirect = [tensor for tensor in self._tensors if not tensors.is_plain(tensor) or zero3.is_partitioned(tensor)]
-        self._distributed = [tensor for tensor in self._indirect if sharded.is_distributed(tensor)]
+        self._distributed = list(filter(sharded.is_distributed, self._tensors))
+        self._partitioned = list(filter(zero3.is_partitioned, self._tensors))
+        self._subclassed = [tensor for tensor in self._tensors if not tensors.is_plain(sharded.local(tensor))]
         self._marker = self._read_marker(self.optimizer_values())
 
     def is_current(self, values: Values) -> bool:
@@ -96,14 +100,14 @@ class Outline:
 
     def optimizer_state(self) -> list[Item]:
         """Return the optimizers' state. This reads no module, so it is safe while another thread is inside a forward pass."""
-        return self._arrange(self._optimizer_pieces.items())
+        return self._optimizer_pieces.items()
 
     def optimizer_values(self) -> Values:
         """Return what the optimizers hold. It is much cheaper than `optimizer_state`."""
         values = list(chain.from_iterable(state.values() for view in self._optimizers.values() for state in view.live_states()))
         while (kinds := set(map(type, values))) and any(issubclass(kind, _CONTAINERS) for kind in kinds):
             values = list(chain.from_iterable(map(dict.values if kinds == {dict} else _children, values)))
-        if kinds == {torch.Tensor}:
+        if all(issubclass(kind, torch.Tensor) for kind in kinds):
             return Values(values, [])
         is_tensor = torch.is_tensor
         return Values(list(filter(is_tensor, values)), list(map(repr, filterfalse(is_tensor, values))))
@@ -113,7 +117,14 @@ class Outline:
 
         A write to a DTensor does not advance the version of its local tensor.
         """
-        return [list(map(id, values.tensors)), list(map(VERSION, chain(values.tensors, self._distributed))), values.others]
+        with self._directly():
+            return [list(map(id, values.tensors)), list(map(VERSION, chain(values.tensors, self._distributed))), values.others]
+
+    def _directly(self) -> contextlib.AbstractContextManager[Any]:
+        """Skip torch's search for a `__torch_function__`, which DTensor lacks. That is a third of the time to read one's attribute."""
+        if self._distributed and not self._subclassed:
+            return torch._C.DisableTorchFunctionSubclass()
+        return contextlib.nullcontext()
 
     def _options(self) -> list[Item]:
         return group_items({key: view.options() for key, view in self._optimizers.items()})
@@ -130,11 +141,15 @@ class Outline:
     def _read_marker(self, values: Values) -> list[Any]:
         state = self._context.state
         groups = [group for view in self._optimizers.values() for group in view.live_groups()]
+        with self._directly():
+            forms = list(map(hash, map(_FORM, self._tensors)))  # keeping the tuples would start a garbage collection
         return [
             list(map(id, self._registered())),
-            [module.training for module in self._modules],
-            list(map(_FORM, self._tensors)),
-            [id(leaf) for one in self._indirect for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()],
+            list(map(_TRAINING, self._modules)),
+            forms,
+            list(map(id, map(_LOCAL_TENSOR, self._distributed))),
+            list(map(torch.Tensor.data_ptr, map(_PARTITION, self._partitioned))),
+            [id(leaf) for one in self._subclassed for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()],
             [one.data_ptr() == other.data_ptr() for one, other in self._tied],
             len(state.models.first_ranks_buffers),
             len(state.models.summed),
@@ -148,10 +163,11 @@ class Outline:
 
 def _strides(values: list[torch.Tensor]) -> list[tuple[int, ...]]:
     """Return the strides that `OptimizerState.strides` records."""
+    plain = [one for one in values if type(one) is torch.Tensor]
     with contextlib.suppress(RuntimeError):  # a sparse tensor
-        if all(map(torch.Tensor.is_contiguous, values)):
+        if all(map(torch.Tensor.is_contiguous, plain)):
             return []
-    return [one.stride() for one in values if type(one) is torch.Tensor and one.layout is torch.strided and not one.is_contiguous()]
+    return [one.stride() for one in plain if one.layout is torch.strided and not one.is_contiguous()]
 
 
 def _children(value: Any) -> Iterable[Any]:
