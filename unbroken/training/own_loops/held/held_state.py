@@ -30,8 +30,9 @@ from unbroken.state.training_state import HELD, RANK_HELD, Parts
 from unbroken.training.own_loops.held.changes import Changes, form_of, hashes_of
 from unbroken.training.own_loops.held.placing import can_fill, copy_of, put, source_of
 from unbroken.training.own_loops.held.record import Copy, Record, Saved, decode_record, saved_of
+from unbroken.training.own_loops.held.trained import MODEL, TrainedModules
 from unbroken.training.own_loops.held.values import is_generator
-from unbroken.training.own_loops.held.walk import MODEL, TRAINER, Found, Roots, Slot, walk
+from unbroken.training.own_loops.held.walk import TRAINER, Found, Roots, Slot, walk
 from unbroken.worker.attach.trainings import nearest_training
 
 MAX_NAMED = 4
@@ -58,6 +59,7 @@ class HeldState:
         """The lists that keep growing. Later walks leave them out."""
         self.optimized = _outside_models(parts)
         self.mismatch, self.is_thorough = "", False
+        self._trained = TrainedModules(parts.models)
         found = self._walk()
         self._changes = Changes(found.slots, clock)
         self._placed = {name for name, slot in found.slots.items() if _has_place(slot)} if sharded.is_sharded(parts.models) else set()
@@ -155,7 +157,9 @@ class HeldState:
         return {name: (str(form_of(slot.tensors)), hashes_of(slot.tensors).hex()) for name, slot in slots.items() if slot.tensors}
 
     def _walk(self) -> Found:
-        return walk(self._parts, self._roots(), self.optimized, self._outputs)
+        if not self._trained.is_current(self._parts.models):
+            self._trained = TrainedModules(self._parts.models)
+        return walk(self._parts, self._roots(), self.optimized, self._outputs, self._trained)
 
     def _is_cache(self, name: str, slot: Slot, found: Found) -> bool:
         """Return True for a tensor that a layer of the trained model has created or resized, such as a mask or a kept activation."""

@@ -21,6 +21,7 @@ from unbroken.state.optimizer_state import members
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 from unbroken.training.own_loops.held.libraries import is_library_class, library_attributes
+from unbroken.training.own_loops.held.trained import TrainedModules, is_library_module
 from unbroken.training.own_loops.held.values import DICTS, MAX_TENSORS, SEQUENCES, NotData, Splitter, TooLong
 
 MAX_DEPTH = 8
@@ -28,8 +29,8 @@ MAX_DEPTH = 8
 
 MAX_OBJECTS = 10_000
 
-MODEL, TRAINER = "model", "trainer"
-"""The names of two roots."""
+TRAINER = "trainer"
+"""The name of a root."""
 
 _OPEN_CLASSES = (SimpleNamespace, LRScheduler)
 _DATA_CLASSES = (Dataset, DataLoader, Sampler, type)
@@ -95,9 +96,15 @@ class Found:
     with_caches: set[str] = field(default_factory=set)
 
 
-def walk(parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor], skipped: Set[str] = frozenset()) -> Found:
+def walk(
+    parts: Parts,
+    roots: Roots,
+    optimized: Mapping[str, torch.Tensor],
+    skipped: Set[str] = frozenset(),
+    trained: TrainedModules | None = None,
+) -> Found:
     """Return what is reachable and not part of `parts`. `optimized` are the parameters that are in an optimizer but in no model."""
-    walker = _Walker(parts, roots, skipped)
+    walker = _Walker(parts, roots, skipped, trained or TrainedModules(parts.models))
     for name, parameter in optimized.items():
         walker.add_optimized(name, parameter)
     walker.visit_trained()
@@ -125,19 +132,13 @@ class _Place(NamedTuple):
 
 
 class _Walker:
-    def __init__(self, parts: Parts, roots: Roots, skipped: Set[str]) -> None:
+    def __init__(self, parts: Parts, roots: Roots, skipped: Set[str], trained: TrainedModules) -> None:
         self.found, self._skipped = Found(), skipped
         self._parts, self._ignored_names = parts, roots.ignored_names
-        self._trained = {
-            ".".join(filter(None, (MODEL, key, name))): module
-            for key, model in parts.models.items()
-            for name, module in names.modules(model)
-        }
-        registries = (registry for module in self._trained.values() for registry in (module._parameters, module._buffers))
-        self._trained_tensors = [tensor for registry in registries for tensor in registry.values() if tensor is not None]
+        self._trained, self._trained_tensors = trained, trained.tensors()
         self._optimizers = {id(member) for optimizer in parts.optimizers.values() for member in members(optimizer).values()}
         self._trained_ids = set(map(id, self._trained_tensors))
-        self._seen = {*map(id, self._trained.values()), *self._trained_ids, *roots.ignored_ids, id(torch.default_generator)}
+        self._seen = {*trained.ids, *self._trained_ids, *roots.ignored_ids, id(torch.default_generator)}
         for scheduler in parts.schedulers.values():
             self._seen |= {id(scheduler), id(vars(scheduler).get("scheduler", scheduler))}  # Accelerate wraps it
         self._fsdp_shards: dict[tuple[int, str], torch.Tensor] = {}
@@ -151,12 +152,11 @@ class _Walker:
 
     def visit_trained(self) -> None:
         """Visit the plain attributes of the trained modules."""
-        is_flat = bool(sharded.fsdp1_handles(self._parts.models))  # FSDP1 turns parameters into plain attributes
         outermost = {id(names.unwrap(model)) for model in self._parts.models.values()}
         visited = set()
-        for name, module in self._trained.items():
+        for name, module in self._trained.of_script.items():
             is_metric = "_defaults" in vars(module)  # Lightning's integration saves those
-            if is_flat or is_metric or _is_library_module(module) or id(module) in visited:
+            if is_metric or id(module) in visited:
                 continue
             visited.add(id(module))
             if id(module) not in outermost:
@@ -292,7 +292,7 @@ class _Walker:
             self.found.holders[f"{name} buffers"] = module._buffers
             for key, buffer in list(module._buffers.items()):
                 self._visit(_Place(f"{name}.{key}", f"{name} buffers", key, name), buffer, depth)
-        if not (is_flat or _is_library_module(module)):
+        if not (is_flat or is_library_module(module)):
             self._attributes(module, name, depth)
         for key, child in list(module._modules.items()):
             if child is not None and id(child) not in self._seen:
@@ -328,8 +328,3 @@ def _options(group: Mapping[str, Any]) -> dict[str, Any]:
 def _is_dense(tensor: torch.Tensor) -> bool:
     """Return True if the values can be read. FSDP frees the memory of live tensors."""
     return tensors.refusal(tensor) is None and not tensor.is_nested and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
-
-
-def _is_library_module(module: nn.Module) -> bool:
-    kind: type = type(module)
-    return is_library_class(kind)
