@@ -106,14 +106,29 @@ def host_bytes(tensor: torch.Tensor) -> memoryview:
 
 def borrowed_bytes(tensor: torch.Tensor) -> memoryview:
     """Like `host_bytes`, at half the fixed cost. The view is read-only, and valid only while the tensor is kept."""
-    is_dense = type(tensor) in _PLAIN and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
-    if not is_dense:
+    if not _is_in_logical_order(tensor):
         return host_bytes(tensor)
     size_bytes, start = tensor.nbytes, int(tensor.storage_offset()) * tensor.itemsize
     if not 0 < size_bytes <= tensor.untyped_storage().nbytes() - start:  # FSDP frees the storage of a live tensor
         return host_bytes(tensor)
     view: memoryview = _view_of_memory(tensor.data_ptr(), size_bytes, _READ_ONLY)
     return view
+
+
+def copied_bytes(tensor: torch.Tensor) -> bytes:
+    """Return a copy of a small tensor's bytes, while another thread may assign to its `.data`."""
+    if _is_in_logical_order(tensor):
+        storage = tensor.untyped_storage()  # keeps the memory, and costs less than an alias
+        size_bytes, start = tensor.nbytes, int(tensor.storage_offset()) * tensor.itemsize
+        address = storage.data_ptr()
+        if address and start + size_bytes <= storage.nbytes():
+            return ctypes.string_at(address + start, size_bytes)
+    return bytes(host_bytes(tensor))
+
+
+def _is_in_logical_order(tensor: torch.Tensor) -> bool:
+    """Return True if a tensor's logical bytes are a stretch of host memory."""
+    return type(tensor) in _PLAIN and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
 def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -214,6 +214,14 @@ def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) ->
     """Store the hashes and mark the slot READY (I4)."""
     failpoint("capture.copied")
     slot.finish([hashes[placed.piece] for placed in index.pieces])
+
+
+def seal_slot(slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], found: Mapping[Piece, bytes]) -> None:
+    """Like `finish_slot`, given the checksums and the fingerprints."""
+    failpoint("capture.copied")
+    # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
+    pairs = [(checksums[placed.piece], found[placed.piece]) for placed in index.pieces]
+    slot.finish(cast("list[Hashes]", pairs))
 
 
 def write_slot(

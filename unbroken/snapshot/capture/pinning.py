@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
+from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.device_copy import PinningFailed, enter_side_thread, pin
 from unbroken.snapshot.slots import Slot
 
@@ -32,6 +33,7 @@ class SlotPages:
         self._lock = threading.Lock()
         self._unpin: Callable[[], object] | None = None
         self._has_tried_to_pin = self._is_mapped = self._is_closed = False
+        self._has_tried_to_enlarge = False
 
     def prepare(self) -> bool:
         """Make the slot ready to be written, and return True if it is pinned. Raises UnbrokenError or OSError if space runs out."""
@@ -41,6 +43,15 @@ class SlotPages:
             self._slot.populate()  # holds the GIL, so it is not done in the background. Pinning maps the pages too.
             self._is_mapped = True
         return self._unpin is not None
+
+    def enlarge(self) -> None:
+        """Move a prepared slot for host tensors into huge pages, once and in the background. They last as long as the slot."""
+        slot = self._slot
+        if self._has_tried_to_enlarge or self._device is not None or slot.is_on_disk:
+            return
+        self._has_tried_to_enlarge = True
+        if slot.size_bytes >= huge_pages.WORTHWHILE_BYTES:
+            huge_pages.collapse_in_background(slot.fd, slot.size_bytes)
 
     def pin(self) -> None:
         """Allocate and pin the pages, once, if the slot is for an accelerator."""

@@ -10,24 +10,29 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Generator, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Generator, Sequence
+from concurrent.futures import Future, wait
 from typing import NamedTuple
 
 import torch
-from xxhash import xxh3_128
+from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.os import memory_file, yield_to_others
 from unbroken.core.records import Piece, SlotIndex
+from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.device_copy import beside_training, enter_side_thread
-from unbroken.snapshot.slots import Hashes, Slot
+from unbroken.snapshot.slots import Slot
 from unbroken.state.flatten import Item, view
+from unbroken.state.tensors import copied_bytes
 
 BLOCK_BYTES = 2 << 20
 
 _DIRECT_BYTES = 64 << 10
 """The allocator never unmaps a tensor of this size when it is freed, so it is read directly."""
+
+HEAD_START_S = 0.002
+"""The thread waits this long before it competes for the GIL, so that the training thread can leave the boundary and queue its next work."""
 
 Work = Generator[bool, None, None]
 """Pauses between short stretches of work. It yields True once it no longer needs the live tensors."""
@@ -41,63 +46,97 @@ class Place(NamedTuple):
     memory: memoryview
 
 
-def places_in(slot: Slot, index: SlotIndex, targets: Mapping[Piece, memoryview]) -> dict[Piece, Place]:
-    """Return the place of each piece that a slot stores. `targets` is the result of `begin_slot`."""
-    start = slot.data_offset
-    return {one.piece: Place(slot.fd, start + one.offset, targets[one.piece]) for one in index.pieces if one.is_stored}
+class Destination:
+    """The places of the pieces in a slot. Making one marks the slot WRITING."""
+
+    def __init__(self, slot: Slot, index: SlotIndex, depends_on: int) -> None:
+        self._data = slot.begin(index, depends_on)
+        self._placed = {one.piece: one for one in index.pieces if one.is_stored}
+        self._fd, self._offset = slot.fd, slot.data_offset
+
+    def memory(self, piece: Piece) -> memoryview | None:
+        """Return None for a piece that the slot does not store."""
+        placed = self._placed.get(piece)
+        return None if placed is None else self._data[placed.offset : placed.offset + placed.size_bytes]
+
+    def place(self, piece: Piece) -> Place | None:
+        """Like `memory`, with the position in the file."""
+        memory = self.memory(piece)
+        return None if memory is None else Place(self._fd, self._offset + self._placed[piece].offset, memory)
 
 
 class Reading:
-    """One pass over live items. Those with a place are copied there, and all are fingerprinted.
+    """One pass over live items. Those that the destination stores are copied there, and all are fingerprinted.
+
+    It keeps no Python container per host piece. Thousands of them in every step would cause a full garbage collection every few steps,
+    which stops the training thread for tenths of a second.
 
     Attributes:
         fingerprints: Complete after `read`.
         python_s: The CPU time of the work that is done per piece, most of which holds the GIL.
     """
 
-    def __init__(self, items: Sequence[Item], places: Mapping[Piece, Place], device: torch.device | None) -> None:
+    def __init__(self, items: Sequence[Item], destination: Destination | None, device: torch.device | None) -> None:
         self.fingerprints: dict[Piece, bytes] = {}
         self.python_s = 0.0
-        self._items, self._places, self._device = items, places, device
-        self._checksums: dict[Piece, bytes] = {}
+        self._items, self._destination, self._device = items, destination, device
+        self._on_host: dict[Piece, bytes] = {}
 
     def read(self) -> Work:
-        """Read the items. Raises OSError or RuntimeError if the script has freed one."""
+        """Read the items. Raises OSError, RuntimeError or ValueError if the script has freed or resized one."""
         began_s = time.thread_time()
-        in_blocks, others = [], []
+        small, large, on_device = [], [], []
         for item in self._items:
             if isinstance(item.data, bytes):
-                others.append(item)
-                continue
-            # The alias keeps the memory if the script assigns to `.data`.
-            alias = Item(item.piece, item.data.detach())
-            if item.data.is_cpu and item.nbytes > _DIRECT_BYTES:
-                in_blocks.append(alias)
+                small.append(item)
+            elif not item.data.is_cpu:
+                on_device.append(Item(item.piece, item.data.detach()))  # the alias keeps the memory if the script assigns to `.data`
+            elif item.data.nbytes > _DIRECT_BYTES:
+                large.append(item)
             else:
-                others.append(alias)
+                small.append(item)
 
-        targets = {item.piece: self._places[item.piece].memory for item in others if item.piece in self._places}
+        targets = {item.piece: place.memory for item in on_device if (place := self._place(item.piece))}
         with beside_training(self._device):
-            self._capture = Capture(others, targets)
+            self._capture = Capture(on_device, targets)
+        self._read_small(small)
         self.python_s = time.thread_time() - began_s
         yield False
 
-        with contextlib.closing(_Scratch()) as scratch:
-            for item in in_blocks:
-                self._checksums[item.piece] = yield from _copy(view(item), self._places.get(item.piece), scratch)
-        self.fingerprints = self._capture.wait() | self._checksums
+        if large:
+            yield from self._read_large(large)
+        self.fingerprints = self._on_host | self._capture.wait()
 
-    def hashes(self) -> dict[Piece, Hashes]:
-        """Return all hashes. After `read`, this needs no live tensor."""
-        return self._capture.finish() | {piece: Hashes(found, found) for piece, found in self._checksums.items()}
+    def checksums(self) -> dict[Piece, bytes]:
+        """Return the checksums of what was copied. After `read`, this needs no live tensor."""
+        return self._on_host | {piece: hashes.checksum for piece, hashes in self._capture.finish().items()}
+
+    def _read_small(self, items: Sequence[Item]) -> None:
+        for item in items:
+            value = item.data if isinstance(item.data, bytes) else copied_bytes(item.data)
+            if self._destination is not None and (target := self._destination.memory(item.piece)) is not None:
+                target[:] = value
+            self._on_host[item.piece] = xxh3_128_digest(value)
+
+    def _read_large(self, items: Sequence[Item]) -> Work:
+        only_hashed_bytes = sum(item.nbytes for item in items if self._place(item.piece) is None)
+        with contextlib.closing(_Scratch(only_hashed_bytes)) as scratch:
+            for item in items:
+                self._on_host[item.piece] = yield from _copy(view(item), self._place(item.piece), scratch)
+
+    def _place(self, piece: Piece) -> Place | None:
+        return None if self._destination is None else self._destination.place(piece)
 
 
 class _Scratch:
     """One block of memory, through which the pieces pass that are only hashed."""
 
-    def __init__(self) -> None:
+    def __init__(self, passing_bytes: int) -> None:
         self._slot = Slot(memory_file("unbroken-scratch", BLOCK_BYTES, fill=False), BLOCK_BYTES)
         self.place = Place(self._slot.fd, 0, self._slot.memory)
+        if passing_bytes >= huge_pages.WORTHWHILE_BYTES:
+            os.pwrite(self._slot.fd, b"\0", 0)  # a file without any page cannot be collapsed
+            huge_pages.collapse(self._slot.fd, BLOCK_BYTES)
 
     def close(self) -> None:
         self._slot.close()
@@ -105,6 +144,8 @@ class _Scratch:
 
 def _copy(source: memoryview, place: Place | None, scratch: _Scratch) -> Generator[bool, None, bytes]:
     """Return the checksum of what was copied. The kernel reads the source, so freed memory gives an error and no segmentation fault."""
+    if place is not None and len(place.memory) != len(source):
+        raise ValueError("a tensor was resized before it was copied")
     hasher, (fd, offset, memory) = xxh3_128(), place or scratch.place
     done = 0
     while done < len(source):
@@ -166,6 +207,7 @@ class Trailing:
         return True
 
     def _run(self, device: torch.device | None, is_polite: bool) -> None:
+        wait([self.result], HEAD_START_S)
         if is_polite:
             yield_to_others()
         with contextlib.suppress(RuntimeError):  # a failed device fails the work too

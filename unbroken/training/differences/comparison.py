@@ -182,8 +182,10 @@ class Differences:
     def _summands(self, pieces: list[Piece]) -> tuple[dict[str, int], list[_Summand]]:
         """Return each group's constant, and the pieces whose values enter `_terms`. Both are reused from snapshot to snapshot."""
         inputs = pieces, self.trust, self._rank, self._ranks
-        if inputs == self._summed[0]:
-            return self._summed[1:]
+        summed = self._summed  # another thread may replace it
+        if inputs == summed[0]:
+            self._summed = inputs, *summed[1:]  # the next pieces are probably these very objects, which compare faster
+            return summed[1:]
         constants: dict[str, int] = defaultdict(int)
         summands = []
         for piece in pieces:
@@ -195,7 +197,7 @@ class Differences:
             factor = 1 - copies if self._is_in_first_copy(member) else 1
             # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
             constants[member.group] += factor * xxh3_64_intdigest(form) if self._is_trusted(member) else 0
-            if not self._is_trusted(member):
+            if factor and not self._is_trusted(member):  # a shard without a copy adds nothing
                 summands.append((piece, member.group, form, factor))
         self._summed = inputs, constants, summands
         return constants, summands

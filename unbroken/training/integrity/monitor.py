@@ -78,6 +78,8 @@ class IntegrityMonitor:
         self._wants_snapshot = False
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._parts: tuple[object, list[list[Piece]]] = None, []
+        self._retired: object = None
+        self._prepared: tuple[object, object, int] = None, None, 0
         self._terms = (balanced_term(-1, self._exchange.rank, range(self._exchange.world_size)), 0)
 
     def load(self) -> None:
@@ -87,6 +89,13 @@ class IntegrityMonitor:
             logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs unbroken.Run and its default reduce")
         stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
         self.record = self._exchange.share(stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord)[0]
+
+    def prepare(self, found: Mapping[Piece, bytes]) -> None:
+        """Do the work of `terms` for these fingerprints in advance. For the thread that has taken the snapshot."""
+        if self._is_comparing or self._differences.is_active:
+            assumptions = self._assumptions()  # read first, so that a change during the work voids the result
+            self._prepared = found, assumptions, self._term_of(found)
+            self._retired = self._snapshot  # so that the next call frees these fingerprints, and not the training thread
 
     def terms(self, snapshot: tuple[int, Mapping[Piece, bytes]]) -> tuple[int, int]:
         """Return `Flags.snapshot_sum` and `Flags.replica_sum`, given the step and the fingerprints of this rank's newest snapshot."""
@@ -214,7 +223,17 @@ class IntegrityMonitor:
         self._differences.compare_live(items)
 
     def _term(self) -> int:
-        found, replicated = self._snapshot[1], 0
+        found, assumptions, term = self._prepared
+        if found is self._snapshot[1] and assumptions == self._assumptions():
+            return term
+        return self._term_of(self._snapshot[1])
+
+    def _assumptions(self) -> object:
+        """Return what a term depends on besides the fingerprints."""
+        return self._is_comparing, self._differences.trust, list(self._replicas.groups)
+
+    def _term_of(self, found: Mapping[Piece, bytes]) -> int:
+        replicated = 0
         if self._is_comparing:
             replicated = self._replicas.term(self._compared_parts(found), found)
         return (replicated + self._differences.term(found)) % MODULUS
@@ -222,9 +241,11 @@ class IntegrityMonitor:
     def _compared_parts(self, found: Mapping[Piece, bytes]) -> list[list[Piece]]:
         """The result is reused, because the training thread would spend 10 us on each parameter after each snapshot."""
         inputs = list(found), self._differences.trust
-        if inputs != self._parts[0]:
-            self._parts = inputs, parts_of(filter(self._differences.is_replicated, found))
-        return self._parts[1]
+        known, parts = self._parts
+        if inputs != known:
+            parts = parts_of(filter(self._differences.is_replicated, found))
+        self._parts = inputs, parts
+        return parts
 
     def _explain(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         """Find out why the terms of a snapshot do not cancel. Returns True for a corruption."""

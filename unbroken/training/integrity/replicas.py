@@ -70,12 +70,12 @@ class ReplicaComparison:
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        self._groups: list[Sequence[int]] = [range(exchange.world_size)] * NUM_PARTS
+        self.groups: list[Sequence[int]] = [range(exchange.world_size)] * NUM_PARTS
 
     def term(self, parts: Sequence[Sequence[Piece]], found: Mapping[Piece, bytes]) -> int:
         """Return this rank's term of a sum that is 0 if all replicas agree in these `parts_of` a snapshot."""
         digests = [(number, content_digest(pieces, found)) for number, pieces in enumerate(parts)]
-        return sum(balanced_term(digest, self._exchange.rank, group) for digest, group in zip(digests, self._groups, strict=True)) % MODULUS
+        return sum(balanced_term(digest, self._exchange.rank, group) for digest, group in zip(digests, self.groups, strict=True)) % MODULUS
 
     def examine(self, found: Mapping[Piece, bytes]) -> Mismatch | None:
         """Compare the ranks' fingerprints. Call on all ranks."""
@@ -86,7 +86,7 @@ class ReplicaComparison:
             groups: dict[int, dict[int, int]] = defaultdict(dict)
             for rank, row in enumerate(table):
                 groups[row[number][0]][rank] = row[number][1]
-            self._groups[number] = list(groups[table[exchange.rank][number][0]])
+            self.groups[number] = list(groups[table[exchange.rank][number][0]])
             differing += [(number, group) for group in groups.values() if len(set(group.values())) > 1]
         if not differing:
             return None

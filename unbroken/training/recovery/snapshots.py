@@ -19,7 +19,7 @@ from unbroken.core.log import logger
 from unbroken.core.messages import NeedSlots, Ready, Slots
 from unbroken.core.ports import Clock, failpoint
 from unbroken.core.records import Piece, SlotIndex
-from unbroken.snapshot.capture.copying import Capture, Replicas, SlotLayout, begin_slot, finish_slot
+from unbroken.snapshot.capture.copying import Capture, Replicas, SlotLayout, begin_slot, seal_slot
 from unbroken.snapshot.capture.device_copy import BackgroundCopy, DeviceOutOfMemory
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background, pin_in_background
@@ -210,7 +210,9 @@ class Snapshots:
         failpoint("capture.ready")
         return Taken(step, copied - copying, self._clock.monotonic() - began, size, setup_s=prepared - planned)
 
-    def trail(self, recorded: Recorded, *, is_polite: bool, early: bool = False) -> TrailingSnapshot | None:
+    def trail(
+        self, recorded: Recorded, digest: Callable[[Mapping[Piece, bytes]], None], *, is_polite: bool, early: bool = False
+    ) -> TrailingSnapshot | None:
         """Begin a memory-only snapshot that is copied behind the next step. Returns None if no slot is free.
 
         Raises:
@@ -237,6 +239,7 @@ class Snapshots:
             is_polite=is_polite,
             layout_for=partial(self._layout_for, memory_only=True),
             publish=partial(self._publish, slot, memory_only=True),
+            digest=digest,
         )
         return self._trailing
 
@@ -280,7 +283,10 @@ class Snapshots:
         capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
 
         def finish() -> None:
-            self._publish(slot, index, {**staged, **capture.finish()}, memory_only=memory_only)
+            hashes = {**staged, **capture.finish()}
+            checksums = {piece: one.checksum for piece, one in hashes.items()}
+            fingerprints = {piece: one.fingerprint for piece, one in hashes.items()}
+            self._publish(slot, index, checksums, fingerprints, memory_only=memory_only)
 
         if overlap and self._device is not None:
             self._background = BackgroundCopy(index.step, self._device, finish, copied)
@@ -300,10 +306,12 @@ class Snapshots:
         if self._newest is not None and self._slots[self._newest.slot] is slot:
             self._newest = None
 
-    def _publish(self, slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes], *, memory_only: bool) -> None:
-        finish_slot(slot, index, hashes)
+    def _publish(
+        self, slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], fingerprints: dict[Piece, bytes], *, memory_only: bool
+    ) -> None:
+        seal_slot(slot, index, checksums, fingerprints)
         if not index.early:  # the ranks compare one snapshot of each step
-            self.fingerprints = index.step, {piece: one.fingerprint for piece, one in hashes.items()}
+            self.fingerprints = index.step, fingerprints
         ready = Ready(
             generation=index.generation,
             step=index.step,

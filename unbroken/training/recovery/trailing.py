@@ -15,11 +15,11 @@ from msgspec import structs
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece, SlotIndex
-from unbroken.snapshot.capture.copying import SlotLayout, begin_slot
+from unbroken.snapshot.capture.copying import SlotLayout
 from unbroken.snapshot.capture.device_copy import beside_training, follow_training
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import SlotPages
-from unbroken.snapshot.capture.trailing import Reading, Trailing, Work, places_in
+from unbroken.snapshot.capture.trailing import Destination, Reading, Trailing, Work
 from unbroken.snapshot.slots import Hashes, Slot
 from unbroken.state.flatten import Item
 
@@ -56,7 +56,8 @@ class TrailingSnapshot:
         slot: A claimed slot, with its `pages`.
         frozen: The slot of the frozen tensors.
         layout_for: Returns the layout for the items.
-        publish: Marks the slot READY, given its index and hashes.
+        publish: Marks the slot READY, given its index, checksums and fingerprints.
+        digest: Gets the fingerprints after that, to spare the training thread a pass over them.
 
     Attributes:
         python_s: See `Reading.python_s`.
@@ -75,14 +76,15 @@ class TrailingSnapshot:
         device: torch.device | None,
         is_polite: bool,
         layout_for: Callable[[Sequence[Item]], SlotLayout],
-        publish: Callable[[SlotIndex, Mapping[Piece, Hashes]], None],
+        publish: Callable[[SlotIndex, Mapping[Piece, bytes], dict[Piece, bytes]], None],
+        digest: Callable[[Mapping[Piece, bytes]], None],
     ) -> None:
         self.step, self.early = recorded.step, early
         self.python_s = self.capture_s = 0.0
         self.size_bytes = 0
         self._recorded, self._slot, self._pages, self._frozen = recorded, slot, pages, frozen
         self._generation, self._device = generation, device
-        self._layout_for, self._publish = layout_for, publish
+        self._layout_for, self._publish, self._digest = layout_for, publish, digest
         self._began_s = time.monotonic()
         list_items = recorded.keep()
         follow_training(device)  # after `keep`, which queues copies
@@ -97,7 +99,7 @@ class TrailingSnapshot:
 
         staged: dict[Piece, Hashes] | None = {}
         if layout.frozen or self._frozen.id:
-            reading = Reading([items[number] for number in layout.frozen], {}, self._device)
+            reading = Reading([items[number] for number in layout.frozen], None, self._device)
             yield from self._read(reading)
             staged = self._frozen.unchanged(reading.fingerprints)
         if staged is None:
@@ -109,8 +111,8 @@ class TrailingSnapshot:
         if not self._pages.prepare() and self._device is not None:
             raise Discarded("the slot is not pinned")
 
-        places = places_in(self._slot, index, begin_slot(self._slot, index, self._frozen.id))
-        reading = Reading([item for item in items if item.piece not in staged], places, self._device)
+        destination = Destination(self._slot, index, self._frozen.id)
+        reading = Reading([item for item in items if item.piece not in staged], destination, self._device)
         yield from self._read(reading)
         failpoint("trail.copied")
         fingerprints = {piece.pointer: found for piece, found in reading.fingerprints.items()}
@@ -118,8 +120,13 @@ class TrailingSnapshot:
         if self._device is not None:
             yield True  # the update need not wait while the host hashes what has arrived
 
-        self._publish(index, staged | reading.hashes())
+        checksums = reading.checksums() | {piece: one.checksum for piece, one in staged.items()}
+        complete = reading.fingerprints | {piece: one.fingerprint for piece, one in staged.items()}
+        self._publish(index, checksums, complete)
         self.capture_s = time.monotonic() - self._began_s
+        if not self.early:  # the ranks compare one snapshot of each step
+            self._digest(complete)
+        self._pages.enlarge()
 
     def _confirm(self, copied: Mapping[str, bytes], staged: Mapping[str, bytes]) -> Work:
         """Raise unless these fingerprints are those of the boundary.
@@ -128,7 +135,7 @@ class TrailingSnapshot:
         therefore read a second time, between two looks at the evidence.
         """
         touched = self._touched()
-        again = Reading([item for item in self._recorded.watched if item.piece.pointer in copied], {}, self._device)
+        again = Reading([item for item in self._recorded.watched if item.piece.pointer in copied], None, self._device)
         yield from self._read(again)
         touched |= self._touched()
         for piece, found in again.fingerprints.items():

@@ -102,6 +102,9 @@ class MemorySchedule:
         """Record a snapshot whose stall has just ended."""
         self._ended_s, self._has_failed, self._spent_s = self._clock.monotonic(), False, 0.0
         self._has_trailed = trails
+        # The first trailing snapshot also lays out the state, so its cost alone must not delay the second.
+        if trails and not self._costs_s[trails]:
+            self._costs_s[trails].append(0.0)
         if step > 0:  # the initial state has no optimizer state, so it tells little about later ones
             self._costs_s[trails].append(stall_s)
 

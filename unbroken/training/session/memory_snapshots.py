@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
@@ -11,6 +11,7 @@ from unbroken.agent.client import AgentLost
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import TRAILING_WAIT_S
 from unbroken.core.log import logger
+from unbroken.core.records import Piece
 from unbroken.core.step_point import StepPoint
 from unbroken.state.tree import Item
 from unbroken.training.context import Counters, RunContext
@@ -38,6 +39,7 @@ class MemorySnapshots:
         counters: The progress of the loop.
         walk: Returns the pieces of the state, from a full traversal.
         journal: Journals a snapshot.
+        digest: See `IntegrityMonitor.prepare`.
 
     Attributes:
         outline: That of the newest step record. While it is current, a snapshot needs no traversal.
@@ -49,13 +51,15 @@ class MemorySnapshots:
         context: RunContext,
         snapshots: Snapshots,
         counters: Counters,
+        *,
         walk: Callable[[], list[Item]],
         journal: Callable[[Taken], None],
+        digest: Callable[[Mapping[Piece, bytes]], None],
     ) -> None:
         self.outline: Outline | None = None
         self.recorded: Recorded | None = None
         self._snapshots, self._counters, self._clock = snapshots, counters, context.clock
-        self._walk, self._journal = walk, journal
+        self._walk, self._journal, self._digest = walk, journal, digest
         self._is_automatic = context.config.snapshot_every is None
         self._cores = FreeCores(context.clock, busy_threads=max(map(len, context.nodes.groups)) * torch.get_num_threads())
         self.schedule = MemorySchedule(
@@ -68,7 +72,9 @@ class MemorySnapshots:
         self._trailing: TrailingSnapshot | None = None
         self._start_s = 0.0  # what starting it cost the training thread
         self._due = StepPoint(-1)
-        self._was_recorded = self._is_missing = self._needs_slots = False
+        self._first_step = counters.step
+        self._was_recorded = context.config.rescue  # a guess, until this process has made a step
+        self._is_missing = self._needs_slots = False
         self._num_discards = 0
         self._paused_until_s = 0.0
 
@@ -87,7 +93,8 @@ class MemorySnapshots:
 
     def is_due(self, rank_flags: Sequence[Flags]) -> bool:
         """Return True to call `take` at this boundary. Call at every boundary."""
-        self._was_recorded = self.recorded is not None
+        if self._counters.step > self._first_step:
+            self._was_recorded = self.recorded is not None
         if any(rank.memory_missing for rank in rank_flags):
             self._snapshots.incomplete_step = self._due.step
         return self.schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
@@ -148,7 +155,7 @@ class MemorySnapshots:
 
     def _trail(self, recorded: Recorded, began_s: float) -> None:
         try:
-            self._trailing = self._snapshots.trail(recorded, is_polite=self._cores.exist(), early=self._due.early)
+            self._trailing = self._snapshots.trail(recorded, self._digest, is_polite=self._cores.exist(), early=self._due.early)
         except AgentLost:  # the next step reports it
             return
         except (UnbrokenError, torch.OutOfMemoryError):

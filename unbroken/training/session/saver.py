@@ -87,9 +87,11 @@ class Saver:
         if plan.source == "memory" and not plan.state_root:
             self.snapshots.unwritten_step = self.saved_step
 
-        self.memory = MemorySnapshots(context, self.snapshots, counters, self.pieces, self._journal_capture)
-        self.reporter = Reporter(context, plan, self._rank)
         self.integrity = IntegrityMonitor(context, plan, counters, self._journal_event)
+        self.memory = MemorySnapshots(
+            context, self.snapshots, counters, walk=self.pieces, journal=self._journal_capture, digest=self.integrity.prepare
+        )
+        self.reporter = Reporter(context, plan, self._rank)
         self.protection = Protection(context, plan.step)
         context.saving.on_off = lambda reason: self.protection.reject(counters.step + 1, reason, REMEDY)
         self.tuner = IntervalTuner(context, plan, counters, self.schedule, self._journal_event)

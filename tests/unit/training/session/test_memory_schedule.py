@@ -39,6 +39,16 @@ def test_a_cheap_snapshot_is_taken_at_every_step():
     assert simulate([0.02], step_s=3.0, steps=5)[0] == [1, 2, 3, 4, 5]
 
 
+def test_a_costly_first_trailing_snapshot_delays_no_other_but_two_do():
+    clock = HandClock()
+    schedule, affordable = MemorySchedule(None, clock), []
+    for step in (1, 2):
+        schedule.took(step, 0.1, trails=True)
+        clock.sleep(1)
+        affordable.append(schedule.can_afford(trails=True))
+    assert affordable == [True, False]
+
+
 def test_the_slowest_rank_sets_the_pace_of_all():
     assert simulate([0.001, 0.095, 0.02], step_s=1.0)[0] == simulate([0.095], step_s=1.0)[0]
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+from unittest import mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ import torch
 from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.ports import arm
+from unbroken.snapshot.capture import huge_pages
 from unbroken.training.session import memory_schedule, slot_planning
 from unbroken.training.session.free_cores import FreeCores
 
@@ -28,6 +30,45 @@ def test_a_failure_after_the_update_repeats_only_that_step(directory):
     train(directory, fail_in=6)
     assert len(trailed) >= 3
     assert train(directory) == (5, plain())
+
+
+def test_a_snapshot_trails_the_first_step_after_a_restart(directory, monkeypatch):
+    train(directory, fail_in=4)
+    monkeypatch.setattr(memory_schedule.MemorySchedule, "can_afford", lambda self, *, trails: trails)
+    monkeypatch.setattr(FreeCores, "exist", lambda self: True)
+    trailed = {}
+
+    def before(job, step):
+        trailed[step - 1] = job.run._loop._session.checkpointer.memory._trailing is not None
+
+    assert train(directory, before=before, snapshot_every="auto") == (3, plain())
+    assert trailed[4]
+
+
+def test_slots_and_scratch_in_huge_pages_hold_the_same_state(directory, monkeypatch):
+    enlarged = []
+    monkeypatch.setattr(huge_pages, "WORTHWHILE_BYTES", 1)
+    monkeypatch.setattr(huge_pages, "collapse_in_background", lambda *slot: enlarged.append(slot) or huge_pages.collapse(*slot))
+    train(directory, fail_in=7)
+    assert 0 < len(enlarged) == len(set(enlarged))
+    assert train(directory) == (6, plain())
+
+
+def test_a_term_is_prepared_with_its_snapshot_and_used_only_under_the_same_assumptions(directory):
+    def after(job, step):
+        checkpointer = job.run._loop._session.checkpointer
+        monitor = checkpointer.integrity
+        monitor._is_comparing = True
+        if step != 5:
+            return
+        with mock.patch.object(monitor, "_term_of", return_value=-1):
+            terms.append(monitor._term())
+            monitor._differences.separate.add("a group")
+            terms.append(monitor._term())
+
+    terms = []
+    train(directory, after=after)
+    assert terms == [0, -1]
 
 
 def swap_in(job):
