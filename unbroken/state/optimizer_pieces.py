@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from itertools import chain
 from operator import attrgetter
@@ -74,7 +75,7 @@ class OptimizerPieces:
     def _of_flat_tensors(self) -> list[Item]:
         """DeepSpeed has few tensors, of which each parameter has a range. The arrangement is remembered too, because it is slow."""
         masters, entries = self._live()
-        if set(map(type, entries)) != {dict} or not all(map(torch.is_tensor, masters)):
+        if set(map(type, entries)) != {dict} or not all(torch.is_tensor(master) and master.dim() == 1 for master in masters):
             return self._arrange(_state_items(self._optimizers))
         entries = [{MASTER: master} | entry for master, entry in zip(masters, entries, strict=True)]
         values = list(chain.from_iterable(map(dict.values, entries)))
@@ -153,11 +154,22 @@ def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[_Source]
     return template
 
 
+def _range_in(part: torch.Tensor, masters: Mapping[int, range]) -> tuple[int, slice] | None:
+    """Return the master that a view lies in, and its range there, given the elements that each master has of the view's storage."""
+    offset = int(part.storage_offset())
+    holders = [number for number, elements in masters.items() if offset in elements]
+    if len(holders) != 1:
+        return None
+    start = offset - masters[holders[0]].start
+    return holders[0], slice(start, start + len(part))
+
+
 def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> list[_Source] | None:
     """Like `_template_of`, for the items of `PartitionedOptimizerState.state`. A parameter's master precedes its other state."""
-    numbers = {entry[MASTER].untyped_storage().data_ptr(): number for number, entry in enumerate(entries)}
-    if len(numbers) < len(entries):  # a view does not tell to which of two masters in one storage it belongs
-        return None
+    masters: dict[int, dict[int, range]] = defaultdict(dict)  # in float32, those of ZeRO 3 share one storage
+    for number, master in enumerate(entry[MASTER] for entry in entries):
+        start = master.storage_offset()
+        masters[master.untyped_storage().data_ptr()][number] = range(start, start + master.numel())
     keys = [(number, pointers.token(key)) for number, entry in enumerate(entries) for key in entry]
     positions = {key: position for position, key in enumerate(keys)}
 
@@ -169,11 +181,10 @@ def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> lis
             continue
         parameter, _, key = item.piece.pointer.rpartition("/")
         if key == MASTER and isinstance(item.data, torch.Tensor):
-            number = numbers.get(item.data.untyped_storage().data_ptr())
-            if number is None or not entries[number][MASTER].dim():
+            found = _range_in(item.data, masters[item.data.untyped_storage().data_ptr()])
+            if found is None or item.piece.global_shape == (0,):  # an empty parameter may seem to begin the next master
                 return None
-            start = item.data.storage_offset() - entries[number][MASTER].storage_offset()
-            ranges[parameter] = number, slice(start, start + len(item.data))
+            ranges[parameter] = found
         if parameter not in ranges or item.piece.dtype == ALIAS:
             return None
         number, part = ranges[parameter]

@@ -63,6 +63,8 @@ def test_a_change_of_structure_is_noticed(change):
     assert contents(pieces.items()) == contents(pieces.items()) == contents(optimizer_items(views, extended=True))
 
 
-def test_masters_in_one_storage_are_not_confused():
+def test_masters_in_one_storage_are_told_apart_without_a_walk(monkeypatch):
     _, views, pieces = build(int, list(torch.arange(12.0).split(6)))
-    assert contents(pieces.items()) == contents(optimizer_items(views, extended=True))
+    walked = contents(optimizer_items(views, extended=True))
+    monkeypatch.delattr(optimizer_pieces, "_state_items")
+    assert contents(pieces.items()) == walked
