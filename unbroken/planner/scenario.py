@@ -81,7 +81,7 @@ class Scenario:
     unsaved_s: float = _input(0.0, 0, DAY_S, "training time since the last snapshot, if the simulation begins in a running job")
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")
     restore_s: float = _input(0.0, 0, 1e7, "restore from a peer's memory; a GPU's state at 50 GB/s")
-    trailing_stall_s: float = _input(0.01, 0, 1e4, "stall of a memory snapshot that is copied behind the next step")
+    trailing_stall_s: float = _input(0.015, 0, 1e4, "stall of a memory snapshot that is copied behind the next step")
     snapshot_share: float = _input(0.01, 0, 1, "share of the training time for automatic memory snapshots, unless interval_s is set")
     rescue_share: float = _input(0.0, 0, 1, "share of failures whose last finished step is rescued; 0.9 with replicas, else 0")
     rescue_s: float = _input(0.0, 0, 1e7, "duration of a rescue; twice stall_s, for hashing and copying")
