@@ -11,6 +11,7 @@ job saves every 60 s, so its span is always that interval. Of ten kills, one fal
 
 The time lost runs from the last step before a kill to the first step beyond it, less a usual step, so it includes repeated steps.
 torchrun's job may be killed again before it has caught up, and the steps that it still had to repeat then count at their usual time.
+The second step of a process is slow under ZeRO 3, so the time lost runs at least to its end. `mean_until_beyond_s` does not.
 
 The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and kills all processes of a node.
 `--throughput` alternates the plain and the attached command, without kills, for 65 s each.
@@ -134,9 +135,9 @@ class Job:
         self.until(lambda steps: steps[-1].pid != last.pid)
 
     def catch_up(self) -> None:
-        """Wait until the job is beyond the step that it had reached before the last kill."""
+        """Wait until the job has warmed up, and is beyond the step that it had reached before the last kill."""
         reached = attempts_of(self.steps())[-2][-1].number
-        self.until(lambda steps: steps[-1].number > reached)
+        self.until(lambda steps: steps[-1].number > reached and len(attempts_of(steps)[-1]) >= WARM_UP_STEPS)
 
     def phases(self) -> dict[str, list[float]]:
         """Return the durations of each phase of the restarts on rank 0. The first begins at the kill."""
@@ -202,6 +203,7 @@ class Losses:
 
     step_s: list[float] = field(default_factory=list)
     lost_s: list[float] = field(default_factory=list)
+    until_beyond_s: list[float] = field(default_factory=list)
     steps_repeated: list[int] = field(default_factory=list)
     phases_s: dict[str, list[float]] = field(default_factory=dict)
 
@@ -209,17 +211,22 @@ class Losses:
         self.step_s.append(usual_step_s(job.steps()))
         for before, after in pairwise(attempts_of(job.steps())):
             last = before[-1]
-            reached = next((step for step in after if step.number > last.number), after[-1])
-            gained_s = (reached.number - last.number) * self.step_s[-1]
-            self.lost_s.append(round(reached.time_s - last.time_s - gained_s, 1))
+            self.lost_s.append(self._lost_s(last, after[WARM_UP_STEPS - 1 :] or after))
+            self.until_beyond_s.append(self._lost_s(last, after))
             self.steps_repeated.append(last.number + 1 - after[0].number)
         for name, seconds in job.phases().items():
             self.phases_s.setdefault(name, []).extend(seconds)
+
+    def _lost_s(self, last: Step, later: list[Step]) -> float:
+        reached = next((step for step in later if step.number > last.number), later[-1])
+        gained_s = (reached.number - last.number) * self.step_s[-1]
+        return round(reached.time_s - last.time_s - gained_s, 1)
 
     def summary(self) -> dict[str, Any]:
         return {
             "step_s": round(statistics.mean(self.step_s), 3),
             "mean_lost_s": round(statistics.mean(self.lost_s), 1),
+            "mean_until_beyond_s": round(statistics.mean(self.until_beyond_s), 1),
             "lost_s": self.lost_s,
             "steps_repeated": self.steps_repeated,
             "mean_phases_s": {name: round(statistics.mean(seconds), 2) for name, seconds in self.phases_s.items()},

@@ -22,6 +22,7 @@ from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot.capture import device_copy
 from unbroken.snapshot.capture.copying import Replicas, fingerprints
+from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.state.tree import flatten, rebuild
 from unbroken.training.recovery.snapshots import Snapshots
@@ -196,3 +197,12 @@ def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not
     trailed_job.train(tmp_path / "run", fail_in=6, before=swap, device=device)
     assert trailed_job.train(tmp_path / "run", device=device) == (5, trailed_job.plain(device))
     assert trailed_job.captured(tmp_path / "run")[:3] == [0, 2, 4], "step 2 shows which buffers the forward pass writes"
+
+
+def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(device: torch.device) -> None:
+    """A sampler changes to the gather at its third read, on the devices that allow one."""
+    weights = [torch.randn(size).to(device) for size in (1, 1000, 3_000_000)]
+    sampler = Sampler(weights)
+    before = {sampler.read() for _ in range(3)}
+    weights[1].data.add_(1)
+    assert sampler.read() == sampler.read_again() == Sampler(weights).read() not in before

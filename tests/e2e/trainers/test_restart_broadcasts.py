@@ -26,7 +26,7 @@ def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path
     assert len(list(killed.folder.glob("*.died"))) == len(cases.split())
     for rank in range(RANKS):
         expected = results(plain, rank)
-        assert any(has_broadcast for _, _, has_broadcast in expected)
+        assert all(has_broadcast or "pretrained" in case for case, _, has_broadcast in expected)  # zero.Init has partitioned that one
         assert results(killed, rank) == {(case, digest, "reader" in case) for case, digest, _ in expected}
         if "pretrained" in cases:
             assert [(job.folder / f"transfers-{rank}").read_text() for job in (plain, killed)] == ["3", "10"], "one for each start"

@@ -142,6 +142,7 @@ def train(case):
         print(json.dumps([case, digest, 4 * PROBE in broadcasts]), file=file)
 
 
+dist.init_process_group("gloo")
 watch_broadcasts()
 for argument in sys.argv[1:]:
     train(argument)

@@ -57,6 +57,6 @@ def collapse_in_background(fd: int, size_bytes: int) -> None:
             yield_to_others()
             collapse(own.fileno(), size_bytes)
 
-    with contextlib.suppress(OSError, RuntimeError):  # no descriptor or thread is to be had
+    with contextlib.suppress(OSError, RuntimeError):  # out of descriptors or threads
         own = os.fdopen(os.dup(fd), "rb", buffering=0)
         threading.Thread(target=run, name="unbroken-huge-pages", daemon=True).start()
