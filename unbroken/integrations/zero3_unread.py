@@ -44,7 +44,7 @@ def leaving_unread(weights: Container[int]) -> Iterator[None]:
         if weight is not None and id(weight) in _unread and key in values and values[key].shape == zero3.full_shape(weight):
             _sources[id(weight)] = values[key]
             values = {name: value for name, value in values.items() if name != key}
-        load(layer, values, prefix, *args)  # type: ignore[no-untyped-call]
+        load(layer, values, prefix, *args)
 
     with replaced(zero, GatheredParameters=gather_others), with_method(nn.Module, "_load_from_state_dict", load_others):
         yield
