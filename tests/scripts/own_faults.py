@@ -15,8 +15,9 @@ import torch.distributed as dist
 from unbroken.core.attachment import attachment_in_force
 
 SHARED = [
-    *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_report", "_applied", "_require_sound", "_require_open")),
+    *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_applied", "_require_sound", "_require_open")),
     *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "close")),
+    "training.own_loops.rank_step:RankStep.report",
     "training.session.ending:Ending.replace_lost_agent",
     "training.session.saver:Saver.pieces",
     "training.session.saver:Saver.drops_incomplete_snapshot",
