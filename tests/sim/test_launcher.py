@@ -345,6 +345,17 @@ def test_a_spare_gets_the_ranks_of_a_lost_node(tmp_path, survivors, expected):
     assert [worker.rank for worker in job.workers if worker.node.name == "c"] == [2, 3]
 
 
+@pytest.mark.parametrize("lost", "ab")
+def test_I20_a_spare_is_not_charged_with_the_loss_of_the_node_whose_ranks_it_got(tmp_path, lost):
+    with simulated(tmp_path, lambda worker: ticks(40 if worker.attempt > 1 else 10_000), "--nnodes 2:2 --nproc-per-node 1", "abc") as job:
+        job.run(3)
+        job.exited.add(lost)
+        job.run(60)
+        next(worker for worker in job.started(1) if worker.node.name == "c").kill()
+        assert finish(job) == 0
+    assert [failure.is_node_lost for failure in job.launchers["c"].launcher.history] == [False]
+
+
 def test_a_node_whose_workers_outlive_the_watchdog_and_sigkill_is_evicted(tmp_path):
     with simulated(tmp_path, lambda worker: ticks(40 if worker.attempt else 10_000), "--nnodes 2:2 --nproc-per-node 1", "abc") as job:
         job.run(3)

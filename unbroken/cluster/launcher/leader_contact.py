@@ -65,7 +65,9 @@ class LeaderContact:
     def note_failure(self, job: JobState) -> None:
         """Take in the leader's verdict. Each failure passes here once, also the last one, with what follows in `job.reason`."""
         node = self._meeting.node
-        if job.failure is not None and self.history[-1:] != [job.failure] and node.round >= 0:
+        # The failure that has brought a spare into the job was that of the node that had its ranks (I20).
+        known = (*self.history[-1:], self._rounds.job.failure)
+        if job.failure is not None and job.failure not in known and node.round >= 0:
             self.history = remembered(self.history, job.failure)
             if job.phase != "ended":
                 self._say_once(job.reason)
