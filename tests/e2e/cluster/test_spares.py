@@ -26,7 +26,7 @@ for _ in run.steps(10**6):
 
 LIBRARY = """
 import os
-home = os.environ["HOME_OF_NODE"]
+home = {name: value for name, value in os.environ.items() if name.startswith("HOME_")}["HOME_OF_NODE"]
 """
 
 
@@ -38,7 +38,7 @@ def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp
     with Cluster(tmp_path, [tmp_path / "train.py", tmp_path], workers=1, env={"PYTHONPATH": f"{libraries}:{search_path()}"}) as cluster:
         nodes = [cluster.start(index, nodes="2:2", env={"HOME_OF_NODE": name}) for index, name in enumerate("ab")]
         cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
-        spare = cluster.start(2, nodes="2:2", env={"HOME_OF_NODE": "c"})
+        spare = cluster.start(2, nodes="2:2", env={"HOME_OF_NODE": "c", "TORCHELASTIC_ERROR_FILE": str(tmp_path / "of-an-outer-launcher")})
         cluster.until(lambda: "restarts will import by_rank" in spare.stderr, "the spare has tried the imports")
         nodes[1].kill()
         cluster.until(lambda: "\nc" in (tmp_path / "starts").read_text(), "the spare's worker")

@@ -11,7 +11,7 @@ import msgspec
 
 from unbroken.cluster.pool.forked import END_TIMEOUT_S, ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.cluster.pool.torchrun import Assignment, arguments
+from unbroken.cluster.pool.torchrun import ERROR_FILE, Assignment, arguments
 from unbroken.core.failures import describe
 from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.os import descendants, kill_group
@@ -101,7 +101,7 @@ class HotStandbys:
         count = self.count if self.team is None else len(environments)
         for slot in sorted(set(range(count)) - {one.slot for one in self._waiting}):
             local = (-1 - slot) % len(environments)
-            env = {name: value for name, value in environments[local].items() if name not in unknown and name != "TORCHELASTIC_ERROR_FILE"}
+            env = {name: value for name, value in environments[local].items() if name not in unknown and name != ERROR_FILE}
             is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
             order = Order(argv=arguments(self._command, local), env=env, import_log=self._server.import_log if is_first else "")
             request = Park(order=order, unknown=tuple(unknown), log=f"{self._log}-{slot}")

@@ -20,6 +20,9 @@ from unbroken.compat.torchrun import newer_option, tail_log
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+"""`Logs` sets this variable for each worker. A launcher that runs under `--attach` has it too."""
+
 
 class Assignment(Struct, frozen=True, kw_only=True):
     """A node's part in one round of the job.

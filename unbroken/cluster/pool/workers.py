@@ -20,7 +20,7 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.output import Output
-from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
+from unbroken.cluster.pool.torchrun import ERROR_FILE, Assignment, Logs, arguments, variables
 from unbroken.compat.torchrun import newer_option, start_process
 from unbroken.core.devices import Devices
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
@@ -244,7 +244,7 @@ class WorkerPool:
         server = self.setup.server
         if server is not None and self.can_fork:
             server.warm_up()
-            server.learn(self._argv(0), tuple(self._variables(likely, 0)), self._say)
+            server.learn(self._argv(0), (*self._variables(likely, 0), ERROR_FILE), self._say)
 
     def clear_standbys(self) -> None:
         """End the hot standbys, which may have read their ranks and devices."""
