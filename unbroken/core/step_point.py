@@ -25,5 +25,5 @@ class StepPoint(NamedTuple):
 
     @property
     def last_boundary(self) -> int:
-        """The newest step of which a restart from here repeats nothing. Whoever waits for a step to be saved goes by this."""
+        """The newest step that is complete here, including its evaluation. A commit is reported under this step."""
         return self.step - self.early

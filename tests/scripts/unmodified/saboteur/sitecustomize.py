@@ -32,7 +32,7 @@ def reach(moment, step):
         show_worker(step)
     if moment == "step" and rank == "0":
         record("step", step)
-    if moment in ("evaluate", "save"):
+    if moment in ("evaluate", "save"):  # a real one outlasts the copy of the early snapshot, and a tiny model's does not
         time.sleep(float(os.environ.get("SABOTAGE_PAUSE_S", "0")))
     for plan in os.environ.get("SABOTAGE", "").split(","):
         fired = os.path.join(os.environ["SABOTAGE_DIR"], plan)
