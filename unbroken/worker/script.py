@@ -65,6 +65,12 @@ def main(argv: list[str]) -> NoReturn:
     exit_process(0)
 
 
+# Since 3.11, Python keeps its frames in chunks of 16 KiB, and unmaps a chunk when its first frame returns. A loop at the end of a chunk
+# then takes a page fault for each call, and our frames below the script decide which loop that is. This frame is just over half of a
+# chunk of 1 MiB, whose rest holds the script's frames.
+main.__code__ = main.__code__.replace(co_stacksize=1 << 16)
+
+
 def install_hooks() -> None:
     """Install the hooks of `--attach` in this process, if the job has that flag."""
     if attachment_in_force() is not None:

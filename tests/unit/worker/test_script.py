@@ -49,6 +49,29 @@ def test_a_script_sees_the_same_world(folder: Path, script: str) -> None:
     assert json.loads(ours.stdout) == json.loads(plain.stdout)
 
 
+CALLS_AT_EACH_DEPTH = """
+import resource
+
+def count_faults(depth):
+    if depth:
+        return count_faults(depth - 1)
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(1000):
+        call()
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+def call(a=0, b=0, c=0, d=0, e=0, f=0, g=0, h=0):
+    pass
+
+print(max(map(count_faults, range(900))))
+"""
+
+
+def test_a_loop_takes_no_page_fault_for_each_call_at_any_depth_of_the_stack(folder):
+    (folder / "calls.py").write_text(CALLS_AT_EACH_DEPTH)
+    assert int(worker(folder, "calls.py").stdout) < 100
+
+
 def test_a_module_sees_the_same_world(folder: Path) -> None:
     plain, ours = run(folder, "-m", "sub.probe", "x"), worker(folder, "-m", "sub.probe", "x")
     assert plain.returncode == ours.returncode == 0, ours.stderr
