@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from unbroken.compat.python import module_flags
 from unbroken.core.cgroups import limits
+from unbroken.core.ports import environment
 
 MAX_OPEN_FILES = 1 << 18
 """Enough for the largest job. A hard limit can be a billion, and some child processes close every possible descriptor."""
@@ -256,14 +257,17 @@ def processes_with(entry: str) -> Iterator[tuple[int, int]]:
 
 
 def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: str, *, stdin: int = subprocess.DEVNULL) -> int:
-    """Start `python -m module args` as a daemon in its own session, and return its pid.
+    """Start `python -m module args` as a daemon, and return its pid.
 
-    An intermediate process forks it, so the caller does not have to reap it.
+    An intermediate process forks it, so the caller does not have to reap it. Below a launcher, it stays in the workers' session, which has
+    no terminal, so that `yield_to_others` applies to them. Otherwise it gets its own.
     """
+    is_below_launcher = environment("UNBROKEN_LAUNCHER_PID") not in ("", str(os.getpid()))
+    detach = "os.setpgrp" if is_below_launcher else "os.setsid"
     code = (
         "import sys;sys.path[:]=filter(None,sys.path);import os,subprocess;"
         "p=subprocess.Popen(sys.argv[2:],stdout=open(sys.argv[1],'ab'),"
-        "stderr=subprocess.STDOUT,start_new_session=True,close_fds=True);print(p.pid,flush=True);os._exit(0)"
+        f"stderr=subprocess.STDOUT,preexec_fn={detach},close_fds=True);print(p.pid,flush=True);os._exit(0)"
     )
     command = [sys.executable, "-S", "-c", code, log, sys.executable, *module_flags(module), *args]
     done = subprocess.run(command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30)
@@ -387,6 +391,7 @@ def publish(temporary: str, final: str) -> None:
 def yield_to_others() -> None:
     """Give the calling thread the lowest ordinary priority.
 
+    With the kernel's autogroups, it yields only to processes of the same session.
     SCHED_IDLE is not used: on busy cores, such a thread would block its whole process while it holds the GIL.
     """
     with contextlib.suppress(OSError):  # a container may forbid it; then the thread is merely less polite

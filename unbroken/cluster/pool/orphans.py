@@ -1,6 +1,6 @@
-"""Kill the workers' descendants that left their session, before the next attempt starts.
+"""Kill the workers' descendants that left their process group, before the next attempt starts.
 
-Processes in a worker's session are killed with its group. The others have lost their parent, so they are found by an environment entry that
+Processes in a worker's group are killed with it. The others have lost their parent, so they are found by an environment entry that
 names this launch. The node agent lacks that entry, because it must survive.
 """
 

@@ -190,7 +190,7 @@ class WorkerPool:
             process.send(as_stop_signal(sig))
 
     def kill(self) -> None:
-        """Kill all workers and the processes in their sessions, without waiting."""
+        """Kill all workers and the processes in their groups, without waiting."""
         for process in self.processes.values():
             process.kill()
 

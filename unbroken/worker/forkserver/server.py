@@ -149,10 +149,11 @@ def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
     standby: list[Waiting] = []
 
     def leave() -> None:
-        """Detach a forked process from the server's connections and session."""
+        """Detach a forked process from the server's connections and process group."""
         for theirs in (connection, *(one.end for one in standby)):
             theirs.close()
-        os.setsid()
+        # The session stays the same. Linux may schedule each session as a group, and a low priority then counts only inside it.
+        os.setpgid(0, 0)
         _adopted_by(launcher)
 
     while True:

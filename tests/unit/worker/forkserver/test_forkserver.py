@@ -61,11 +61,11 @@ def run(server: ForkServer, folder: Path, code: str, *args: str, **env: str) -> 
 
 
 @pytest.mark.long
-def test_a_worker_is_our_child_with_its_own_arguments_environment_and_session(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_a_worker_is_our_child_with_its_own_arguments_environment_and_group(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
     code = """
 import json, os, sys
 title = open("/proc/self/cmdline").read().rstrip("\\0")
-print(json.dumps([sys.argv, dict(os.environ), os.getppid(), os.getsid(0) == os.getpid(), sys.path[0], title]))
+print(json.dumps([sys.argv, dict(os.environ), os.getppid(), os.getpgid(0) == os.getpid(), sys.path[0], title]))
 """
     process, out, err = run(serve(), tmp_path, code, "a", "b c", COLOUR="red")
     argv, env, parent, leads, path, title = json.loads(out)
@@ -73,6 +73,13 @@ print(json.dumps([sys.argv, dict(os.environ), os.getppid(), os.getsid(0) == os.g
     assert argv == [str(tmp_path / "script.py"), "a", "b c"]
     assert (env["COLOUR"], "PYTHONPATH" in env, parent, leads, path) == ("red", False, os.getpid(), True, str(tmp_path))
     assert (process.returncode, err) == (0, "")
+
+
+@pytest.mark.long
+def test_workers_share_a_session_so_that_a_low_priority_counts_among_them(serve, tmp_path):
+    server = serve()
+    sessions = {int(run(server, tmp_path, "import os; print(os.getsid(0))")[1]) for _ in range(2)}
+    assert sessions == {server.pid} != {os.getsid(0)}
 
 
 @pytest.mark.long
