@@ -14,7 +14,10 @@ torchrun's job may be killed again before it has caught up, and the steps that i
 The second step of a process is slow under ZeRO 3, so the time lost runs at least to its end. `mean_until_beyond_s` does not.
 
 The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and kills all processes of a node.
-`--throughput` alternates the plain and the attached command, without kills, for 65 s each.
+
+`--throughput` starts the plain and the attached command, without kills, and lets them take turns step by step. The speed of a shared machine
+drifts by more between two launches than the overhead. A turn has all of a step's snapshot. Checkpoints come twice as often per step as in a
+job that runs alone.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,8 +44,9 @@ from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
 
 RANKS, SAVE_S, TIMEOUT_S = 2, 60.0, 600.0
-THROUGHPUT_S = 65.0
-"""Long enough to include a checkpoint."""
+
+FIRST_TURN, TURNS = 6, 25
+"""Of each job. The steps before the first turn prepare the snapshot slots."""
 
 SETTLE_S = 30.0
 """A launcher gets this long to learn the script's imports before the first kill, and a new spare before each."""
@@ -138,6 +142,21 @@ class Job:
         """Wait until the job has warmed up, and is beyond the step that it had reached before the last kill."""
         reached = attempts_of(self.steps())[-2][-1].number
         self.until(lambda steps: steps[-1].number > reached and len(attempts_of(steps)[-1]) >= WARM_UP_STEPS)
+
+    def pause(self) -> None:
+        """Wait until the job has warmed up. From then on, it needs a turn for each step."""
+        self.until(lambda steps: len(steps) >= FIRST_TURN - 1)
+        os.mkfifo(self.folder / "turn")
+        self.take_turn()
+
+    def take_turn(self, *, is_last: bool = False) -> float:
+        """Let the job make one step, and return its duration. After the last turn it runs freely."""
+        with (self.folder / "turn").open("wb"):  # opens when the job waits, and closing releases it
+            count, began_s = len(self.steps()), time.time()
+            if is_last:
+                (self.folder / "turn").unlink()
+        self.until(lambda steps: len(steps) > count)
+        return self.steps()[count].time_s - began_s
 
     def phases(self) -> dict[str, list[float]]:
         """Return the durations of each phase of the restarts on rank 0. The first begins at the kill."""
@@ -257,14 +276,29 @@ def kill_repeatedly(job: Job, arm: str, kills: list[Kill], span_s: float) -> Non
             job.catch_up()
 
 
+def turns(layout: str, layers: int) -> list[tuple[float, float]]:
+    """Return the step times of the plain and the attached command, in pairs."""
+    with running("plain", layout, layers) as plain:
+        plain.pause()
+        with running("unbroken", layout, layers) as ours:
+            ours.pause()
+            found = [(plain.take_turn(), ours.take_turn()) for _ in range(TURNS)]
+            ours.take_turn(is_last=True)
+        plain.take_turn(is_last=True)
+    return found
+
+
 def throughput(layout: str, options: argparse.Namespace) -> dict[str, Any]:
-    step_s: dict[str, list[float]] = {"plain": [], "unbroken": []}
-    for number in range(options.throughput):
-        for arm in sorted(step_s, reverse=bool(number % 2)):
-            with running(arm, layout, options.layers) as job:
-                time.sleep(THROUGHPUT_S)
-                step_s[arm].append(round(usual_step_s(job.steps()), 4))
-    return {"step_s": step_s, "over_plain": [round(plain / ours, 4) for plain, ours in zip(*step_s.values(), strict=True)]}
+    rounds = [turns(layout, options.layers) for _ in range(options.throughput)]
+    pairs = list(chain.from_iterable(rounds))
+    plain_s, ours_s = map(statistics.mean, zip(*pairs, strict=True))
+    error_s = statistics.stdev(ours - plain for plain, ours in pairs) / len(pairs) ** 0.5
+    return {
+        "step_s": {"plain": round(plain_s, 3), "unbroken": round(ours_s, 3)},
+        "over_plain": round(plain_s / ours_s, 4),
+        "standard_error": round(error_s / ours_s, 4),
+        "rounds": [round(sum(plain for plain, _ in one) / sum(ours for _, ours in one), 4) for one in rounds],
+    }
 
 
 def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:

@@ -16,7 +16,7 @@ FORWARD_S, BACKWARD_S = 0.5, 1.0
 
 
 class Progress(transformers.TrainerCallback):
-    """Records each finished step, stops on request, and saves at step 1 and every `save_s` seconds unless that is 0."""
+    """Records each finished step, waits or stops on request, and saves at step 1 and every `save_s` seconds unless that is 0."""
 
     def __init__(self, folder: Path, save_s: float) -> None:
         self._folder, self._save_s, self._saved_s = folder, save_s, time.time()
@@ -30,6 +30,8 @@ class Progress(transformers.TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         with (self._folder / f"steps-{os.environ['RANK']}").open("a") as file:
             file.write(f"{state.global_step} {time.time()} {os.getpid()}\n")
+        if state.is_world_process_zero and (self._folder / "turn").exists():
+            (self._folder / "turn").read_bytes()  # a named pipe
         is_due = state.global_step == 1 or time.time() - self._saved_s > self._save_s
         wishes = torch.tensor([(self._folder / "stop").exists(), self._save_s > 0 and is_due], dtype=torch.uint8)
         torch.distributed.broadcast(wishes, 0)
