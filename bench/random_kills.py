@@ -15,9 +15,9 @@ The second step of a process is slow under ZeRO 3, so the time lost runs at leas
 
 The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and kills all processes of a node.
 
-`--throughput` starts the plain and the attached command, without kills, and lets them take turns step by step. The speed of a shared machine
-drifts by more between two launches than the overhead. A turn has all of a step's snapshot. Checkpoints come twice as often per step as in a
-job that runs alone.
+`--throughput` starts the plain and the attached command, without kills, and lets them take turns step by step. The speed of a shared
+machine drifts by more between two launches than the overhead. A turn has all of a step's snapshot. Checkpoints come twice as often per
+step as in a job that runs alone.
 """
 
 from __future__ import annotations
