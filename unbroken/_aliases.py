@@ -23,6 +23,7 @@ MOVED = {
     "cluster.devices": "core.devices",
     "codec": "core.codec",
     "config": "training.config",
+    "data.packing": "state.packing",
     "demo": "cli.demo",
     "doctor": "health.doctor",
     "importing": "checkpoint.importing",

@@ -18,10 +18,10 @@ from typing import Any
 from torch.utils.data import DataLoader, SequentialSampler
 
 from unbroken.data.order_state import objects_below
-from unbroken.data.packing import decode, encode
 from unbroken.data.positioned import generators_of
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.workers import ResumableWorkers
+from unbroken.state.packing import decode, encode
 
 
 class EvaluationLoaders:

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from unbroken.data.packing import decode, encode
 from unbroken.data.positioned import STREAM, PositionedLoader, warn_of_other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
+from unbroken.state.packing import decode, encode
 from unbroken.state.rng import Streams
 
 UNORDERED = "the loader's workers deliver batches as they become ready (in_order=False), so a restart may repeat or omit some"

@@ -20,8 +20,8 @@ from torch.utils.data import Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
-from unbroken.data.packing import SCALARS, decode, encode
 from unbroken.state.generators import BY_NAME, KINDS
+from unbroken.state.packing import SCALARS, decode, encode
 
 MAX_OBJECTS = 256
 """The search stops after this many objects below the samplers, and again below the dataset and collate function."""

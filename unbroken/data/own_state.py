@@ -13,8 +13,8 @@ from typing import Any
 from msgspec import msgpack
 
 from unbroken.core.records import Piece
-from unbroken.data.packing import SCALARS, decode, encode
 from unbroken.state.flatten import flatten, has_state, view
+from unbroken.state.packing import SCALARS, decode, encode
 from unbroken.state.rebuild import rebuild
 
 _MISSING = object()

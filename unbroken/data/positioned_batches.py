@@ -29,8 +29,8 @@ from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.epoch_order import Dealer, Record
 from unbroken.data.order_state import OrderState
-from unbroken.data.packing import fingerprint_of
 from unbroken.data.source import seed_streams
+from unbroken.state.packing import fingerprint_of
 from unbroken.state.rng import Streams
 
 MAX_DRAWS = 64

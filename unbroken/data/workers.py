@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from unbroken.core.log import logger
 from unbroken.data.failed import FailedBatch, tolerate_in_worker
 from unbroken.data.order_state import OrderState
-from unbroken.data.packing import decode, encode
 from unbroken.data.source import WorkerStart, end_workers
+from unbroken.state.packing import decode, encode
 from unbroken.state.rng import Streams
 
 _EPOCH_NAMES = ("epoch", "_epoch")

@@ -13,9 +13,9 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from unbroken.data.packing import fingerprint_of
 from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
+from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
 """For an iterator that uses the global generators, their state is saved for its first item and for this many of the latest (10 KB each)."""

@@ -14,13 +14,13 @@ import msgspec
 import torch
 
 from unbroken.core.errors import Damaged
-from unbroken.data import packing
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.known import Known
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.restoring import Restorer
 from unbroken.integrations.loops.saving import Capture, lost_of
+from unbroken.state import packing
 
 
 class SavedCapture(msgspec.Struct):

@@ -16,12 +16,11 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from unbroken.data import packing
 from unbroken.integrations.loops import holders
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.known import BUFFERS, Holder, Known
 from unbroken.integrations.loops.saving import DICTS, SEQUENCES, attributes_of, can_rebuild, name_of
-from unbroken.state import sharded
+from unbroken.state import packing, sharded
 from unbroken.state.generators import BY_NAME, KINDS
 
 _FACTORIES = {kind.__name__: kind for kind in (list, int, float, dict, set)}

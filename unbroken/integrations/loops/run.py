@@ -19,7 +19,6 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
-from unbroken.data import packing
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.loops import frames
@@ -35,6 +34,7 @@ from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Way, position_of
 from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import Site
+from unbroken.state import packing
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank

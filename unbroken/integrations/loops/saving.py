@@ -24,11 +24,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
-from unbroken.data import packing
 from unbroken.integrations.loops import holders
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.known import BUFFERS, MAX_TENSORS, SCALARS, Holder, Known
-from unbroken.state import sharded, tensors
+from unbroken.state import packing, sharded, tensors
 from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from unbroken.data import packing
+from unbroken.state import packing
 from unbroken.state.generators import BY_NAME, KINDS
 
 MAX_PLAIN_ITEMS = 1024
