@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import calendar
+import contextlib
 import re
+import time
 
 from unbroken.health.formats.call_traces import CallTraces
+from unbroken.health.formats.link_flaps import LinkFlaps
 from unbroken.health.formats.log_rules import SOURCES
 from unbroken.health.formats.text import table_rows
 from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, fold, pci_address, to_number
@@ -29,6 +33,10 @@ _STAMP = re.compile(
 _KMSG = re.compile(r"\d+,\d+,(\d+),")
 _XID = re.compile(r"\b(S?Xid) \(([^)]{1,60})\): (\d{1,6})(,.*| .*|$)")
 _FABRIC_MANAGER = re.compile(r"NVSwitch ((?:non-)?fatal) error (\d{1,6})(.*)")
+_REQUESTER = re.compile(r"(?:Request device \[|device=)(?:0x)?([0-9a-f]{2}):(?:0x)?([0-9a-f]{2})\.\d")
+"""An IOMMU names a device without its PCI domain."""
+
+_DATE_FORMATS = ("%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M:%S", "%b %d %H:%M:%S", "%a %b %d %H:%M:%S", "%b%d %H:%M", "%b %d %H:%M")
 _NPU = re.compile(r"\b(?:dev|device|phy)_?(?:id)?=(\d+)")
 _BOOT_RECORD = re.compile(r"(?<!\})\[Hardware Error\]: *(event severity|Error \d+, type): fatal")
 """The kernel numbers the firmware's reports of this boot, as in "{1}[Hardware Error]", but not those of the previous one."""
@@ -52,6 +60,7 @@ class LogParser:
         self._named_gpu = "host"
         self._has_boot_records = False
         self._traces = CallTraces()
+        self._flaps = LinkFlaps()
 
     def parse_line(self, line: str) -> Event | None:
         """Return the error that a line reports, if any."""
@@ -59,6 +68,8 @@ class LogParser:
         event = self._traces.parse_line(line)
         if event is None and _KEYWORDS.search(line):
             event = self._classify(line)
+        if event is None and "ink " in line:
+            event = self._flaps.parse_line(line, _seconds(line))
         if event is None:
             return None
         event.message = line[:MAX_MESSAGE_CHARS]
@@ -115,7 +126,23 @@ def parse_xid_table(text: str) -> Sample:
     return Sample(events=fold(event for event in events if event.xid))
 
 
+def _seconds(line: str) -> float:
+    """Return a line's time, for differences within one log. It is 0 if the stamp cannot be read."""
+    if (seconds := seconds_since_boot(line)) is not None:
+        return seconds
+    stamp = _STAMP.search(line)
+    text = (stamp[1] or stamp[2] or stamp[3]).strip() if stamp else ""
+    if since_boot := re.match(r"\d+\.\d+", text):
+        return float(since_boot[0])
+    for form in _DATE_FORMATS:
+        with contextlib.suppress(ValueError):
+            return calendar.timegm(time.strptime(text[:19], form))
+    return 0.0
+
+
 def _device(line: str) -> str:
+    if requester := _REQUESTER.search(line):
+        return pci_address(f"0000:{requester[1]}:{requester[2]}.0") or "host"
     # A PCIe port reports errors that it "received from" a device, so the last address is the one at fault.
     if addresses := re.findall(_ADDRESS, line):
         return pci_address(addresses[-1]) or "host"

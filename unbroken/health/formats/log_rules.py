@@ -164,6 +164,16 @@ PCIE = _source(
     Rule("healthy", "a PCIe device was removed", "Reseat it, unless it was removed on purpose.", "Card not present"),
     Rule("healthy", "corrected PCIe error", RESEAT, "(?P<errors>)(severity=Correct|Correct(ed|able) error (message )?received)"),
 )
+_PASSTHROUGH = "Boot with iommu=pt and turn off PCIe ACS. If the faults are new, drain the node and test the device."
+_DMA_FAULT = r"IO_PAGE_FAULT|Request device \[.*fault|event:? (F_\w+|0x1[0-3] received)|Unhandled context fault"
+IOMMU = _source(
+    "iommu",
+    "AMD-Vi|DMAR|arm-smmu",
+    Rule("suspect", "the IOMMU blocked the GPU's access to memory", _PASSTHROUGH, rf"(nvidia|amdgpu|vfio-pci) \S+: .*({_DMA_FAULT})"),
+    # Bus 0 has the chipset's devices, whose faults at boot are common.
+    Rule("healthy", "the IOMMU blocked a built-in device", _PASSTHROUGH, r"(device \[|device=)(0000:|0x)?00:|(hci\w*|snd_\w+) \S+: AMD-Vi"),
+    Rule("suspect", "the IOMMU blocked a device's access to memory", _PASSTHROUGH, _DMA_FAULT),
+)
 _RECORD = r"\[Hardware Error\]: *"
 _STATUS_UNCORRECTED = r"(0x)?[abef][0-9a-f]{15}\b"  # bits 63 (valid) and 61 (uncorrected) of a bank's status
 _DETAILS = r"TSC|RIP|PROCESSOR|Run the above|CPU:\d+ |Error Addr|PPIN|IPID|cache level|.*Ext\. Error Code|MC\d Error|Bank \d+ is reserved"
@@ -213,6 +223,6 @@ OUT_OF_MEMORY = _source(
 
 # PCIe comes before the drivers, because the kernel prints a bus error under the name of the device's driver.
 SOURCES = (
-    *(TOOLS_LOST, TOOLS, PCIE, NVIDIA_LOST, NVIDIA, FABRIC_MANAGER, AMDGPU, ASCEND),
+    *(TOOLS_LOST, TOOLS, PCIE, IOMMU, NVIDIA_LOST, NVIDIA, FABRIC_MANAGER, AMDGPU, ASCEND),
     *(ADAPTERS, MEMORY, DISKS, PROCESSOR, HOST, OUT_OF_MEMORY),
 )
