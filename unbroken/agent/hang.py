@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.limits import EVAL_TIMEOUT_S, HANG_FACTOR, HANG_FLOOR_S, MIN_STEP_TIMES, STEP_TIMEOUT_S
+from unbroken.core.limits import EVAL_TIMEOUT_S, HANG_FACTOR, HANG_FLOOR_S, HANG_PATIENCE, IDLE_FLOOR_S, MIN_STEP_TIMES, STEP_TIMEOUT_S
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Diagnosis, diagnose
 
@@ -23,6 +23,9 @@ DEVIATION = 1.4826
 
 LATE_SHARE = 1 / 3
 """A rank counts as late, and is examined, after this share of the time that a step may take."""
+
+PAUSE_FACTOR = 20.0
+"""All ranks may be idle in an evaluation or save for this many times the longest earlier one."""
 
 _LONG_PHASES = {Phase.EVAL: EVAL_TIMEOUT_S, Phase.SAVE: STEP_TIMEOUT_S, Phase.VERDICT: STEP_TIMEOUT_S, Phase.OUTSIDE: math.inf}
 
@@ -45,6 +48,7 @@ class Stall(Struct, frozen=True, kw_only=True):
         step: The earliest step that a rank is at.
         limit_s: How long a part of a step may take.
         is_given: The user has set that limit.
+        pause_s: The longest evaluation or save so far, or None before the first.
     """
 
     ranks: tuple[RankStall, ...] = ()
@@ -54,6 +58,7 @@ class Stall(Struct, frozen=True, kw_only=True):
     world_size: int = 0
     limit_s: float = 0.0
     is_given: bool = False
+    pause_s: float | None = None
 
 
 class Timer(NamedTuple):
@@ -146,10 +151,30 @@ def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judge
     else:
         step_s *= 1.0 if is_given else patience
         limit_s = max(allowed(one, step_s, is_given=is_given, has_hung=patience > 1) for one in _timed(ranks))
+        if all(map(_is_idle_in_pause, _timed(ranks))):
+            limit_s = min(limit_s, max(step_s, _pause_limit(stalls, patience)))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     is_working = any(one.evidence.state == "working" for one in ranks)
     return Judgement(diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s)
+
+
+def _is_idle_in_pause(one: RankStall) -> bool:
+    """Return True in the script's own evaluation or save, unless a device or a file server may be working for the rank."""
+    evidence = one.evidence
+    if one.phase in (Phase.SAVE, Phase.OUTSIDE) or evidence.is_on_device or evidence.is_on_storage:
+        return False
+    return evidence.state == "stuck" and evidence.task in ("evaluating", "saving")
+
+
+def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:
+    """A third alarm would stop the job, and the rank may only be waiting for a slow server. A learned limit therefore fires twice (I23)."""
+    if patience > HANG_PATIENCE:
+        return math.inf
+    earlier_s = [stall.pause_s for stall in stalls if stall.pause_s is not None]
+    if not earlier_s:
+        return patience * STEP_TIMEOUT_S
+    return patience * max(IDLE_FLOOR_S, PAUSE_FACTOR * max(earlier_s))
 
 
 def _timed(ranks: Sequence[RankStall]) -> Sequence[RankStall]:

@@ -4,8 +4,8 @@ The node agent creates and reads the page; the rank writes a few numbers and nev
 stopped, stuck in C code or holding the GIL, and no background thread can make a stuck loop look alive. A signal handler writes the rank's
 stacks after the page. The shared file offset gives their length.
 
-The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, and the number
-of step times recorded. The last 64 step times, in seconds, start at index 16. They are
+The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, the number
+of step times recorded, and 1 once a step has followed an evaluation or save. The last 64 step times, in seconds, start at index 16. They are
 followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
 """
 
@@ -29,7 +29,7 @@ NUM_TIMES = 64
 NUM_SPLITS = 32
 MIN_SPLITS = 8
 
-_MARKS, _PHASE, _STEP, _UNIT, _STEPS, _TRACED, _NOTED = range(7)
+_MARKS, _PHASE, _STEP, _UNIT, _STEPS, _TRACED, _NOTED, _PAUSED = range(8)
 _TIMES = 16
 _SPLITS = _TIMES + NUM_TIMES
 _SPLIT_FIELDS = ("compute_s", "collective_s", "loader_s", "units")
@@ -59,6 +59,7 @@ class Reading(NamedTuple):
     steps: int
     traced: bool
     times: tuple[float, ...]
+    has_paused: bool = False
 
 
 class Heartbeat:
@@ -75,6 +76,10 @@ class Heartbeat:
         self._phase_s = [0.0] * len(Phase)
         self._units: set[int] = set()
         self._is_timed = False
+        self.has_paused = False
+        """Set when an evaluation or a trainer's save begins."""
+        self.on_loop: Callable[[bool], None] = lambda is_inside: None
+        """Called when the rank enters or leaves its loop."""
         self.phase, self.num_units = Phase.OUTSIDE, 0
         """For other threads of this process: the newest mark, and the units of the last step."""
         self.spent_s = [0.0] * len(Phase)
@@ -112,6 +117,8 @@ class Heartbeat:
             self._units.add(unit)
         if phase in (Phase.UNIT, Phase.DATA):
             batch.current.unit = unit
+        if (phase is Phase.OUTSIDE) != (self.phase is Phase.OUTSIDE):
+            self.on_loop(self.phase is Phase.OUTSIDE)
         page[_PHASE] = self.phase = phase
         page[_UNIT] = unit
         page[_MARKS] += 1
@@ -137,6 +144,7 @@ class Heartbeat:
             page[_NOTED] += 1
             self.num_units = len(self._units)
         self._is_timed = False
+        page[_PAUSED] = self.has_paused
         page[_STEPS] += 1
 
     @contextmanager
@@ -173,7 +181,7 @@ class HeartbeatPage:
         noted = _count(page[_NOTED])
         times = tuple(t for t in page[_TIMES : _TIMES + min(noted, NUM_TIMES)] if 0 <= t < float("inf"))
         marks, step, unit, steps = (_count(page[place]) for place in (_MARKS, _STEP, _UNIT, _STEPS))
-        return Reading(marks, Phase(phase), step, unit, steps, page[_TRACED] == 1, times)
+        return Reading(marks, Phase(phase), step, unit, steps, page[_TRACED] == 1, times, page[_PAUSED] == 1)
 
     def phase_times(self) -> dict[str, float] | None:
         """Return the median compute, collective and loader time and unit count of recent steps, or None if there are too few."""

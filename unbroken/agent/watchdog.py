@@ -71,6 +71,7 @@ class Watchdog:
         self._has_asked = False
         self._sounding: Generator[float, None, None] | None = None
         self._obeyed: Alarm | None = None
+        self._pause_s: float | None = None
         self._times: dict[int, tuple[int, tuple[float, ...]]] = {}
 
     @property
@@ -140,6 +141,8 @@ class Watchdog:
         ranks = list(self._watched.values())
         for one in ranks:
             one.look(min(since_s, LOOK_GAP * interval_s))
+            if one.pause_s is not None:
+                self._pause_s = max(one.pause_s, self._pause_s or 0.0)
         idle_s = min(one.idle_s for one in ranks)
         late_s = max(late_after(one.reading.times, self._timeout_s) for one in ranks) if idle_s else 0.0
         if idle_s <= late_s:
@@ -168,6 +171,7 @@ class Watchdog:
             world_size=ranks[0].world_size,
             limit_s=max(limit(one.reading.times, self._timeout_s) for one in ranks),
             is_given=self._timeout_s is not None,
+            pause_s=self._pause_s,
         )
 
     def _sound(self, alarm: Alarm) -> Generator[float, None, None]:

@@ -14,7 +14,7 @@ from unbroken.agent.heartbeat import HeartbeatPage, Phase
 from unbroken.core.limits import FIRST_STEPS
 from unbroken.core.messages import Hello, Watch
 from unbroken.core.os import ask_for_stacks, descendants, process_facts
-from unbroken.core.usage import cpu_seconds, moved_bytes, waits_for_file_server
+from unbroken.core.usage import TransferMeter, cpu_seconds, moved_bytes, waits_for_file_server
 from unbroken.diagnosis.evidence import Evidence, Sample, Task, examine
 from unbroken.diagnosis.stacks import parse_dump
 
@@ -61,6 +61,7 @@ class WatchedRank:
     Attributes:
         idle_s: For how long it has made no mark.
         stall: What it was doing at the last two samples. None until there are two.
+        pause_s: The longest time without a mark after which it has finished a step. None until that was an evaluation or save.
     """
 
     def __init__(self, hello: Hello, pid: int, watch: Watch, times: tuple[float, ...]) -> None:
@@ -76,6 +77,10 @@ class WatchedRank:
         self._sample = Sample()
         self._usage: tuple[float, Usage] | None = None  # when it was last seen to work, and what it had used then
         self._overhead_s = 0.0
+        self.pause_s: float | None = None
+        self._longest_gap_s = 0.0
+        self._was_seen_pausing = False
+        self._transfers = TransferMeter()
         self._is_dumping = False
 
     def look(self, since_s: float) -> None:
@@ -83,8 +88,18 @@ class WatchedRank:
         before, self.reading = self.reading, self.page.read()
         self.idle_s += since_s
         if self.reading.marks != before.marks:
+            if before.phase != Phase.OUTSIDE and (before.steps >= FIRST_STEPS or self._is_pausing):
+                self._longest_gap_s = max(self._longest_gap_s, self.idle_s)
+            self._was_seen_pausing |= self._is_pausing
             self.idle_s = 0.0
             self.forget_samples()
+        has_paused = self.reading.has_paused or self._was_seen_pausing
+        if has_paused and self.reading.steps != before.steps:
+            self.pause_s = self._longest_gap_s
+
+    @property
+    def _is_pausing(self) -> bool:
+        return self.stall is not None and self.stall.evidence.task in ("evaluating", "saving")
 
     def forget_samples(self) -> None:
         """Start afresh, because training has moved on."""
@@ -105,6 +120,8 @@ class WatchedRank:
         since_s, earlier = self._usage or (now_s, usage)
         may_await_child = not self._sample.stack or self._sample.stack[0].is_standard
         has_worked = is_busy(earlier, usage, now_s - since_s, may_await_child=may_await_child)
+        if self._is_pausing and not self._is_dumping:  # inside a step, a tracker's uploads must not hide a hang
+            has_worked |= self._transfers.has_moved([self.pid, *descendants(self.pid)], now_s)
         if is_first or has_worked:
             self._usage = now_s, usage
         if not is_first:

@@ -180,6 +180,9 @@ FIRST_STEPS = 2
 STEP_TIMEOUT_S = 3600.0
 """Timeout without timing history: first steps, code after `run.step()`, saves, and all ranks in one collective."""
 
+IDLE_FLOOR_S = 90.0
+"""The least time for which all ranks may be idle outside a step: in a restart, an evaluation, a save or an exit."""
+
 EVAL_TIMEOUT_S = 86400.0
 """Timeout of one `with run.eval()` block, whose length is unknown."""
 

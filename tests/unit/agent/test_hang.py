@@ -1,6 +1,7 @@
 """Does the job hang? The decision, case by case, on a virtual clock."""
 
 import pytest
+from msgspec.structs import replace
 
 from unbroken.agent.hang import RankStall, Stall, advance, allowed, judge, late_after, limit
 from unbroken.agent.hang_judge import REMEMBER_S, HangJudge
@@ -189,3 +190,24 @@ def test_an_alarm_does_not_list_half_of_a_large_job():
 )
 def test_polling_and_side_processes_are_not_work(used, may_await_child, expected):
     assert is_busy(Usage(), used, 5.0, may_await_child=may_await_child) is expected
+
+
+@pytest.mark.parametrize(
+    ("odd", "pause_s", "patience", "limit_s"),
+    [
+        (rank(1, "stuck", Phase.BODY, task="evaluating"), 1, 1, 90),
+        (rank(1, "stuck", Phase.BODY, task="saving"), 1, 1, 90),
+        (rank(1, "stuck", Phase.EVAL, task="evaluating"), 60, 1, 1200),
+        (rank(1, "stuck", Phase.BODY, task="evaluating"), 1, 4, 360),
+        (rank(1, "stuck", Phase.BODY, task="evaluating"), 1, 16, DAY),
+        (rank(1, "stuck", Phase.BODY, task="evaluating"), None, 1, HOUR),
+        (rank(1, "working", Phase.BODY, task="evaluating"), 1, 1, DAY),
+        (rank(1, "stuck", Phase.BODY, task="evaluating", is_on_device=True), 1, 1, DAY),
+        (rank(1, "stuck", Phase.BODY, task="compiling"), 1, 1, HOUR),
+        (rank(1, "stuck", Phase.SAVE, task="saving"), 1, 1, HOUR),
+    ],
+)
+def test_an_idle_evaluation_or_save_has_a_limit_from_the_earlier_ones(odd, pause_s, patience, limit_s):
+    old, spare = job(odd)
+    stalls = [replace(old, pause_s=pause_s), spare]
+    assert judge(stalls, advance(None, stalls, 0), patience).limit_s == limit_s

@@ -226,6 +226,7 @@ class Session:
         """Protect the step just applied during its evaluation or save. The driver must be able to resume there (`core.step_point`)."""
         with self.heartbeat.within(Phase.SAVE), self.rescuer.at_boundary(self.checkpointer, is_resumable=True, early=True):
             self.checkpointer.before_evaluation(flags)
+        self.heartbeat.has_paused = True
 
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
@@ -234,6 +235,7 @@ class Session:
         obeying, began_s = self.stop.evaluating(lambda: self.checkpointer.num_unsaved), clock.monotonic()
         with obeying, self.heartbeat.within(Phase.EVAL), state.streams.aside(), state.evaluating(), torch.no_grad():
             yield
+        self.heartbeat.has_paused = True
         self.checkpointer.evaluations.took(clock.monotonic() - began_s, boundary)
 
     def stop_if_requested(self) -> None:

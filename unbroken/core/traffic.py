@@ -1,0 +1,78 @@
+"""The bytes that other processes have moved over TCP, from the kernel's socket statistics. /proc counts neither `send` nor `recv`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST = 0x301
+_INET_DIAG_INFO = 2
+_ESTABLISHED = 1
+
+_HEADER = struct.Struct("=IHHII")
+_REQUEST = struct.Struct("=BBBxI48x")
+_SOCKET_INODE = struct.Struct("=68xI")
+_ATTRIBUTE = struct.Struct("=HH")
+_ACKED_AND_RECEIVED = struct.Struct("=120xQQ")
+
+
+def tcp_bytes(pids: Iterable[int]) -> dict[int, int]:
+    """Return the bytes sent and received on each open connection of these processes, by inode. Empty if the kernel does not say."""
+    inodes = {inode for pid in pids for inode in _socket_inodes(pid)}
+    found: dict[int, int] = {}
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with contextlib.suppress(OSError, struct.error):
+            for record in _connections(family):
+                (inode,) = _SOCKET_INODE.unpack_from(record)
+                if inode in inodes:
+                    found[inode] = _bytes_of(record)
+    return found
+
+
+def growth(before: dict[int, int], now: dict[int, int]) -> int:
+    """Return the bytes that were moved between two results of `tcp_bytes`."""
+    return sum(max(0, count - before.get(inode, 0)) for inode, count in now.items())
+
+
+def _socket_inodes(pid: int) -> Iterator[int]:
+    with contextlib.suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):
+                kind, _, inode = os.readlink(f"/proc/{pid}/fd/{name}").partition(":")
+                if kind == "socket":
+                    yield int(inode.strip("[]"))
+
+
+def _connections(family: int) -> Iterator[bytes]:
+    """Yield the kernel's record of each established connection. See sock_diag(7)."""
+    header = _HEADER.pack(_HEADER.size + _REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0)
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _ESTABLISHED)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.settimeout(1.0)
+        kernel.send(header + request)
+        while data := kernel.recv(1 << 16):
+            while data:
+                length, kind, *_ = _HEADER.unpack_from(data)
+                if kind != _SOCK_DIAG_BY_FAMILY:  # the end, or an error
+                    return
+                yield data[_HEADER.size : length]
+                data = data[_padded(length) :]
+
+
+def _bytes_of(record: bytes) -> int:
+    offset = _SOCKET_INODE.size
+    while offset < len(record):
+        length, kind = _ATTRIBUTE.unpack_from(record, offset)
+        if kind == _INET_DIAG_INFO:
+            return int(sum(_ACKED_AND_RECEIVED.unpack_from(record, offset + _ATTRIBUTE.size)))
+        offset += _padded(length)
+    return 0
+
+
+def _padded(length: int) -> int:
+    return max(4, (length + 3) & ~3)
