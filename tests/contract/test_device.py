@@ -21,6 +21,7 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import unbroken
+from tests.rigs.device import accelerators
 from tests.rigs.launch import finish
 from tests.rigs.paths import ROOT
 from tests.rigs.standin.install import install
@@ -35,8 +36,7 @@ from unbroken.training.step.live_buffers import tensor_bytes
 from unbroken.training.step.metrics import Metrics
 from unbroken.worker.forkserver import preloading
 
-ACCELERATOR = torch.accelerator.current_accelerator(check_available=True)
-ACCELERATORS = [] if ACCELERATOR is None else [ACCELERATOR.type]
+ACCELERATORS = accelerators()
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -275,6 +275,7 @@ def test_a_foreign_device_does_all_of_this(tmp_path: Path) -> None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)("g++ is not installed")
     install(tmp_path)
     env = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))}
+    env["TEST_DEVICE"] = "standin"
     command = [sys.executable, "-m", "pytest", "-q", "--timeout", "600", "--basetemp", str(tmp_path / "tests"), "-k", "standin"]
     command += map(str, [*sorted(Path(__file__).parent.glob("test_device*.py")), ROOT / "tests/rigs/standin/selftest.py"])
     done = subprocess.run(command, env=env, cwd=ROOT, capture_output=True, text=True, check=False)

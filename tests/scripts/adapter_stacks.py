@@ -24,6 +24,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
+from tests.rigs.device import DEVICE, init_process_group
+
 STEPS, STEPS_PER_EPOCH, OWN_CHECKPOINT = 12, 4, 4
 """A step has two micro-batches of two samples on each rank. With `saves`, a stack writes its own checkpoint and ends at OWN_CHECKPOINT."""
 
@@ -57,7 +59,7 @@ class Net(nn.Module):
 
     def forward(self, x):
         before_forward()
-        noise = torch.randint(4, x.shape) + random.randrange(4) + self.epochs
+        noise = torch.randint(4, x.shape, device=x.device) + random.randrange(4) + self.epochs
         return {"loss": (self.weight * self.weight * x * noise).sum(0).sum() / 16}
 
 
@@ -83,7 +85,8 @@ def hugging_face(folder, saves, loads):
     optimizer = sgd(net)
     options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_grad_norm": 0, "logging_steps": 1}
     options |= {"save_strategy": "steps" if saves else "no", "save_steps": OWN_CHECKPOINT, "num_train_epochs": STEPS // STEPS_PER_EPOCH}
-    args = TrainingArguments(str(folder / "out"), report_to="none", use_cpu=True, disable_tqdm=True, ddp_backend="gloo", **options)
+    options |= {"use_cpu": True, "ddp_backend": "gloo"} if DEVICE == "cpu" else {}
+    args = TrainingArguments(str(folder / "out"), report_to="none", disable_tqdm=True, **options)
     torch.serialization.register_package(0, lambda _: None, lambda storage, place: storage if place.startswith("cpu:") else None)
     Trainer(net, args, train_dataset=Rows(), optimizers=(optimizer, halving(optimizer)), callbacks=[Hooks()]).train(loads or None)
     return net
@@ -109,7 +112,7 @@ def lightning(folder, saves, loads):
     options = dict.fromkeys(("enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
     options |= {"devices": dist.get_world_size(), "strategy": "ddp", "accumulate_grad_batches": 2, "log_every_n_steps": 1}
     epochs = (OWN_CHECKPOINT if saves else STEPS) // STEPS_PER_EPOCH
-    trainer = pl.Trainer(accelerator="cpu", max_epochs=epochs, logger=pl.loggers.CSVLogger(folder), **options)
+    trainer = pl.Trainer(accelerator=DEVICE, max_epochs=epochs, logger=pl.loggers.CSVLogger(folder), **options)
     trainer.fit(module, DataLoader(Rows(), 2, shuffle=True), ckpt_path=folder / "own.ckpt" if loads else None)
     if saves:
         trainer.save_checkpoint(folder / "own.ckpt")
@@ -122,7 +125,7 @@ def accelerate(folder, saves, loads):
 
     from unbroken.integrations.accelerate import follow
 
-    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    accelerator = Accelerator(cpu=DEVICE == "cpu", gradient_accumulation_steps=2)
     net = Net()
     optimizer = sgd(net)
     model, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(Rows(), 2, shuffle=True))
@@ -165,7 +168,7 @@ def mmengine(folder, saves, loads, by_epoch=True):
     steps = OWN_CHECKPOINT if saves else STEPS
     sampler = {"type": "DefaultSampler" if by_epoch else "InfiniteSampler", "shuffle": True}
     Runner(
-        MMDistributedDataParallel(model),
+        MMDistributedDataParallel(model.to(DEVICE)),
         str(folder / "out"),
         train_dataloader={"dataset": Rows(), "batch_size": 2, "sampler": sampler, "collate_fn": {"type": "default_collate"}},
         train_cfg={"by_epoch": by_epoch} | ({"max_epochs": steps // STEPS_PER_EPOCH} if by_epoch else {"max_iters": 2 * steps}),
@@ -250,7 +253,7 @@ def train(folder, *, attached=False, saves=False, loads=False, victim=None, firs
     folder = Path(folder)
     folder.mkdir(parents=True, exist_ok=True)
     os.environ |= {"UNBROKEN_LOSE_AT_MOST": "1 steps"} | (env or {})
-    dist.init_process_group("gloo")
+    init_process_group()
     torch.manual_seed(0)
     random.seed(0)
     if victim == dist.get_rank():
@@ -271,16 +274,20 @@ def train(folder, *, attached=False, saves=False, loads=False, victim=None, firs
                 raise
             return json.dumps({"refusal": str(error)})
     tensors = [tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in net.state_dict().values()]
-    digest = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in tensors)).hexdigest()
+    digest = hashlib.sha256(b"".join(tensor.cpu().numpy().tobytes() for tensor in tensors)).hexdigest()
     dist.barrier()
     return json.dumps({"weights": digest, "warnings": [str(warning.message) for warning in caught]})
 
 
 def preload(stack):
     if stack == "torchtitan":
-        runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))  # it gives torchtitan a device
+        if DEVICE == "cpu":
+            runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))  # it gives torchtitan a device
         sys.path.append(str(UNMODIFIED))
         sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # they need Triton, and a dense model never calls them
+    if DEVICE not in ("cpu", "standin"):  # a library may start the device at import, and no rank could be forked then
+        return
+    if stack == "torchtitan":
         importlib.import_module("titan_on_cpu").tiny()
     modules = {"hugging_face": "transformers.trainer", "mmengine": "mmengine.runner", "mmengine_iterations": "mmengine.runner"}
     importlib.import_module(modules.get(stack, stack))

@@ -14,6 +14,7 @@ import pytest
 
 import unbroken
 from tests.rigs.attached import Job
+from tests.rigs.device import DEVICE, num_ranks
 from tests.rigs.forked_ranks import Jobs, engine, newest, starts
 from tests.rigs.journals import journal
 from tests.rigs.tiny_run import end_agent
@@ -26,8 +27,11 @@ from unbroken.store.tiers.disk import DiskTier
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 
 PINNED = Path(__file__).parents[2] / "golden" / "adapters"
-RANKS = 3
+RANKS = num_ranks(3)
+DEEPSPEED_DEVICE = "cpu" if DEVICE == "standin" else DEVICE
 OF_THE_MACHINE = ("/environment", "/hardware", "/topology", "/options")
+
+with_pinned_root = pytest.mark.skipif(DEVICE != "cpu", reason="the pinned roots are those of a CPU")
 
 
 class Stack(NamedTuple):
@@ -55,7 +59,7 @@ class Trainings:
 
     def __init__(self, name):
         self.name, self.stack = name, STACKS[name]
-        self.jobs = Jobs("adapter_stacks", self.stack.package, ADAPTER_STACK=name, HF_HUB_OFFLINE="1", DS_ACCELERATOR="cpu")
+        self.jobs = Jobs("adapter_stacks", self.stack.package, ADAPTER_STACK=name, HF_HUB_OFFLINE="1", DS_ACCELERATOR=DEEPSPEED_DEVICE)
 
     def run(self, folder, ranks=1, kill=None, **options):
         result = self.jobs.run(folder, ranks, kill, **options)
@@ -75,6 +79,8 @@ class Trainings:
 
 @pytest.fixture(scope="module", params=STACKS)
 def trainings(request):
+    if DEVICE == "standin" and request.param not in ("hugging_face", "accelerate"):
+        pytest.skip("this stack knows only a fixed list of vendors")
     found = Trainings(request.param)
     with contextlib.closing(found.jobs):
         yield found
@@ -102,6 +108,7 @@ def stored(run):
     }
 
 
+@with_pinned_root
 def test_the_state_root_and_the_stored_keys_are_the_pinned_ones(trainings, finished, request):
     """`--pin` writes the files that are missing."""
     path, found = PINNED / f"{trainings.name}.json", stored(finished[0] / "run")
@@ -169,6 +176,7 @@ def test_a_missing_hook_is_named_before_a_run_is_created(trainings, tmp_path):
     assert not (tmp_path / "job/run/run.json").exists()
 
 
+@with_pinned_root
 def test_the_launcher_finds_a_plug_in_by_its_entry_point(tmp_path):
     command = [
         "python",
