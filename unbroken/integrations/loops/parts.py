@@ -12,10 +12,10 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.integrations.loops import holders
 from unbroken.integrations.loops.known import Known
 from unbroken.state import sharded
 from unbroken.state.deepspeed.engine import is_engine
+from unbroken.state.discovery import entries
 from unbroken.state.flatten import has_state
 from unbroken.state.optimizer_state import members
 from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
@@ -149,10 +149,10 @@ def _without_wrapper(optimizer: Any) -> Any:
 def _holds(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:
     if holder is None:  # a variable has a key, and a function's default has none
         return key is None
-    if isinstance(holder, (*holders.SEQUENCES, tuple)):
+    if isinstance(holder, (*entries.SEQUENCES, tuple)):
         return key < len(holder) and holder[key] is value  # type: ignore[index]
-    entries = holder if type(holder) is dict else holders.entries_of(holder) or {}
-    return entries.get(key) is value
+    found = holder if type(holder) is dict else entries.read(holder) or {}
+    return found.get(key) is value
 
 
 def _distinct(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from unbroken.state import names, sharded
-from unbroken.training.own_loops.held.libraries import is_library_class
+from unbroken.state.discovery.origins import is_library_class
 
 MODEL = "model"
 """The name of their root."""

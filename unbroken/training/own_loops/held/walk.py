@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from unbroken.snapshot.capture.copying import LARGE_BYTES
 from unbroken.state import names, sharded, tensors, wrappers, zero3
+from unbroken.state.discovery.origins import is_library_class, library_attributes
 from unbroken.state.optimizer_state import members
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
-from unbroken.training.own_loops.held.libraries import is_library_class, library_attributes
 from unbroken.training.own_loops.held.trained import TrainedModules, is_library_module
 from unbroken.training.own_loops.held.values import DICTS, MAX_TENSORS, SEQUENCES, NotData, Splitter, TooLong
 

@@ -1,0 +1,225 @@
+"""Create the values that `encoder` has described. No code that a snapshot names is imported or called."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch import nn
+
+from unbroken.state import packing, sharded
+from unbroken.state.discovery import entries
+from unbroken.state.discovery.clocks import CLOCKS
+from unbroken.state.discovery.graph import ABSENT, ObjectGraph
+from unbroken.state.discovery.kinds import DICTS, FACTORIES, SEQUENCES, Kind, can_rebuild, kind_of, name_of, native_bases
+from unbroken.state.generators import BY_NAME, KINDS
+
+
+class Missing(Exception):
+    """This process has no counterpart of a saved value."""
+
+    def __init__(self, *, is_harmless: bool = False) -> None:
+        self.is_harmless = is_harmless
+
+
+class Decoder:
+    """Decodes the nodes of one `Encoder`, in their order.
+
+    Each method takes `live`, the value that the restarted script has in that place, or `ABSENT`. It supplies what no snapshot holds,
+    such as a function or a local class. If repeated code has created it, it is filled in place, because others may refer to it.
+    """
+
+    def __init__(self, graph: ObjectGraph, tensors: Sequence[torch.Tensor] | Mapping[int, torch.Tensor], device: torch.device) -> None:
+        self.graph = graph
+        self.tensors = tensors
+        self.device = device
+        self._built: dict[int, Any] = {}
+        self._taken: set[int] = set()
+        """The ids of live objects that must not be filled with saved values, or not a second time."""
+
+    def value(self, node: Any, live: Any) -> Any:
+        if type(node) is not list:
+            return node
+        match node:
+            case ["known", path] if path in self.graph.objects:
+                return self.graph.objects[path]
+            case ["again", number] if number in self._built:
+                return self._built[number]
+            case ["again", -1] if live is not ABSENT:
+                return live
+            case ["again", -1]:  # it is reported where it appears first
+                raise Missing(is_harmless=True)
+            case ["keep", name, is_harmless]:
+                if name_of(type(live)) != name:
+                    raise Missing(is_harmless=is_harmless)
+                return live
+            case ["clock", name]:
+                now = CLOCKS[name]()
+                return live if type(live) is type(now) and live and live <= now else now
+            case ["new", number, *content]:
+                self._built[number] = value = self.new(number, content, live)
+                return value
+        return _immutable(node)
+
+    def new(self, number: int, content: list[Any], live: Any) -> Any:
+        match content:
+            case ["tensor", index, is_cpu, strides, is_parameter, requires_grad]:
+                saved = self.tensors[index]
+                tensor = torch.empty_strided(saved.shape, strides, dtype=saved.dtype, device="cpu" if is_cpu else self.device).copy_(saved)
+                return nn.Parameter(tensor, requires_grad) if is_parameter else tensor.requires_grad_(requires_grad)
+            case ["shard", index] if isinstance(live, torch.Tensor) and sharded.is_distributed(live):
+                sharded.local(tensor := live.detach().clone()).copy_(self.tensors[index])
+                return tensor
+            case ["view", path] if path in self.graph.objects:
+                return self.graph.objects[path].detach()
+            case ["array", index]:
+                return self.tensors[index].numpy().copy()
+            case ["packed", data]:
+                return packing.decode(data)
+            case ["bytearray", data]:
+                return bytearray(data)
+            case ["generator", name, state]:
+                if KINDS.get(type(live)) is not BY_NAME[name] or not self._claim(live, type(live)):
+                    return BY_NAME[name].make(packing.decode(state))
+                put_state(live, state)
+                return live
+            case ["sequence", name, items, limit]:
+                return self._sequence(number, SEQUENCES[name], items, limit, live)
+            case ["named tuple", name, items]:
+                return tuple.__new__(_class_named(name, live), self.items(items, live))
+            case ["dict", name, pairs, factory]:
+                return self._dict(number, DICTS[name], pairs, factory, live)
+            case ["object", name, attributes, pairs]:
+                return self._object(number, _class_named(name, live), attributes, pairs, live)
+            case ["state", name, state] if name_of(type(live)) == name and self._claim(live, type(live)):
+                live.load_state_dict(self.value(state, ABSENT))
+                return live
+        raise Missing
+
+    def _sequence(self, number: int, kind: Any, items: list[Any], limit: int | None, live: Any) -> Any:
+        if kind not in entries.SEQUENCES:
+            return kind(self.items(items, live))
+        value = deque(maxlen=limit) if kind is deque else kind()
+        if self._claim(live, kind) and getattr(live, "maxlen", None) == limit:
+            value = live
+        self._built[number] = value
+        entries.fill(value, self.items(items, live))
+        return value
+
+    def items(self, node: list[Any], live: Any) -> list[Any]:
+        how, content = node
+        if how == "plain":
+            return list(content)
+        if how == "stacked":
+            return [one.clone() for one in self.value(content, ABSENT)]
+        olds = list(live) if isinstance(live, list | tuple | deque) else []
+        return [self.value(item, olds[place] if place < len(olds) else ABSENT) for place, item in enumerate(content)]
+
+    def _dict(self, number: int, kind: Any, pairs: list[Any], factory: Any, live: Any) -> Any:
+        self._built[number] = value = live if self._claim(live, kind) else kind()
+        if factory is not None:
+            value.default_factory = self.value(factory, getattr(live, "default_factory", None))
+        self.assign(value, self.pairs(pairs, dict(live) if isinstance(live, dict) else {}))
+        return value
+
+    def _object(self, number: int, kind: Any, attributes: list[Any], pairs: list[Any], live: Any) -> Any:
+        if not can_rebuild(kind):
+            raise Missing
+        self._built[number] = value = live if self._claim(live, kind) else native_bases(kind)[0].__new__(kind)
+        of_live = entries.attributes_of(live) if type(live) is kind else None
+        for key, child in self.pairs(attributes, of_live or {}).items():
+            if isinstance(value, dict):
+                vars(value)[key] = child
+            else:
+                entries.put(value, key, child)
+        for key, child in self.pairs(pairs, dict(dict.items(value)) if pairs else {}).items():
+            (OrderedDict if isinstance(value, OrderedDict) else dict).__setitem__(value, key, child)
+        return value
+
+    def pairs(self, pairs: list[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
+        found = {}
+        for key_node, node in pairs:
+            key = self.value(key_node, ABSENT)
+            found[key] = self.value(node, live.get(key, ABSENT))
+        return found
+
+    def _claim(self, live: Any, kind: Any) -> bool:
+        """Return True if `live` may be filled in place."""
+        is_free = type(live) is kind and self.graph.path_of(live) is None and id(live) not in self._taken
+        self._taken.add(id(live))
+        return is_free
+
+    def assign(self, holder: Any, wanted: Mapping[Any, Any]) -> None:
+        """Make the entries of a holder equal to `wanted`, in a dict also in their order."""
+        live = self.graph.entries_of(holder) or {}
+        if isinstance(holder, dict) and not _begins_with(wanted, live):
+            holder.clear()
+            live = {}
+        for key in live.keys() - wanted.keys():
+            if not isinstance(live[key], ModuleType):  # an import has added it to its package
+                entries.drop(holder, key)
+        for key, value in wanted.items():
+            if live.get(key, ABSENT) is not value:
+                entries.put(holder, key, value)
+
+
+def _immutable(node: list[Any]) -> Any:
+    match node:
+        case ["packed", data]:
+            return packing.decode(data)
+        case ["range", *numbers]:
+            return range(*numbers)
+        case ["complex", *numbers]:
+            return complex(*numbers)
+        case ["device", name]:
+            return torch.device(name)
+        case ["dtype", name]:
+            return getattr(torch, name.removeprefix("torch."))
+        case ["path", text]:
+            return Path(text)
+        case ["datetime", text]:
+            return datetime.fromisoformat(text)
+        case ["timedelta", *numbers]:
+            return timedelta(*numbers)
+        case ["member", name, member]:
+            return _class_named(name, None).__members__[member]
+        case ["factory", name]:
+            return FACTORIES[name]
+    raise Missing
+
+
+def _class_named(name: str, live: Any) -> Any:
+    """Find a class among the modules that are loaded."""
+    if name_of(type(live)) == name:
+        return type(live)
+    module, _, qualified = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in qualified.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if not isinstance(found, type):
+        raise Missing
+    return found
+
+
+def _begins_with(wanted: Mapping[Any, Any], live: Mapping[Any, Any]) -> bool:
+    """Compare the order of the keys. They may be tensors, for which `==` gives no bool."""
+    return len(live) <= len(wanted) and all(map(entries.is_same, live, wanted))
+
+
+def put_state(value: Any, state: bytes) -> None:
+    """Invert `encoder.state_of`."""
+    if type(value) in KINDS:
+        KINDS[type(value)].put(value, packing.decode(state))
+    elif kind_of(value) is Kind.FILE:
+        value.seek(packing.decode(state))
+    elif hasattr(value, "frombytes") or isinstance(value, bytearray):  # these may have grown
+        del value[:]
+        (value.frombytes if hasattr(value, "frombytes") else value.extend)(state)
+    else:
+        memoryview(value).cast("B")[:] = state

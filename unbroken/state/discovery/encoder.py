@@ -1,0 +1,220 @@
+"""Describe values, and what has changed in the objects of a graph, as plain data and a list of tensors.
+
+A scalar stands for itself. Any other value is a *node*: a list whose first item is its kind. `decoder` reads them.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from pathlib import PurePath
+from types import FunctionType, GeneratorType
+from typing import Any
+
+import torch
+from torch import nn
+
+from unbroken.state import constants, packing, sharded, tensors
+from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.graph import MAX_TENSORS, ObjectGraph, label_of
+from unbroken.state.discovery.kinds import DICTS, FACTORIES, SEQUENCES, Kind, can_rebuild, kind_of, name_of, tensor_of
+from unbroken.state.flatten import has_state
+from unbroken.state.generators import KINDS
+from unbroken.state.packing import SCALARS
+
+MAX_DEPTH = 40
+
+MIN_STACKED = 16
+"""A list of at least this many scalar tensors, such as losses, is saved as one tensor."""
+
+
+class Encoder:
+    """Encodes the values of one moment. Tensors are referenced, not copied.
+
+    Attributes:
+        tensors: What the nodes refer to by number.
+        tensor_paths: The path of each of them.
+        unsaved: By path, the objects that the nodes only name, although they may hold state.
+        referenced: The paths of the graph's objects that the nodes refer to.
+    """
+
+    min_shared_array_bytes = constants.MIN_BYTES
+    """A smaller array is copied into its node."""
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        self.graph = graph
+        self.tensors: list[torch.Tensor] = []
+        self.tensor_paths: list[str] = []
+        self.unsaved: dict[str, Any] = {}
+        self.referenced: set[str] = set()
+        self._numbers: dict[int, int] = {}
+        self._alive: list[Any] = []  # so that no other object gets one of those ids
+
+    def variable(self, path: str, value: Any, depth: int = 0) -> Any:
+        """Encode a variable or an attribute. Unlike an item of a log, it may be a timer."""
+        clock = self.graph.timers.clock_of(path, value)
+        return self.value(path, value, depth) if clock is None else ["clock", clock]
+
+    def value(self, path: str, value: Any, depth: int = 0) -> Any:
+        known = self.graph.path_of(value)
+        if known is not None:
+            self.referenced.add(known)
+            return ["known", known]
+        if type(value) is int and value.bit_length() > 63:
+            return ["packed", packing.encode(value)]
+        if type(value) in SCALARS:
+            return value
+        if (node := _immutable(value)) is not None:
+            return node
+        if id(value) in self._numbers:
+            return ["again", self._numbers[id(value)]]
+        if depth > MAX_DEPTH or len(self.tensors) > MAX_TENSORS:
+            return self.unsavable(path, value)
+        number = self._numbers[id(value)] = len(self._numbers)
+        self._alive.append(value)
+        node = self.mutable(path, value, depth + 1)
+        if node is None:
+            self._numbers[id(value)] = -1
+            return self.unsavable(path, value)
+        return ["new", number, *node]
+
+    def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Return the content of an object that was created during training, or None if a restart cannot create it."""
+        cls: Any = type(value)
+        match kind_of(value):
+            case Kind.TENSOR:
+                return self._tensor(path, value)
+            case Kind.ARRAY | Kind.IMMUTABLE:
+                return self._array(path, value)
+            case Kind.BUFFER if cls is bytearray:
+                return ["bytearray", bytes(value)]
+            case Kind.GENERATOR:
+                return ["generator", KINDS[cls].name, state_of(value)]
+            case Kind.SEQUENCE | Kind.TUPLE if cls in SEQUENCES.values():
+                return ["sequence", cls.__name__, self.items(path, value, depth), getattr(value, "maxlen", None)]
+            case Kind.TUPLE if hasattr(cls, "_fields"):
+                return ["named tuple", name_of(cls), self.items(path, value, depth)]
+            case Kind.DICT if cls in DICTS.values():
+                factory = self.value(path, getattr(value, "default_factory", None), depth)
+                return ["dict", cls.__name__, self.pairs(path, value, depth, is_dict=True), factory]
+            case kind if can_rebuild(cls):
+                attributes = self.pairs(path, entries.attributes_of(value) or {}, depth, is_dict=False)
+                pairs = self.pairs(path, dict(dict.items(value)), depth, is_dict=True) if kind is Kind.DICT else []
+                return ["object", name_of(cls), attributes, pairs]
+            case Kind.OBJECT | Kind.MODULE if has_state(value):  # such as a GradScaler for each epoch
+                return ["state", name_of(cls), self.value(path, value.state_dict(), depth)]
+        return None
+
+    def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
+        items = list(value)
+        if are_plain(items):
+            return ["plain", items]
+        if len(items) >= MIN_STACKED and self._are_scalar_tensors(items):
+            return ["stacked", self.value(path, torch.stack(items).detach(), depth)]
+        return ["each", [self.value(f"{path}[{number}]", item, depth) for number, item in enumerate(items)]]
+
+    def pairs(self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool) -> list[Any]:
+        pairs = []
+        for position, (key, child) in enumerate(list(found.items())):
+            key_node = key if type(key) is str else self.value(path, key, depth)
+            child_path = path + label_of(key, position) if is_dict else f"{path}.{key}"
+            is_logged = type(key) is not str or path.endswith("]")
+            encode = self.value if is_logged else self.variable
+            pairs.append([key_node, encode(child_path, child, depth)])
+        return pairs
+
+    def unsavable(self, path: str, value: Any) -> list[Any]:
+        """Return the node of an object that a restart keeps, if it has one of the same class."""
+        is_harmless = self._is_harmless(value)
+        if not is_harmless:
+            self.unsaved[path] = value
+        return ["keep", name_of(type(value)), is_harmless]
+
+    def add_tensor(self, path: str, tensor: torch.Tensor) -> int:
+        self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)  # those have no version counter
+        self.tensor_paths.append(path)
+        return len(self.tensors) - 1
+
+    def _tensor(self, path: str, value: torch.Tensor) -> list[Any] | None:
+        local = sharded.local(value.detach())
+        if not is_dense(local):
+            return None
+        if (known := self.graph.path_of_view(local)) is not None:
+            return ["view", known]
+        number = self.add_tensor(path, local)
+        if sharded.is_distributed(value):
+            return ["shard", number]
+        strides = list(torch.empty_like(local, device="meta").stride())
+        return ["tensor", number, value.is_cpu, strides, type(value) is nn.Parameter, value.is_leaf and value.requires_grad]
+
+    def _array(self, path: str, value: Any) -> list[Any] | None:
+        tensor = tensor_of(value)
+        if tensor is not None and tensor.nbytes >= self.min_shared_array_bytes:
+            return ["array", self.add_tensor(path, tensor)]
+        packed = packing.encode(value)
+        return None if packed is None else ["packed", packed]
+
+    def _are_scalar_tensors(self, items: list[Any]) -> bool:
+        if set(map(type, items)) != {torch.Tensor} or items[0].ndim:
+            return False
+        return len({(one.shape, one.dtype, one.device) for one in items}) == 1 and not any(map(self.graph.path_of, items))
+
+    def _is_harmless(self, value: Any) -> bool:
+        cls: Any = type(value)
+        match kind_of(value):
+            case Kind.ITERATOR:
+                return cls is GeneratorType and value.gi_frame is None  # it has run out
+            case Kind.FILE:
+                return bool(value.closed or not value.readable())
+            case Kind.CODE if cls is FunctionType:  # a closure has state of its own
+                return value.__closure__ is None or not self.graph.is_from_project(value)
+            case Kind.CODE:
+                return not issubclass(cls, functools.partial)
+        return issubclass(cls, BaseException) or origins.belongs_to_process(cls)
+
+
+def state_of(value: Any) -> bytes | None:
+    """Return the state of one of `ObjectGraph.with_state`. Raises OSError for a text file whose lines the script iterates over."""
+    match kind_of(value):
+        case Kind.GENERATOR:
+            return packing.encode(KINDS[type(value)].take(value))
+        case Kind.BUFFER:
+            return bytes(memoryview(value).cast("B"))
+    return None if value.closed else packing.encode(value.tell())
+
+
+def are_plain(items: list[Any]) -> bool:
+    """Return True if all items stand for themselves."""
+    classes = set(map(type, items))
+    if int in classes and classes <= SCALARS:
+        integers = items if len(classes) == 1 else [item for item in items if type(item) is int]
+        return bool(max(map(abs, integers)).bit_length() < 64)
+    return classes <= SCALARS
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Return True if the values can be read. FSDP frees the memory of live tensors."""
+    return tensors.refusal(tensor) is None and not tensor.is_nested and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
+
+
+def _immutable(value: Any) -> list[Any] | None:
+    kind: Any = type(value)
+    if kind is range:
+        return ["range", value.start, value.stop, value.step]
+    if kind is complex:
+        return ["complex", value.real, value.imag]
+    if kind is torch.device or kind is torch.dtype:
+        return [kind.__name__, str(value)]
+    if issubclass(kind, PurePath):
+        return ["path", str(value)]
+    if kind is datetime:
+        return ["datetime", value.isoformat()]
+    if kind is timedelta:
+        return ["timedelta", value.days, value.seconds, value.microseconds]
+    if issubclass(kind, enum.Enum):
+        return ["member", name_of(kind), value.name]
+    if kind is type and value in FACTORIES.values():
+        return ["factory", value.__name__]
+    return None

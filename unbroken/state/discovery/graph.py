@@ -1,0 +1,303 @@
+"""The walker. It names the objects that exist when training begins, and later finds those whose contents have changed.
+
+Walking again at every step would cost several microseconds for each attribute. Each mutable object therefore keeps a shallow copy of
+its contents, and one pass in C compares them all by identity. Only `__dict__`, slots and containers are read, so no property runs and no
+collective starts.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from unbroken.state import tensors
+from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.clocks import Timers
+from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.packing import SCALARS
+
+MAX_OBJECTS = 50_000
+
+MAX_ITEMS = 1024
+"""A longer container is data or a log. Its items are not looked into, unless they are tensors."""
+
+MAX_TENSORS = 20_000
+
+ABSENT: Any = object()
+"""Stands for no value. It differs from every value."""
+
+_BLOCK_HOLDERS = 32
+_DATA = (Kind.TENSOR, Kind.ARRAY, Kind.SEQUENCE, Kind.TUPLE, Kind.DICT)
+
+
+class Holder(NamedTuple):
+    """A mutable object, and its entries or items when training began."""
+
+    value: Any
+    before: dict[Any, Any] | list[Any]
+
+
+class ObjectGraph:
+    """The objects below some roots, by path. A subclass adds the roots, and narrows the walk through `entries_of`, `links` and `visit`.
+
+    Attributes:
+        with_state: The generators, input files and buffers, whose state is not in entries.
+        lost: The paths of the objects that may be changing and cannot be saved.
+        unexplored: The paths at which a limit has stopped the walk.
+    """
+
+    def __init__(self) -> None:
+        self.objects: dict[str, Any] = {}
+        self.holders: dict[str, Holder] = {}
+        self.with_state: dict[str, Any] = {}
+        self.lost: list[str] = []
+        self.unexplored: list[str] = []
+        self.timers = Timers()
+        self._paths: dict[int, str] = {}
+        self._views: dict[tensors.View, str] = {}
+        self._queue: deque[str] = deque()
+        self._is_full = False
+
+        self._children: dict[str, dict[Any, str]] = defaultdict(dict)
+        self._num_parents: Counter[str] = Counter()
+        self._orphans: set[str] = set()
+
+        self._blocks: list[tuple[list[str], entries.Contents]] | None = None
+        self._written: set[str] = set()
+        self._positions: dict[str, int] = {}
+        self.register("torch.default_generator", torch.default_generator)
+
+    # -- walking ----------------------------------------------------------------------------------------------------------------
+
+    def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
+        """Register a value that `parent` holds under `key`, and have it visited. Returns what the parent holds from now on."""
+        if type(value) in SCALARS:
+            return value
+        is_new = id(value) not in self._paths
+        if is_new and len(self.objects) > MAX_OBJECTS:
+            if not self._is_full:
+                self.lost.append(f"{path} and what else follows the first {MAX_OBJECTS} objects")
+            self._is_full = True
+            return value
+        path = self.register(path, value)
+        self._children[parent][(path,) if key is None else key] = path
+        self._num_parents[path] += 1
+        if is_new:
+            self.schedule(path, parent, key)
+        return value
+
+    def register(self, path: str, value: Any) -> str:
+        """Name an object without looking into it, unless it has a name. Returns its name."""
+        if id(value) in self._paths:
+            return self._paths[id(value)]
+        while path in self.objects:
+            path += "'"
+        self._paths[id(value)] = path
+        self.objects[path] = value
+        if tensors.is_plain(value) and (view := _view_of(value)):
+            self._views.setdefault(view, path)
+        return path
+
+    def schedule(self, path: str, parent: str, key: Any) -> None:
+        """Have a new object visited. The order decides the path of an object with two parents, so stored runs depend on it."""
+        self._queue.append(path)
+
+    def walk(self) -> None:
+        """Visit all that is scheduled."""
+        while self._queue:
+            path = self._queue.popleft()
+            self.visit(path, self.objects[path])
+
+    def visit(self, path: str, value: Any) -> None:
+        """Add what an object holds."""
+        kind = kind_of(value)
+        if kind in (Kind.GENERATOR, Kind.BUFFER) or (kind is Kind.FILE and _is_input_file(value)):
+            self.with_state[path] = value
+        elif _is_unsavable(kind, value):
+            self.lost.append(path)
+        elif kind in (Kind.SEQUENCE, Kind.TUPLE):
+            self._visit_items(path, value)
+        elif kind not in (Kind.TENSOR, Kind.ARRAY):
+            for name, part in self.links(value):
+                self.add(f"{path}.{name}", part, path)
+            self._visit_entries(path, value)
+
+    def entries_of(self, value: Any) -> dict[Any, Any] | None:
+        """Return a copy of those entries of an object that may be state, or None if it is not looked into."""
+        return entries.read(value)
+
+    def is_from_project(self, code: Any) -> bool:
+        """Return True for a module, class or function whose variables may be state."""
+        return origins.is_from_project(code)
+
+    def links(self, value: Any) -> Iterator[tuple[str, Any]]:
+        """Yield what a value leads to, other than through its entries."""
+        cls: Any = type(value)
+        if cls is MethodType:
+            yield "__self__", value.__self__
+        elif cls is functools.partial:
+            yield from (("func", value.func), ("args", value.args), ("keywords", value.keywords))
+        elif cls is FunctionType:
+            if "__wrapped__" in vars(value):
+                yield "__wrapped__", vars(value)["__wrapped__"]
+            if self.is_from_project(value):
+                yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+                yield from (("defaults", value.__defaults__), ("keyword defaults", value.__kwdefaults__))
+        elif cls in (BuiltinMethodType, MethodWrapperType):
+            if kind_of(value.__self__) in (Kind.ITERATOR, Kind.GENERATOR):  # such as `count().__next__`
+                yield "__self__", value.__self__
+        elif not issubclass(cls, type) and self.is_from_project(cls):
+            yield "__class__", cls
+
+    def child_path(self, path: str, holder: Any, key: Any, position: int) -> str:
+        """Return the path of an entry."""
+        return path + label_of(key, position) if kind_of(holder) is Kind.DICT else f"{path}.{key}"
+
+    def _visit_items(self, path: str, value: Any) -> None:
+        has_order = not isinstance(value, set | frozenset)  # that of a set differs between processes
+        if has_order and self._is_explored(path, value):
+            for number, item in enumerate(list(value)):
+                self.add(f"{path}[{number}]", item, path, number)
+        if kind_of(value) is Kind.SEQUENCE:
+            self.holders[path] = Holder(value, list(value))
+
+    def _visit_entries(self, path: str, value: Any) -> None:
+        found = self.entries_of(value)
+        if found is None:
+            return
+        if kind_of(value) is not Kind.DICT or self._is_explored(path, found.values()):
+            for position, (key, child) in enumerate(found.items()):
+                found[key] = self.add(self.child_path(path, value, key, position), child, path, key)
+        self.holders[path] = Holder(value, found)
+
+    def _is_explored(self, path: str, items: Any) -> bool:
+        if len(items) <= MAX_ITEMS:
+            return True
+        kind = kind_of(next(iter(items)))
+        if kind is Kind.TENSOR and len(items) <= MAX_TENSORS:
+            return True
+        if kind is not Kind.SCALAR:
+            self.unexplored.append(f"the items of {path}")
+        return False
+
+    # -- looking up -------------------------------------------------------------------------------------------------------------
+
+    def path_of(self, value: Any) -> str | None:
+        return self._paths.get(id(value))
+
+    def path_of_view(self, tensor: torch.Tensor) -> str | None:
+        """Return the path of a tensor with the same memory, such as the parameter behind an entry of `state_dict()`."""
+        view = _view_of(tensor)
+        path = self._views.get(view)
+        return path if path in self.objects and _view_of(self.objects[path]) == view else None
+
+    def of_type(self, cls: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the objects that the walk has met, nearest first."""
+        return ((path, value) for path, value in self.objects.items() if issubclass(type(value), cls) and not path.startswith(":"))
+
+    # -- changes ----------------------------------------------------------------------------------------------------------------
+
+    def watch(self, excluded: Iterable[str] = ()) -> None:
+        """Begin to look for writes to the holders. Call once, after the walk."""
+        self._positions = {path: position for position, path in enumerate(self.holders)}
+        self._written = set(excluded)
+        paths = list(self.holders)
+        self._blocks = [self._block(paths[start : start + _BLOCK_HOLDERS]) for start in range(0, len(paths), _BLOCK_HOLDERS)]
+
+    def written(self) -> list[str]:
+        """Return the paths of the holders that may differ from what they were, in the order of the walk."""
+        assert self._blocks is not None
+        for number, (paths, contents) in enumerate(self._blocks):
+            if not contents.are_unchanged():
+                self._written.update(path for path in paths if path in self.holders and self.has_changed(path))
+                self._blocks[number] = self._block(paths)
+        return sorted(filter(self.holders.__contains__, self._written), key=self._positions.__getitem__)
+
+    def has_changed(self, path: str) -> bool:
+        """Return True if a holder has other contents than when training began."""
+        value, before = self.holders[path]
+        if isinstance(before, list):
+            return not entries.are_identical(list(value), before)
+        now = self.entries_of(value) or {}
+        return not entries.are_identical([*now, *now.values()], [*before, *before.values()])
+
+    def _block(self, paths: list[str]) -> tuple[list[str], entries.Contents]:
+        paths = [path for path in paths if path in self.holders and path not in self._written]
+        return paths, entries.Contents([self.holders[path].value for path in paths])
+
+    # -- letting go -------------------------------------------------------------------------------------------------------------
+
+    def release(self, path: str, keys: Iterable[Any] | None = None) -> None:
+        """Count these entries of a holder, or all of them, as changed from now on, and let go of their first values.
+
+        A script that replaces a tensor expects its memory to be freed. Data without a parent is forgotten at once, and saved by value
+        if it appears elsewhere. Other objects keep their names until `forget_orphans`.
+        """
+        self._written.add(path)
+        before = self.holders[path].before
+        if isinstance(before, list):
+            before[:] = [ABSENT]
+            keys = list(self._children[path])
+        else:
+            keys = list(before if keys is None else keys)
+            before.update(dict.fromkeys(keys, ABSENT))
+        self._unlink(path, keys)
+
+    def forget_orphans(self, referenced: Iterable[str]) -> None:
+        """Forget the released objects, except those that have moved to another place."""
+        kept = set(referenced)
+        while unused := self._orphans - kept:
+            self._orphans -= unused
+            for path in unused:
+                self.forget(path)
+
+    def forget(self, path: str) -> None:
+        """Drop all references to an object."""
+        del self._paths[id(self.objects.pop(path))]
+        self.with_state.pop(path, None)
+        if self.holders.pop(path, None) and self._blocks is not None:
+            number = self._positions[path] // _BLOCK_HOLDERS
+            self._blocks[number][1].clear()
+        self._unlink(path, list(self._children[path]))
+
+    def _unlink(self, parent: str, keys: list[Any]) -> None:
+        children = self._children[parent]
+        for path in [children.pop(key) for key in keys if key in children]:
+            self._num_parents[path] -= 1
+            if self._num_parents[path] or path.startswith(":") or path not in self.objects:
+                continue
+            kind = kind_of(self.objects[path])
+            is_parameter = kind is Kind.TENSOR and self.objects[path].requires_grad
+            if kind in _DATA and not is_parameter:
+                self.forget(path)
+            else:
+                self._orphans.add(path)
+
+
+def label_of(key: Any, position: int) -> str:
+    """Return the part of a path for a dict's entry. The text of another key may hold an address."""
+    return f"[{key!r}]" if type(key) in SCALARS else f"[#{position}]"
+
+
+def _view_of(tensor: torch.Tensor) -> Any:
+    return tensors.view_key(tensor) if tensors.refusal(tensor) is None and not tensor.is_nested else None
+
+
+def _is_input_file(file: Any) -> bool:
+    return not file.closed and file.readable() and file.seekable() and not file.writable()
+
+
+def _is_unsavable(kind: Kind, value: Any) -> bool:
+    """Return True for what the script can both write and read, and what lies outside its objects."""
+    if kind is Kind.FILE:
+        return not value.closed and value.readable() and value.writable() and value not in (sys.stdout, sys.stderr)
+    if kind is Kind.ARRAY and isinstance(value, np.memmap):
+        return value.mode != "r" and bool(value.flags.writeable)
+    return kind in (Kind.EXTERNAL, Kind.ITERATOR)

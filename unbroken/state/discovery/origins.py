@@ -1,0 +1,128 @@
+"""Tell the script's own classes, functions and attributes from those of libraries, which adapters save or which belong to a process."""
+
+from __future__ import annotations
+
+import argparse
+import dis
+import functools
+import glob
+import inspect
+import os
+import sys
+import sysconfig
+from collections import UserDict
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+_PACKAGES = """
+    accelerate aim botocore clearml codecarbon comet_ml datasets deepspeed dvclive fsspec httpx huggingface_hub jinja2 lightning
+    lightning_fabric lightning_utilities matplotlib mlflow neptune numpy omegaconf openai pandas peft pyarrow pytorch_lightning ray requests
+    rich scipy swanlab tensorboard tensorboardX tokenizers torch torchdata torchtitan tqdm trackio transformers unbroken vllm wandb
+"""
+LIBRARIES = frozenset(_PACKAGES.split()) | sys.stdlib_module_names
+"""The objects of all other packages are looked into like the script's own."""
+
+_ALGORITHMS = ("peft.", "torch.ao.", "torch.distributions.", "torch.nn.utils.", "torch.optim.", "torch.quasirandom.")
+"""The parts of those libraries whose objects may hold training state that no adapter saves, such as AdaLoRA's importance scores."""
+
+_OF_THE_PROCESS = """
+    _thread aim clearml comet_ml concurrent contextlib csv _csv logging matplotlib mlflow neptune PIL rich swanlab tempfile tensorboardX
+    threading torch.amp torch.autograd torch.cuda torch.distributed torch.futures torch.profiler torch.utils.tensorboard tqdm wandb
+""".split()  # noqa: SIM905
+"""Modules whose objects do not affect the training. A restart keeps those that it has."""
+
+_FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "megatron", "peft", "torch", "torchtitan", "transformers", "unbroken")
+"""Never part of the project, even as a checkout."""
+
+_NAMESPACES = (argparse.Namespace, SimpleNamespace, UserDict)
+
+
+def module_name(name: str) -> str:
+    """Return the name that a module has in every process. `multiprocessing` renames the script."""
+    return name.replace("__mp_main__", "__main__")
+
+
+def is_from_project(code: Any) -> bool:
+    """Return True for a module, class or function of the script, or of a file that is not installed."""
+    if type(code) is FunctionType:
+        variables = code.__globals__
+    else:
+        module = code if issubclass(type(code), ModuleType) else sys.modules.get(str(code.__module__))
+        variables = {} if module is None else object.__getattribute__(module, "__dict__")
+    return _is_project_module(module_name(str(variables.get("__name__"))), variables.get("__file__"))
+
+
+@functools.lru_cache(maxsize=4096)
+def _is_project_module(name: str, path: str | None) -> bool:
+    if name == "__main__":
+        return True
+    if path is None or name.partition(".")[0] in _FRAMEWORKS:
+        return False
+    if path.startswith(sysconfig.get_path("stdlib")) or "site-packages" in path or "dist-packages" in path:
+        return False
+    # `pip install --target` leaves its records beside the packages.
+    depth = name.count(".") + 1 + path.endswith("__init__.py")
+    return not glob.glob("*.dist-info", root_dir=path.rsplit(os.sep, depth)[0])
+
+
+def is_open_class(kind: Any) -> bool:
+    """Return True if a script may keep state in the attributes of an instance."""
+    return issubclass(kind, _NAMESPACES) or not is_library_class(kind)
+
+
+@functools.lru_cache(maxsize=4096)
+def is_algorithm_class(kind: Any) -> bool:
+    """Return True for a class from `_ALGORITHMS`, or a subclass."""
+    return any(map(_is_defined_by_algorithm, kind.__mro__))
+
+
+@functools.lru_cache(maxsize=4096)
+def belongs_to_process(kind: Any) -> bool:
+    """Return True for the class of a lock, a logger, a progress bar or the like."""
+    modules = [f"{base.__module__}." for base in kind.__mro__ if base.__module__ != "contextlib" or base is kind]
+    return any(module.startswith(f"{name}.") for module in modules for name in _OF_THE_PROCESS)
+
+
+@functools.lru_cache(maxsize=4096)
+def is_library_class(kind: Any) -> bool:
+    """Return True if the class and all of its bases come from Python, PyTorch, a training framework or a tracker."""
+    return all(map(_is_defined_by_library, kind.__mro__))
+
+
+@functools.lru_cache(maxsize=4096)
+def library_attributes(kind: type) -> frozenset[str]:
+    """Return the attributes that the library classes among `kind` and its bases assign. Their code tells, for any version."""
+    bases = (base for base in kind.__mro__ if _is_defined_by_library(base) and not _is_defined_by_algorithm(base))
+    return frozenset().union(*(_assigned_by(base) for base in bases if base not in _NAMESPACES))
+
+
+def _is_defined_by_algorithm(kind: type) -> bool:
+    return f"{kind.__module__}.".startswith(_ALGORITHMS)
+
+
+def _is_defined_by_library(kind: type) -> bool:
+    return str(kind.__module__).partition(".")[0] in LIBRARIES
+
+
+@functools.lru_cache(maxsize=1024)
+def _assigned_by(kind: type) -> frozenset[str]:
+    names: set[str] = set(inspect.get_annotations(kind))  # torch.nn.Module assigns its own by name
+    for member in vars(kind).values():
+        function = member.fset if isinstance(member, property) else member
+        if inspect.isfunction(function):
+            names |= _stored_names(getattr(inspect.unwrap(function), "__code__", function.__code__))
+    return frozenset(names)
+
+
+def _stored_names(code: CodeType) -> set[str]:
+    """Read the bytes directly, because `dis` takes 0.1 s for a Trainer."""
+    names, high = set(), 0
+    raw = code.co_code
+    for operation, argument in zip(raw[::2], raw[1::2], strict=True):
+        if operation == _STORE_ATTR:
+            names.add(code.co_names[high | argument])
+        high = (high | argument) << 8 if operation == dis.EXTENDED_ARG else 0
+    return names
+
+
+_STORE_ATTR = dis.opmap["STORE_ATTR"]
