@@ -22,7 +22,7 @@ from unbroken.core.hosts import address_towards
 from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.ports import Clock, environment
-from unbroken.core.records import EventRecord
+from unbroken.core.records import STAGED_ONCE, EventRecord
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.memory_source import MemorySource, name_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot
@@ -210,8 +210,8 @@ class NodeMemory:
             with self.peers(order.id, order.parts, pace) as peers:
                 copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older, self.layouts, buffers=self._buffers)
             found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
-            found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind == "frozen")
-            found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind != "frozen")
+            found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind in STAGED_ONCE)
+            found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind not in STAGED_ONCE)
         except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
             if found.own is not None and not found.own.is_intact():  # the ranks have overwritten it with a newer snapshot
                 return

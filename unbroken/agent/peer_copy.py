@@ -18,6 +18,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import available_memory_bytes
 from unbroken.core.ownership import ShardMap
+from unbroken.core.records import STAGED_ONCE
 from unbroken.snapshot.memory_source import Entry, MemorySource
 from unbroken.snapshot.node_snapshot import Staged
 from unbroken.snapshot.peer_layouts import Layouts
@@ -129,12 +130,12 @@ def copy_part(
         raise UnbrokenError(f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but {have_bytes} bytes are")
 
     # A buffer lives as long as any of its pieces. Frozen ones outlive this copy, so they have one of their own.
-    frozen = [entry for entry in entries if entry.piece.kind == "frozen"]
+    frozen = [entry for entry in entries if entry.piece.kind in STAGED_ONCE]
     staged = [_verified(entry, known[entry.checksum]) for entry in frozen if entry.checksum in known]
     missing = [entry for entry in frozen if entry.checksum not in known]
     staged += _pull(peer, missing, np.empty(_size_of(missing), np.uint8).data)
 
-    changing = [entry for entry in entries if entry.piece.kind != "frozen"]
+    changing = [entry for entry in entries if entry.piece.kind not in STAGED_ONCE]
     missing = [entry for entry in changing if entry.checksum not in known]
     buffer, start = buffers.take(_size_of(changing)), _size_of(missing)
     staged += _pull(peer, missing, buffer[:start])

@@ -32,6 +32,12 @@ OPAQUE = "opaque"
 MAIN_LINEAGE = "main"
 """The lineage that a run starts with."""
 
+CONSTANT = "constant"
+"""The kind of a rank's large tensor that has stayed the same between steps."""
+
+STAGED_ONCE = ("frozen", CONSTANT)
+"""The kinds of pieces that later snapshots refer to instead of copying them."""
+
 
 class Piece(Struct, frozen=True, kw_only=True, cache_hash=True):
     """The description of a piece, without its bytes.

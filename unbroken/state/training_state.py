@@ -32,6 +32,7 @@ from unbroken.core.records import Piece
 from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
+from unbroken.state.constants import ConstantTensors
 from unbroken.state.engine import Engine
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
@@ -168,6 +169,7 @@ class TrainingState:
         self.is_sharded = self.is_staged or sharded.is_sharded(parts.models) or bool(self._flat)
         self._elsewhere = self._held_elsewhere()
         self._aliases = AliasCheck()
+        self._constants = ConstantTensors()
         self.vacant: tuple[str, ...] = ()
         self._unreadable: Exception | None = None
         try:
@@ -219,7 +221,9 @@ class TrainingState:
         items += flatten(dict(position), "/data", kind="data", layer="scheduling")
         items += flatten(dict(counters), "/counters", kind="counter", layer="scheduling")
         if loader:
-            items += flatten(dict(loader), "/loader", kind="data", scope="rank", layer="scheduling")
+            of_loader = flatten(dict(loader), "/loader", kind="data", scope="rank", layer="scheduling")
+            self._constants.label(of_loader, counters.get("step", 0))
+            items += of_loader
         items += flatten(self.streams.read(), "/rng", kind="rng", scope="rank")
         return items
 

@@ -19,7 +19,7 @@ from xxhash import xxh3_128, xxh3_128_digest
 from unbroken.core.alignment import places
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Piece, Placed, SlotIndex
+from unbroken.core.records import STAGED_ONCE, Piece, Placed, SlotIndex
 from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.reserve import ReservedCopy, copier
 from unbroken.snapshot.slots import Hashes, Slot, checksum, slot_bytes
@@ -73,8 +73,8 @@ def left_to_others(items: Sequence[Item], rank: int, replicas: Replicas) -> set[
 
 
 def is_frozen(item: Item) -> bool:
-    """Return True for a large parameter that is not trained."""
-    return item.piece.kind == "frozen" and item.nbytes >= LARGE_BYTES
+    """Return True for a large parameter that is not trained, or a constant tensor."""
+    return item.piece.kind in STAGED_ONCE and item.nbytes >= LARGE_BYTES
 
 
 def plan_slot(

@@ -6,13 +6,15 @@ snapshot, and one that has changed goes into the snapshot itself.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 
 from unbroken.core.errors import Damaged
-from unbroken.core.records import Piece
+from unbroken.core.records import CONSTANT, Piece
 from unbroken.snapshot.capture.copying import fingerprints, plan_slot, write_slot
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
 from unbroken.state.flatten import Item
+from unbroken.state.tensors import DTYPES
 
 MAX_STALE = 1 / 32
 """The slot is replaced when more than this fraction of it is out of date."""
@@ -24,6 +26,7 @@ class FrozenSlot:
     def __init__(self, rank: int, request: Callable[[int, int], list[Slot]]) -> None:
         self._rank, self._request = rank, request
         self._slot: Slot | None = None
+        self._changed: set[Piece] = set()
 
     @property
     def id(self) -> int:
@@ -40,11 +43,13 @@ class FrozenSlot:
         stored = self._stored()
         if stored is None:
             return self._write(items)
-        live = fingerprints([item for item in items if item.piece in stored])
+        live = fingerprints([item for item in items if item.piece in stored or self._is_expected(item.piece)])
         if (same := self.unchanged(live)) is not None:
             return same
         # A tensor that has changed once is likely to change again, so it stays out of the new slot.
-        return self._write([item for item in items if item.piece not in stored or live[item.piece] == stored[item.piece][1].fingerprint])
+        changed = {piece for piece in live if piece in stored and live[piece] != stored[piece][1].fingerprint}
+        self._changed |= {piece for piece in changed if piece.kind == CONSTANT}
+        return self._write([item for item in items if item.piece not in changed and item.piece not in self._changed])
 
     def unchanged(self, live: Mapping[Piece, bytes]) -> dict[Piece, Hashes] | None:
         """Return the pieces that the slot holds with these fingerprints, or None if `stage` would have to write a new slot."""
@@ -53,6 +58,7 @@ class FrozenSlot:
             return None
         same = {piece: hashes for piece, (_, hashes) in stored.items() if live.get(piece) == hashes.fingerprint}
         stale_bytes = sum(size_bytes for piece, (size_bytes, _) in stored.items() if piece not in same)
+        stale_bytes += sum(_size_of(piece) for piece in live if piece not in stored and self._is_expected(piece))
         return same if stale_bytes <= MAX_STALE * self._slot.size_bytes else None
 
     def close(self) -> None:
@@ -60,6 +66,10 @@ class FrozenSlot:
         if self._slot is not None:
             self._slot.close()
         self._slot = None
+
+    def _is_expected(self, piece: Piece) -> bool:
+        """Return True for a piece that may appear during training, and then belongs in the slot."""
+        return piece.kind == CONSTANT and piece not in self._changed
 
     def _stored(self) -> dict[Piece, tuple[int, Hashes]] | None:
         """Return the size and the hashes of each piece, or None if there is no intact slot."""
@@ -76,3 +86,7 @@ class FrozenSlot:
         index = plan_slot(items, rank=self._rank)
         (self._slot,) = self._request(slot_bytes(index), 1)
         return write_slot(self._slot, index, items)
+
+
+def _size_of(piece: Piece) -> int:
+    return math.prod(piece.shape) * DTYPES[piece.dtype].itemsize
