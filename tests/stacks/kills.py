@@ -4,6 +4,7 @@ Run this with `make test-stacks`, which installs the stacks. `make test` does no
 """
 
 import json
+import shutil
 import signal
 import socket
 import subprocess
@@ -85,6 +86,23 @@ def test_torchtitan_leaves_out_a_step_that_always_fails(tmp_path, inputs):
     plain = recipe.start(tmp_path / "plain", env={"SABOTAGE_OMITTED_STEP": "3"}).finish()
     job = recipe.start(tmp_path / "attached", attach=[], env={"SABOTAGE_BAD_STEP": "3", "UNBROKEN_SKIP_BAD_STEPS": "1"}).finish()
     assert recipe.final_weights(job) == recipe.final_weights(plain)
+    assert_certified(job)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+@pytest.mark.parametrize("stack", ["torchtitan", "megatron"])
+def test_a_launch_goes_back_to_an_older_checkpoint_and_its_restart_does_not(tmp_path, inputs, stack):
+    if stack == "torchtitan":
+        first = recipes.torchtitan(inputs)
+        back = recipes.torchtitan(inputs, "--checkpoint.load_step", "4", "--training.max_norm", "0.01")
+    else:
+        first = recipes.megatron("", 2)
+        back = recipes.megatron("--ckpt-step 4 --clip-grad 0.01", 2)
+    abandoned = first.final_weights(first.start(tmp_path / "job", attach=[]).finish())
+    shutil.copytree(tmp_path / "job", tmp_path / "plain")
+    job = back.start(tmp_path / "job", attach=[], kills="step:8:1").finish()
+    assert job.outcome["restarts"] == 1 and job.steps().count(5) == 2
+    assert back.final_weights(job) == back.final_weights(back.start(tmp_path / "plain").finish()) != abandoned
     assert_certified(job)
 
 

@@ -27,11 +27,12 @@ from unbroken.core.values import as_choice, as_int
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told
+from unbroken.store.heads import locate
 from unbroken.store.logs.log import replay_of
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, VerifyReport, naming
-from unbroken.store.tiers.choose import name_of, tier_at
+from unbroken.store.tiers.choose import name_of, named, tier_at
 from unbroken.store.tiers.disk import local_path
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def open(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
 
     Args:
         url: Folder or object store URL, such as "s3://bucket/run".
-        lineage: "main" or the name of a branch.
+        lineage: "main" or the name of a branch. If a launch has gone back, "main" is its branch, and "original" the earlier history.
 
     Returns:
         An `Archive`. Only its `branch`, `prune`, `compact` and `quantise` modify the run, and they require a folder.
@@ -92,6 +93,11 @@ def open(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
         ForeignFolder: It contains files but no run.
         NewerFormat: It was written by a newer version.
     """
+    return open_lineage(*locate(named(url), check_lineage(lineage)))
+
+
+def open_lineage(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
+    """Like `open`, for a folder and a lineage that have been located already."""
     tier = tier_at(url)
     with naming(name_of(tier)):
         return Archive(Repository.open(tier, check_lineage(lineage)), tier)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
+from unbroken.store.heads import locate
 from unbroken.store.paths import MAIN, check_lineage
 
 
@@ -17,12 +18,13 @@ class Place(NamedTuple):
 
 
 def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> Place:
-    """Combine a reference with --lineage and --step. Raise ValueError if they conflict."""
+    """Combine a reference with --lineage and --step, and find its branch. Raise ValueError if they conflict."""
     place = parse_place(text)
     for name, of_word, of_option, default in (("lineage", place.lineage, lineage, MAIN), ("step", place.step, step, None)):
         if default not in (of_word, of_option) and of_word != of_option:
             raise ValueError(f"{text!r} conflicts with --{name} {of_option}: give one of them")
-    return Place(place.directory, lineage if place.lineage == MAIN else place.lineage, place.step if step is None else step)
+    folder, lineage = locate(place.directory, lineage if place.lineage == MAIN else place.lineage)
+    return Place(folder, lineage, place.step if step is None else step)
 
 
 def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:

@@ -49,7 +49,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
             return
         if step is None or name is None or dry_run:
             raise ValueError("give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run requires --remove")
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
 
         with showing_progress("Branching", as_json):
             made = open_run(directory, lineage).branch(step, name, _pairs(settings or []))

@@ -45,7 +45,7 @@ def command(
 ) -> None:
     """Check from the stored bytes that every step and every sample counted once. Exits with 1 if that cannot be shown."""
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen_lineage
 
         if against is not None:

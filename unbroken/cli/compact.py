@@ -20,7 +20,7 @@ def command(
     No checkpoint is removed or changed. Refused while a run or Store is writing.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)

@@ -28,10 +28,10 @@ def command(
     Lists the variables that differ and the first step with different samples, loss or state. Exits with 1 if anything differs.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
-        from unbroken.checkpoint.reference import parse_place
+        from unbroken.checkpoint.archive import open_lineage as open_run
+        from unbroken.checkpoint.reference import chosen
 
-        one, two = parse_place(a), parse_place(b)
+        one, two = chosen(a), chosen(b)
         with showing_progress("Comparing", as_json):
             found = open_run(one.directory, one.lineage).diff(open_run(two.directory, two.lineage), one.step, two.step)
         if as_json:

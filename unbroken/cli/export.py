@@ -26,7 +26,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     Megatron-LM job can also become a folder for its --load. Never overwrites.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen
 
         place = chosen(directory, lineage, step)

@@ -26,7 +26,7 @@ def command(
 ) -> None:
     """List the checkpoints of a run and its branches, oldest first."""
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
 
         directory, names = histories(directory, lineage)
         archives = [open_run(directory, name) for name in names]

@@ -53,11 +53,11 @@ def seconds(option: str, text: str, *, at_most_h: int = 480, allow_zero: bool = 
 
 def histories(directory: str, lineage: str | None) -> tuple[str, list[str]]:
     """Return the run folder and the lineages to work on: the named one, or all of them."""
-    from unbroken.checkpoint.archive import open as open_run
-    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.checkpoint.archive import open_lineage as open_run
+    from unbroken.checkpoint.reference import chosen_lineage, parse_place
 
     folder, named = chosen_lineage(directory, lineage or MAIN_LINEAGE)
-    if lineage is not None or named != MAIN_LINEAGE:
+    if lineage is not None or parse_place(directory).lineage != MAIN_LINEAGE:
         return folder, [named]
     return folder, [one.name for one in open_run(folder).lineages()]
 

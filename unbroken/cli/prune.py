@@ -52,7 +52,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
                 raise ValueError("--orphans takes no rules and no --lineage: it removes files that belong to no lineage")
             _remove_orphans(directory, dry_run=dry_run, as_json=as_json)
             return
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
 
         with showing_progress("Pruning", as_json):
             made = open_run(directory, lineage).prune(

@@ -35,7 +35,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     Refused while a run or Store is writing.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)

@@ -36,7 +36,7 @@ def command(
     Shows the newest checkpoint, unless DIR@STEP or --step selects another.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen
 
         place = chosen(directory, lineage, step)

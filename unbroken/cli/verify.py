@@ -14,7 +14,7 @@ def command(directory: DirArgument, lineage: LineagesOption = None, as_json: Jso
     Reads all their data, including that of branches. Exits with 1 if anything is damaged.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open as open_run
+        from unbroken.checkpoint.archive import open_lineage as open_run
 
         directory, names = histories(directory, lineage)
         with showing_progress("Verifying", as_json):

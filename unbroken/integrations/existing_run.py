@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
+from msgspec import structs
 
 from unbroken.agent.client import ask_agent
+from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.checkpoint.reader import read_commit
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.records import MAIN_LINEAGE
+from unbroken.integrations.named_checkpoints import NamedCheckpoint
 from unbroken.state.rebuild import rebuild
+from unbroken.store.heads import Head, Heads, free_name, holds_run, read_heads, write_heads
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import absolute, tier_at
-from unbroken.training.config import Options, configure
+from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.recovery.attempts import attempt, opened_so_far
+from unbroken.training.recovery.going_back import current_head, may_go_back, on_branch, switch_to
 from unbroken.training.recovery.moved_folder import earlier_folder
 
 _BATCH_SIZES = "/loader/split/batch", "/options/data/batch"
@@ -31,12 +37,51 @@ class ExistingRun:
     A damaged or unreadable folder counts as empty here. Opening the run reports what is wrong.
     """
 
-    def __init__(self, directory: str | os.PathLike[str], options: Mapping[str, Any], device: torch.device) -> None:
+    def __init__(self, directory: str | os.PathLike[str], options: Mapping[str, Any], device: torch.device | None = None) -> None:
         others = {name: value for name, value in options.items() if name not in ("lose_at_most", "resume")}
-        self._config = configure(options["lose_at_most"], options["resume"], cast(Options, others))
+        self._config = configure(options.get("lose_at_most"), options.get("resume"), cast(Options, others))
         trial = self._config.trial
         self._directory = absolute(directory) if trial is None else trial.directory
         self._device = device
+
+    @property
+    def start_from(self) -> StartFrom | None:
+        """The run's `start_from` option."""
+        return self._config.start_from
+
+    def go_back_to(self, find_named: Callable[[], NamedCheckpoint | None]) -> None:
+        """Continue on a new branch if this launch newly names one of the framework's older checkpoints.
+
+        The branch is empty, so the framework then loads that checkpoint, as it does for any new run. Call this first, also if nothing is
+        named. It needs no collective, because the other ranks learn the branch from rank 0.
+        """
+        is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
+        if not is_first_rank or not may_go_back(self._directory, self._config):
+            return
+        named = find_named()
+        heads = self._without_unused_branch(read_heads(self._directory, self._config.copy_to), named)
+        if named is None or (repository := next(self._repositories(), None)) is None:
+            return
+        is_new = _is_newly_named(named, heads, repository)
+        updated = structs.replace(heads or Heads(), named_step=named.step)
+        if named.is_older and is_new:
+            branch = Head(run=free_name(self._directory, updated, named.step))
+            switch_to(self._directory, self._config, updated, branch, named.path)
+        elif updated != heads:
+            write_heads(self._directory, updated, self._config.copy_to if updated.branches else None)
+
+    def _without_unused_branch(self, heads: Heads | None, named: NamedCheckpoint | None) -> Heads | None:
+        """Forget a branch whose launch ended before it had a run, unless this launch asks for it again. It would start from scratch."""
+        if heads is None or not heads.branches:
+            return heads
+        last = heads.branches[-1]
+        is_wanted = named is not None and named.step == heads.named_step
+        places = filter(None, (self._directory, self._config.copy_to))
+        if is_wanted or any(holds_run(last.folder_in(place)) for place in places):
+            return heads
+        heads = structs.replace(heads, branches=heads.branches[:-1], named_step=None)
+        write_heads(self._directory, heads, self._config.copy_to)
+        return heads
 
     def takes_precedence(self, checkpoint: Any) -> bool:
         """Return True if the run can resume, so that the framework must not read its own `checkpoint`, which a kill may have torn."""
@@ -45,7 +90,10 @@ class ExistingRun:
             # Memory comes first: an agent exits only after it has committed its snapshot.
             can_resume = self._has_snapshot() or self._find_checkpoints() is not None
             if can_resume:
-                logger.info(f"Not loading {checkpoint}: the run in {self._directory} takes precedence.")
+                logger.info(
+                    f"Not loading {checkpoint}: the run in {self._directory} takes precedence. "
+                    "To start from that checkpoint instead, use a new run folder."
+                )
             return can_resume
 
         return self._config.resume != "never" and bool(self._on_rank_0(decide))
@@ -62,17 +110,23 @@ class ExistingRun:
         dist.broadcast(shared, 0)
         return int(shared)
 
-    def _folders(self) -> list[str]:
+    def _current_branch(self) -> tuple[list[str], RunConfig]:
+        """Return the folders that may hold the branch on which the run continues, and its options."""
         earlier = earlier_folder(self._directory, attempt(), opened_so_far() or ())
-        return [folder for folder in (self._directory, earlier) if folder]
+        directory, config = on_branch(self._directory, self._config, current_head(self._directory, self._config))
+        return [folder for folder in (directory, earlier) if folder], config
 
     def _has_snapshot(self) -> bool:
-        replies = (ask_agent((folder, self._config.lineage, 0)) for folder in self._folders())
+        folders, config = self._current_branch()
+        replies = (ask_agent((folder, config.lineage, 0)) for folder in folders)
         return any(reply is not None and reply.facts.get("last_ready") is not None for reply in replies)
 
     def _find_checkpoints(self) -> Repository | None:
-        config = self._config
-        places = [(folder, config.lineage) for folder in self._folders()]
+        return next((repository for repository in self._repositories() if repository.visible(lossy=self._config.allow_lossy)), None)
+
+    def _repositories(self) -> Iterator[Repository]:
+        folders, config = self._current_branch()
+        places = [(folder, config.lineage) for folder in folders]
         if config.copies_to:
             places.append((config.copies_to, MAIN_LINEAGE))
         for place, lineage in places:
@@ -80,9 +134,7 @@ class ExistingRun:
                 repository = Repository.open(tier_at(place), lineage)
             except (UnbrokenError, OSError):
                 continue
-            if repository.visible(lossy=config.allow_lossy):
-                return repository
-        return None
+            yield repository
 
     def _read_batch_size(self) -> int:
         repository = self._find_checkpoints()
@@ -97,6 +149,23 @@ class ExistingRun:
             if pointer in pieces:
                 return int(rebuild(pieces, pointer))
         return 0
+
+
+def _is_newly_named(named: NamedCheckpoint, heads: Heads | None, repository: Repository) -> bool:
+    """Return False if the last launch that named a checkpoint may have named this one."""
+    if heads is not None and heads.named_step is not None:
+        return named.step != heads.named_step
+    if named.step == repository.facts.options.get("started_from", {}).get("step"):
+        return False
+    # Earlier releases kept no record, and ignored what any start but the first one named.
+    return heads is not None or len(repository.log.state.generations) == 1
+
+
+def start_record(directory: str) -> None:
+    """Note in an open run that what its launches name is recorded from now on. Call on rank 0."""
+    with contextlib.suppress(UnbrokenError, OSError):  # the run is then taken for one of an earlier release
+        if read_heads(directory) is None and holds_run(directory):
+            write_heads(directory, Heads())
 
 
 def must_resume(options: Mapping[str, Any]) -> dict[str, Any]:

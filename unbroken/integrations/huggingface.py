@@ -21,6 +21,7 @@ from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface_legacy import LegacyLoop
 from unbroken.integrations.huggingface_loop import TrainerLoop
 from unbroken.integrations.huggingface_state import NEEDED
+from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
 
 UNTESTED = TrainerLoop.untested
@@ -77,6 +78,9 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         """
         split_epochs(type(trainer))
         run = ExistingRun(self._directory, self._options, trainer.args.device)
+        # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the run takes precedence.
+        named = resume_from_checkpoint or (None if self._must_resume else run.start_from)
+        run.go_back_to(lambda: of_trainer(named, trainer.args.output_dir))
         if trainer.args.auto_find_batch_size and (found := run.batch_size()):
             trainer._train_batch_size = min(found, trainer._train_batch_size)
         if not resume_from_checkpoint:

@@ -17,6 +17,7 @@ from unbroken.core.log import logger
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.best_model import restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
@@ -172,6 +173,8 @@ class TrainerLoop(Adapter):
                 self._call_epoch_hooks(self._progress.epoch)
             self._train_epoch(self._progress.epoch, given)
         self.trainer.control.should_training_stop = True
+        if self.is_resumed and restore_for_trainer(self.trainer, self.own_loop):
+            self.wrap(self.trainer, _load_best_model=do_nothing)
 
     def _is_over(self) -> bool:
         state = self.trainer.state

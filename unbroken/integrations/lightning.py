@@ -23,10 +23,12 @@ from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
 from unbroken.integrations.lightning_skip import SkippedStep
 from unbroken.integrations.lightning_step_end import ends_epoch, repeat_step_end, saves_after_batch
+from unbroken.integrations.named_checkpoints import of_lightning
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
@@ -347,6 +349,7 @@ class FittedLoop(Adapter):
 
     def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
         run = ExistingRun(self.directory, self._options, self.trainer.strategy.root_device)
+        run.go_back_to(lambda: of_lightning(checkpoint_path, self.trainer))
         if checkpoint_path and run.takes_precedence(checkpoint_path):
             checkpoint_path = None
             self._options = must_resume(self._options)
@@ -366,6 +369,7 @@ class FittedLoop(Adapter):
             self.original["run"]()
         if self._is_resuming and not self._has_started:  # the run was finished already
             self.own_loop.settle()
+            restore_for_lightning(self.trainer, self.own_loop, self._models)
             builtin.finalize_finished(self.trainer)
 
     def _open_and_position(self) -> None:
@@ -458,6 +462,8 @@ class FittedLoop(Adapter):
     def _training_ends(self) -> None:
         if builtin.finalizers(self.trainer):  # they change the weights, and a restart runs them again
             self.boundary(last=True)
+        if self.is_resumed:
+            restore_for_lightning(self.trainer, self.own_loop, self._models)
         self.original["on_run_end"]()
 
     def _before_fetch(self) -> None:

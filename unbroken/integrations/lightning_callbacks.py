@@ -29,13 +29,13 @@ def uses_leftover_gradients(trainer: Any) -> bool:
 
 def finalizers(trainer: Any) -> list[Any]:
     """Return the callbacks whose `on_train_end` turns the training state into the final model. Checkpoints hold the state before that."""
-    return _of_kind(trainer, _SWA, _PRUNING)
+    return _of_kind(trainer, _SWA, _PRUNING, "WeightAveraging")
 
 
 def finalize_finished(trainer: Any) -> None:
     """Produce the final model of a run that was restored after its last step. Lightning calls no training hooks then."""
     for callback in finalizers(trainer):
-        if _is(callback, _PRUNING) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
+        if not _is(callback, _SWA) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
             callback.on_train_end(trainer, trainer.lightning_module)
 
 

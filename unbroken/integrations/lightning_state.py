@@ -298,6 +298,11 @@ class OwnModels:
                 model.load_state_dict(self._saved[name])
         self._saved = None
 
+    def fill(self, saved: Mapping[str, Any]) -> None:
+        """Give the models the weights of a stored step."""
+        for name, model in self._models.items():
+            model.load_state_dict(saved[name])
+
     def state_dict(self) -> Mapping[str, Any]:
         if self._saved is not None:
             return self._saved

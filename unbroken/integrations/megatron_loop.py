@@ -17,9 +17,11 @@ from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
 from unbroken.integrations import megatron_state as job
 from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.hooks import replaced
 from unbroken.integrations.huggingface_state import filled
 from unbroken.integrations.megatron_state import RecordedBatches
+from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.state.training_state import Parts
@@ -149,6 +151,7 @@ class MegatronLoop(Adapter):
             return
         self._engine.create_moments()
         self._read_counters()
+        ExistingRun(self.directory, self._options).go_back_to(lambda: of_megatron(self.trainer.get_args()))
         self.open()
 
     def _go_on_unprotected(self, feature: str, *, says_so: bool) -> None:

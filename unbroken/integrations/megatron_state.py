@@ -136,6 +136,7 @@ def origin(args: Any, *, is_loaded: bool) -> Origin | None:
     """Return the checkpoint that Megatron would load."""
     for folder in (args.load, args.pretrained_checkpoint):
         if newest := _newest_in(folder):
+            newest = str(getattr(args, "ckpt_step", None) or newest)
             if newest.isdecimal():
                 return Origin(str(Path(folder, f"iter_{int(newest):07d}")), "megatron", int(newest), is_loaded)
             return Origin(str(Path(folder, newest)), "megatron", 0, is_loaded)

@@ -16,6 +16,7 @@ from torch.distributed.distributed_c10d import _get_default_store
 from unbroken.core.failures import FINAL_EXIT_CODES
 from unbroken.core.optional_part import OptionalPart, warn_of
 from unbroken.core.trial import trial_in_force
+from unbroken.integrations.existing_run import start_record
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.safeguard import STORE_WAIT_S
@@ -24,6 +25,14 @@ from unbroken.worker.attach.trainings import has_run, has_trained
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
     """Call `open_run` on all ranks. Returns False on all of them if the training must go on without a run."""
+    is_open = _open_unless_faulty(directory, open_run)
+    is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
+    if is_open and is_first_rank and trial_in_force() is None:
+        start_record(os.fspath(directory))
+    return is_open
+
+
+def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
     is_optional = has_trained() and trial_in_force() is None and not has_run(os.fspath(directory))
     if not is_optional:
         open_run()

@@ -7,6 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.existing_run import ExistingRun
+from unbroken.integrations.named_checkpoints import of_torchtitan
 from unbroken.training.session.safeguard import guarded
 
 
@@ -81,6 +83,7 @@ class TitanLoop(Adapter):
     def _load(self, step: int = -1) -> bool:
         """Restore the run. Only a new run starts from what torchtitan would load."""
         self._requested_step = step
+        ExistingRun(self.directory, self._options).go_back_to(lambda: of_torchtitan(self.trainer.checkpointer, step))
         self.open()
         is_loaded = self.is_resumed or bool(self.original["load"](step=step))
         if self.resume_step() is not None:

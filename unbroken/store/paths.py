@@ -9,6 +9,8 @@
     manifests/<step>-<generation>-<nonce>-<node>.json               step in 12 digits
     packs/<first 2 hex of nonce>/<nonce>.pack
     hangs/<step>-<generation>-<n>.txt                               stacks as text: no reader needs them
+    .heads/<version>                                                the branch that the run continues on, after going back
+    branches/<name>/                                                the run of a branch from a trainer's own checkpoint
     .launcher/<version>                                             what the job waits for, and the parts that it has left out
 
 A nonce has 2 hex digits that choose a pack's folder, 14 that identify the writing generation and 16 that are unique. Names are therefore
@@ -32,6 +34,8 @@ MANIFESTS = "manifests"
 PACKS = "packs"
 HANGS = "hangs"
 BOARD = ".launcher"
+HEADS = ".heads"
+BRANCHES = "branches"
 IMPORTS = ".imports"
 
 _REMOVED = ".removed-"

@@ -25,6 +25,7 @@ from unbroken.state import environment as facts
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item, flatten
+from unbroken.store.heads import Head
 from unbroken.store.tiers.choose import identity_of
 from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import RunConfig
@@ -32,6 +33,8 @@ from unbroken.training.differences.comparison import Differences
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.recovery.attempts import attempt
+from unbroken.training.recovery.collective import on_rank_0
+from unbroken.training.recovery.going_back import choose_head, current_head, on_branch
 from unbroken.training.recovery.moved_folder import agree_on_folder
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.once import Once
@@ -102,6 +105,7 @@ class RunContext:
     room: Capacity | None = None
     has_logged_settings: bool = False
     _link: AgentClient | None = None
+    _head: Head | None = None
     _owns_world: bool = False
     _sheet: dict[str, Any] = field(default_factory=dict)
     _flattened: tuple[object, list[Item]] | None = None
@@ -120,9 +124,9 @@ class RunContext:
         """True if an external loop divides the work and reduces the gradients."""
         return isinstance(self.source, ExternalSource)
 
-    @property
+    @cached_property
     def run_key(self) -> str:
-        """Identifies the run within this process."""
+        """Identifies the run within this process, by the name under which the script has opened it."""
         return f"{identity_of(self.directory)}@{self.config.lineage}"
 
     @property
@@ -160,7 +164,15 @@ class RunContext:
         _openings[attempt()] += 1
         self.exchange.connect(f"start/{launch_round()}/{number}")
         self.directory = agree_on_folder(self.directory, self.exchange)
+        head = on_rank_0(self.exchange, lambda: self._head or choose_head(self.directory, self.config))
+        self.use_branch(self.exchange.share(head or Head(), Head)[0])
         self.use_group(self.exchange)
+
+    def use_branch(self, head: Head | None = None) -> None:
+        """Train this branch, or else the one that the running job has chosen. Only the first call has an effect."""
+        if self._head is None:
+            self._head = head or current_head(self.directory, self.config)
+            self.directory, self.config = on_branch(self.directory, self.config, self._head)
 
     def use_group(self, exchange: Exchange) -> None:
         """Use this process group from now on."""

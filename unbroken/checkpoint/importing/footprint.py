@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from unbroken.checkpoint.reference import parse_place
+from unbroken.checkpoint.reference import chosen
 from unbroken.core.errors import UnbrokenError
 from unbroken.store import paths
+from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -24,7 +25,7 @@ def reader_bytes(source: str) -> int:
 
 
 def _assembled_bytes(path: str) -> int:
-    directory, lineage, _ = parse_place(path) if "@" in os.path.basename(path) else (path, paths.MAIN, None)
+    directory, lineage, _ = chosen(path) if "@" in os.path.basename(path) else (*locate(path), None)
     if os.path.isfile(os.path.join(directory, paths.RUN)):
         return max((commit.size_bytes for commit in Repository.open(DiskTier(directory), lineage).visible(lossy=True)), default=0)
     sizes = (sum(Path(folder, name).stat().st_size for name in names if name.endswith(_ASSEMBLED)) for folder, _, names in os.walk(path))

@@ -123,6 +123,12 @@ def start_from(state: TrainingState, spec: StartFrom, rank: int, *, lazy: bool =
         return StartReport(source=spec.source, format=foreign.format, step=foreign.step, damage=str(error))
 
 
+def load_weights(state: TrainingState, source: Foreign) -> None:
+    """Load only the weights of an open source into the live models."""
+    sharded.reshard(state.parts.models)
+    _load(state, source, StartFrom(source=source.path, take=("model",)), rank=0)
+
+
 def _load(state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) -> StartReport:
     parts, plan = understand(foreign), _Plan()
     plan.report["left_over"] += parts.left_over

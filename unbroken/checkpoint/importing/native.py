@@ -12,7 +12,7 @@ from unbroken.checkpoint import reader
 from unbroken.checkpoint.dcp_state import is_dcp
 from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.checkpoint.importing.deferred import DeferredTensor
-from unbroken.checkpoint.reference import parse_place
+from unbroken.checkpoint.reference import chosen
 from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged, ForeignFolder, NoCheckpoint
 from unbroken.core.records import CommitEntry, Loss, Piece
@@ -22,6 +22,7 @@ from unbroken.state.select import assemble
 from unbroken.state.structured import CLASS_KEY
 from unbroken.store import paths
 from unbroken.store.commits.quantise import in_words
+from unbroken.store.heads import locate
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.layout import is_large
 from unbroken.store.repository import Repository, naming
@@ -44,7 +45,7 @@ def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool =
 
     Raises ValueError if two steps are given, and otherwise the errors of `unbroken.open(...).load()`.
     """
-    directory, lineage, named = parse_place(source) if "@" in os.path.basename(source) else (source, paths.MAIN, None)
+    directory, lineage, named = chosen(source) if "@" in os.path.basename(source) else (*locate(source), None)
     if not os.path.isdir(directory) or not os.path.lexists(os.path.join(directory, paths.RUN)):
         return None
     if step is not None and named is not None and step != named:
@@ -56,15 +57,20 @@ def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool =
             repository = Repository.open(tier, lineage)
         except ForeignFolder:
             return None
-        use = partial(_open_lazily if lazy else _read_whole, repository)
-        if wanted is None:
-            found = reader.newest_good(repository, use, lossy=lossy, below=below)
-        else:
-            found = reader.exactly(repository, wanted, use, lossy=lossy)
-        (pieces, built), commit = found.value, found.commit
-        if not pieces:
-            raise NoCheckpoint("its newest checkpoint is empty")
-        parts, notes = portable.state_dicts(pieces, built) if "/model/parameters" in pieces else (assemble(pieces, built), [])
+        return read_run(repository, wanted, lossy=lossy, lazy=lazy, below=below)
+
+
+def read_run(repository: Repository, wanted: int | None, *, lossy: bool = False, lazy: bool = False, below: int | None = None) -> Own:
+    """Like `read_own`, for an open run in any storage. `wanted` is the step, or None for the newest."""
+    use = partial(_open_lazily if lazy else _read_whole, repository)
+    if wanted is None:
+        found = reader.newest_good(repository, use, lossy=lossy, below=below)
+    else:
+        found = reader.exactly(repository, wanted, use, lossy=lossy)
+    (pieces, built), commit = found.value, found.commit
+    if not pieces:
+        raise NoCheckpoint("its newest checkpoint is empty")
+    parts, notes = portable.state_dicts(pieces, built) if "/model/parameters" in pieces else (assemble(pieces, built), [])
     notes += [f"passed over: {bad}" for bad in found.passed_over]
     lost = in_words(commit.loss) if isinstance(commit.loss, Loss) and not is_exact(commit) else ""
     return Own(parts, commit.step, commit.state_root, notes, lost, wanted is None)

@@ -68,6 +68,21 @@ def read_torch_bytes(data: bytes, path: str) -> Any:
     return _read(io.BytesIO(data), torch.frombuffer(bytearray(data), dtype=torch.uint8).untyped_storage(), path)
 
 
+def read_integer(path: str, key: str) -> int:
+    """Return a number from the dict in a `torch.save` file, without reading its tensors. Raises Damaged if it has none."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            (name,) = (name for name in archive.namelist() if re.fullmatch(r"[^/]+/data\.pkl", name))
+            with archive.open(name) as stream:
+                described = describe_pickle(stream.read(MAX_JSON_BYTES), path)
+    except (zipfile.BadZipFile, zlib.error, EOFError, ValueError) as error:
+        raise Damaged(path, f"is damaged or cut short ({error})") from error
+    value = described.get(key) if isinstance(described, Table) else None
+    if not isinstance(value, int):
+        raise Damaged(path, f"holds no {key}")
+    return value
+
+
 def is_torch_file(path: str) -> bool:
     """Return True if the file starts like a `torch.save` file of any version."""
     with open(path, "rb") as file:

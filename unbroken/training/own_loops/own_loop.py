@@ -45,6 +45,7 @@ from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options
 from unbroken.training.context import RunContext, device_of
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
+from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
 from unbroken.training.own_loops.held.held_state import HeldState
@@ -605,6 +606,10 @@ class OwnLoop:
             kept = self._uneven.steps[-1].metrics
         for name, value in metrics.items():  # the script may overwrite a tensor before the step ends
             kept[name] = value.detach().clone() if torch.is_tensor(value) else value
+
+    def best_weights(self) -> BestWeights:
+        """Return the access to the weights that `keep_best` has kept."""
+        return BestWeights(self._session.context)
 
     def once(self, key: str) -> bool:
         """See `Run.once`."""

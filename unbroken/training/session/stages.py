@@ -22,6 +22,7 @@ from unbroken.health.doctor.capacity import look_around
 from unbroken.state.environment import nondeterminism
 from unbroken.state.finite import first_poison
 from unbroken.state.walks import without_collections
+from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.context import Counters, RunContext
@@ -75,6 +76,7 @@ class Stages:
             case Rollback():
                 self._mark("process")
             case Regroup(membership, report, admit):
+                context.use_branch()
                 membership.connect(admit=admit)
                 if checkpointer is None:  # a replacement
                     membership.meet(Member(report))
@@ -258,11 +260,10 @@ class Stages:
 
     def _wait_as_standby(self) -> None:
         """A hot standby follows the run's checkpoints here, until it is needed."""
-        context, lineage = self._context, self._context.config.lineage
+        context = self._context
         if (parked := parking()) is not None:
-            self._resident = follow_until_promoted(
-                parked, context.directory, lineage, context.state, device=context.device, clock=context.clock
-            )
+            folder, lineage = locate(context.directory, context.config.lineage)
+            self._resident = follow_until_promoted(parked, folder, lineage, context.state, device=context.device, clock=context.clock)
             self._mark("process")
 
     def _wait_for_replacements(self) -> None:
@@ -278,8 +279,9 @@ class Stages:
 
     def _meet_all_ranks(self) -> None:
         """Connect, and refuse what cannot work before an agent creates anything."""
-        context, config = self._context, self._context.config
+        context = self._context
         context.connect_ranks()
+        config = context.config
         require_apart(config.copies_to, context.directory)
         together(context.exchange, partial(require_sound_parts, context))
         tier_at(context.directory)  # raises for a bad URL or a missing extra

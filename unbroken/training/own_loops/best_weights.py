@@ -1,0 +1,59 @@
+"""Load the weights that `keep_best` has kept into the live model, for a trainer whose own best checkpoint is lost."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any
+
+from unbroken.checkpoint.importing.foreign import Foreign
+from unbroken.checkpoint.importing.live import load_weights
+from unbroken.checkpoint.importing.native import read_run
+from unbroken.store.commits.logged import LoggedValues
+from unbroken.store.logs.log import key_of
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.context import RunContext
+from unbroken.training.recovery.collective import on_rank_0, together
+
+
+class BestWeights:
+    """Call the methods on all ranks, after the last step is durable."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+
+    def first_named(self, name: str) -> str:
+        """Return the name that the lowest rank has given, or "" if none has."""
+        return next(filter(None, self._context.exchange.share(name, str)), "")
+
+    def step_with(self, metric: str, score: float) -> int | None:
+        """Return the first stored step that has logged this value, or None. Rank 0's arguments count."""
+        exchange = self._context.exchange
+        steps = on_rank_0(exchange, partial(self._steps_with, metric, score))
+        return min(exchange.share(steps or [], list[int])[0], default=None)
+
+    def stored_steps(self) -> list[int]:
+        """Return the steps of the run's checkpoints."""
+        exchange = self._context.exchange
+        steps = on_rank_0(exchange, lambda: [commit.step for commit in self._repository().visible()])
+        return list(exchange.share(steps or [], list[int])[0])
+
+    def load(self, step: int) -> dict[str, Any]:
+        """Put a step's weights into the live model. Returns that step's extras, whose large tensors are read on demand."""
+        return together(self._context.exchange, partial(self._load, step))
+
+    def _repository(self) -> Repository:
+        return Repository.open(tier_at(self._context.directory), self._context.config.lineage)
+
+    def _steps_with(self, metric: str, score: float) -> list[int]:
+        repository = self._repository()
+        commits = repository.visible()
+        values = LoggedValues(repository.tier, repository.lineage, metric).of(repository.log.state, commits)
+        return [commit.step for commit in commits if values.get(key_of(commit), math.nan) == score]
+
+    def _load(self, step: int) -> dict[str, Any]:
+        stored = read_run(self._repository(), step, lazy=True)
+        source = Foreign(path=self._context.directory, format="unbroken", state=stored.state, step=step)
+        load_weights(self._context.state, source)
+        return dict(stored.state["extras"])
