@@ -261,7 +261,7 @@ def fail(*args, **options):
         raise AssertionError("the script did not fail")
 
 
-def hugging_face(directory, kind, fails_after=None, *, data=None, make_model=Net, steps=STEPS, **options):
+def hugging_face(directory, kind, fails_after=None, *, callbacks=(), data=None, make_model=Net, steps=STEPS, **options):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from unbroken.integrations.huggingface import UnbrokenCallback
@@ -285,11 +285,11 @@ def hugging_face(directory, kind, fails_after=None, *, data=None, make_model=Net
     quiet |= {"ddp_backend": "gloo"} if RANKS > 1 else {}
     args = TrainingArguments(os.environ.get("TMPDIR", "/tmp"), max_steps=steps, per_device_train_batch_size=6, **quiet)
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP | options)]
-    Own(model, args, train_dataset=data or rows(), callbacks=[*ours, keeps], optimizers=(optimizer, None)).train()
+    Own(model, args, train_dataset=data or rows(), callbacks=[*ours, keeps, *callbacks], optimizers=(optimizer, None)).train()
     return weights(model)
 
 
-def lightning(directory, kind, fails_after=None, *, data=None, make_model=Net, steps=STEPS, **options):
+def lightning(directory, kind, fails_after=None, *, callbacks=(), data=None, make_model=Net, steps=STEPS, **options):
     import lightning.pytorch as pl
 
     from unbroken.integrations.lightning import UnbrokenCallback
@@ -316,7 +316,9 @@ def lightning(directory, kind, fails_after=None, *, data=None, make_model=Net, s
     quiet |= {"devices": RANKS, "strategy": "ddp"} if RANKS > 1 else {}
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="lightning|torch")
-        pl.Trainer(accelerator="cpu", max_steps=steps, callbacks=ours, **quiet).fit(module, DataLoader(data or rows(), 6, shuffle=True))
+        pl.Trainer(accelerator="cpu", max_steps=steps, callbacks=[*ours, *callbacks], **quiet).fit(
+            module, DataLoader(data or rows(), 6, shuffle=True)
+        )
     return weights(module.net)
 
 

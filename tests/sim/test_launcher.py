@@ -113,8 +113,8 @@ def test_only_a_mistake_that_every_rank_makes_is_not_tried_again(tmp_path, error
 def test_a_mistake_may_not_recur_if_the_progress_of_an_open_run_is_unknown(tmp_path):
     def script(worker):
         yield
+        tell(Opened(str(tmp_path / "no agent"), "main", 0, worker.attempt))
         if worker.attempt == 0:
-            tell(Opened(str(tmp_path / "no agent"), "main", 0, 0))
             raise ValueError("x")
 
     with simulated(tmp_path, script, "--nproc-per-node 2") as job:

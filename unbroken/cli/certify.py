@@ -92,6 +92,8 @@ def _print(certificate: Certificate) -> None:
         console().print(f"kept as quantised checkpoints, not as saved: steps {', '.join(map(str, certificate.quantised))}")
     for difference in certificate.differences:
         console().print(styled("limit", "yellow", f": {difference}"))
+    for claim in certificate.unchecked:
+        console().print(f"not checked: {claim}")
     for problem in certificate.problems:
         console().print(styled("problem", "red", f": {problem}"))
     if certificate.certified and certificate.grade == "sequence":

@@ -20,6 +20,7 @@ from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.bulletin import Bulletin
+from unbroken.cluster.launcher.evidence import NOT_REOPENED
 from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
@@ -40,13 +41,18 @@ from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
+from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.failures import Failure, describe
 from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import SystemClock, environment
+from unbroken.core.trial import trial_in_force
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.launches import LaunchRecorder
+from unbroken.store.logs.ending import is_finished, last_events
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.attach.plugins import export_plugins
 from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE, Launching, tell
 
@@ -84,10 +90,28 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
     """Run a command line to its end. Returns the outcome, and whether JSON was asked for. Takes over the process's signals."""
     restore = process_state()
     try:
-        return _launch(argv, say, is_one_job=False)
+        outcome, wants_json = _launch(argv, say, is_one_job=False)
     except OneJob:
         restore()
-    return _launch(argv, say, is_one_job=True)
+        outcome, wants_json = _launch(argv, say, is_one_job=True)
+    return _unless_unfinished(outcome), wants_json
+
+
+def _unless_unfinished(outcome: Outcome) -> Outcome:
+    """Turn a success into a failure if the command has not opened the unfinished run that an earlier launch left in its folder (I25)."""
+    attachment = attachment_in_force()
+    if attachment is None or attachment.supervisor != os.getpid() or trial_in_force() is not None:
+        return outcome
+    if outcome.directory is not None or outcome.exit_code or outcome.end_signal or outcome.is_spare:
+        return outcome
+    try:
+        repository = Repository.open(tier_at(attachment.directory))
+        events = last_events(repository.tier, repository.lineage, repository.log.state.generations)
+    except (UnbrokenError, OSError):
+        return outcome
+    if is_finished(events):
+        return outcome
+    return structs.replace(outcome, exit_code=Refused.exit_code, reason=f"the run in {attachment.directory} was not opened. {NOT_REOPENED}")
 
 
 def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool) -> tuple[Outcome, bool]:
@@ -135,10 +159,15 @@ def _attach_one_folder(command: Command, argv: Sequence[str], say: Callable[[str
 def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
     """If this launcher runs inside an attached command, tell its supervisor what that needs to recover from its death."""
     attachment = attachment_in_force()
-    if attachment is None or not attachment.is_rank or tell(Launching(links.path), attachment.link) is None:
+    if attachment is None or not attachment.is_rank:
+        return
+    outer = tell(Launching(links.path), attachment.link)
+    if outer is None:
         return
     links.supervisor = attachment.link
     links.launch.is_supervised = command.config.max_nodes == 1  # on several nodes, the others rescue the step
+    if links.launch.is_supervised:
+        links.launch.id = outer.id
 
 
 def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote: TaskVote | None) -> Outcome:
@@ -231,6 +260,8 @@ def _delegated_outcome(links: WorkerLinks, code: int) -> Outcome:
     outcome = msgspec.json.decode(links.outcomes[-1], type=Outcome)
     if outcome.exit_code or outcome.end_signal or not code:
         return outcome
+    if links.launch.awaited:
+        return structs.replace(outcome, exit_code=exit_code, reason=f"the run in {links.launch.awaited} was not reopened. {NOT_REOPENED}")
     return structs.replace(outcome, exit_code=exit_code, reason=f"{ended} after its training had finished", failures=())
 
 

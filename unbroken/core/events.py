@@ -106,7 +106,7 @@ EVALUATION = EventType[Duration]("evaluation")
 ONCE = EventType[OnceKey]("once")
 """Written by JAX runs only."""
 STOPPED = EventType[Mapping[str, str]]("stopped")
-"""A stop on request: the `signal`, Slurm's `cause`, or why the launcher wants a `restart`."""
+"""A stop on request: the `signal`, Slurm's `cause`, why the launcher wants a `restart`, or what the script was `paused_by`."""
 CLOSED = EventType[Closed]("closed")
 
 

@@ -453,6 +453,19 @@ class Adapter:
         """Take a snapshot at the end of the step that has just ended, even if none is due. A milestone is never pruned."""
         self.own_loop.save(milestone=milestone)
 
+    @_if_open
+    def pause(self, by: str) -> None:
+        """Call before the last boundary if the loop ends although the training is unfinished, as at a time limit. `by` names the cause."""
+        self.own_loop.pause(by)
+
+    def continues_pause(self) -> bool:
+        """Call on all ranks if the restored state says that the loop has stopped.
+
+        Returns:
+            True if that was a `pause` in an earlier launch. The adapter must then clear the stop. An automatic restart stays paused.
+        """
+        return self.is_resumed and self.own_loop.continues_pause()
+
     # -- opening ----------------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:

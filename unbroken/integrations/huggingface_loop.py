@@ -21,6 +21,7 @@ from unbroken.integrations.best_model import restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
+from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.training.own_loops.held.walk import named_by_class
 from unbroken.training.session.safeguard import guarded
 from unbroken.worker.attach.outputs import forget_later_steps
@@ -141,6 +142,12 @@ class TrainerLoop(Adapter):
                 self._remember()
         self._restored_control = dict(vars(self.trainer.control))
         self._take_over_methods()
+        self._wrapping.enter_context(watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused))
+
+    def _paused(self, control: Any, by: str) -> None:
+        state = self.trainer.state
+        if control is self.trainer.control and state.global_step < state.max_steps:
+            self.pause(by)
 
     def _take_over_methods(self) -> None:
         # `_run_epoch` calls these hooks instead, because only it knows the epoch.
@@ -210,6 +217,8 @@ class TrainerLoop(Adapter):
         # The snapshot of step 0 follows the first epoch's hooks. One between two epochs precedes those of the next.
         has_begun = self._is_mid_epoch or not self.own_loop.completed
         self._repeat_hooks(range(min(first_epoch, progress.epoch), progress.epoch + has_begun), updates_per_epoch)
+        if progress.stopped and self.continues_pause():
+            progress.stopped = False
         if (change := self.own_loop.split_change) is not None:
             self._convert_position(change, updates_per_epoch)
         self._own.shift_schedule()
@@ -339,6 +348,8 @@ class TrainerLoop(Adapter):
         if self.trainer.args.should_save:  # this step is logged again
             forget_later_steps(self.trainer.args.output_dir, self.trainer.state.global_step - 1)
         self._repeated = StepEnd(**pending)
+        if self._repeated.requests["should_training_stop"] and self.continues_pause():
+            self._repeated.requests["should_training_stop"] = False
         self._repeated.repeat(self.trainer, epoch, given)
 
     def _is_exhausted(self) -> bool:

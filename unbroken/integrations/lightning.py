@@ -29,6 +29,7 @@ from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_
 from unbroken.integrations.lightning_skip import SkippedStep
 from unbroken.integrations.lightning_step_end import ends_epoch, repeat_step_end, saves_after_batch
 from unbroken.integrations.named_checkpoints import of_lightning
+from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
@@ -162,6 +163,7 @@ class FittedLoop(Adapter):
         self._is_running = False
         self._is_resuming = False
         """Whether the run is resumed, and its first batch has not come yet."""
+        self._was_paused = False
         self._num_updates = 0
         self._scale = 1.0
 
@@ -182,6 +184,11 @@ class FittedLoop(Adapter):
         _refuse(trainer, [name for owner, names in [*hooks, *used] for name in names if not hasattr(owner, name)])
         for owner, replacements in hooks:
             self.wrap(owner, **replacements)
+        self._wrapping.enter_context(watch_stop_flag(type(trainer), "should_stop", self._paused))
+
+    def _paused(self, trainer: Any, by: str) -> None:
+        if trainer is self.trainer:
+            self.pause(by)
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
@@ -279,6 +286,9 @@ class FittedLoop(Adapter):
     def _resume(self, setup: TrainingSetup) -> None:
         super()._resume(setup)
         self._is_resuming = True
+        self._was_paused = self.trainer.should_stop and self.continues_pause()
+        if self._was_paused:
+            self._progress.clear_stop()
         change = self.own_loop.split_change
         if self.own_loop.completed or change is not None:  # at step 0, Lightning's first `iter()` must draw what it drew before
             self._restore_loader()
@@ -296,6 +306,8 @@ class FittedLoop(Adapter):
 
     def _after_hooks(self) -> None:
         saved = self.own_loop.rank_state
+        if self._was_paused:
+            builtin.restart_timers(self.trainer)
         # The validation loaders get their earlier age, so that they are reloaded and seeded at the same steps.
         epoch = saved.get("validation_of", -math.inf)
         if epoch >= 0 and self.trainer.enable_validation:

@@ -125,3 +125,11 @@ def _is(callback: Any, *kinds: str) -> bool:
     """Compare classes by name, because `lightning.pytorch` and `pytorch_lightning` each have their own."""
     own = (kind for kind in type(callback).__mro__ if kind.__module__.startswith(("lightning.", "pytorch_lightning.")))
     return any(kind.__name__ in kinds for kind in own)
+
+
+def restart_timers(trainer: Any) -> None:
+    """Give a launch that continues a pause the whole `max_time` again, if that is used up. It would otherwise stop after one step."""
+    for callback in trainer.callbacks:
+        is_timer = any(kind.__name__ == "Timer" for kind in type(callback).__mro__)
+        if is_timer and (callback.time_remaining() or 0) < 0:
+            callback.load_state_dict({})

@@ -87,6 +87,10 @@ class Progress:
         self._saved = saved
         self.enter()
 
+    def clear_stop(self) -> None:
+        """Let a training that was paused go on."""
+        self.load_state_dict({**self._saved, "stopped": False})
+
     def resplit(self, change: SplitChange) -> None:
         """Convert the restored position to another batch split."""
         saved = deepcopy(dict(self._saved))

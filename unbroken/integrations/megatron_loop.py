@@ -279,6 +279,8 @@ class MegatronLoop(Adapter):
             return is_exiting
         given = _bound(decide, args, kwargs).arguments
         self._engine.progress = job.read_progress(self.trainer, given["iteration"], given[FLOPS])
+        if is_exiting and not self._is_finished():
+            self.pause("Megatron-LM's exit condition")
         self.boundary(last=is_exiting or self._is_finished())
         if is_exiting:
             self.close()

@@ -363,7 +363,8 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if rollback := before.events.get(ROLLBACK.name):
         return "rollback", str(rollback.facts.get("reason", ""))
     if stopped := before.events.get(STOPPED.name):
-        return "failure" if "failure" in stopped.facts else "stop", str(stopped.facts.get("restart") or stopped.facts.get("signal", ""))
+        cause = stopped.facts.get("restart") or stopped.facts.get("paused_by") or stopped.facts.get("signal", "")
+        return "failure" if "failure" in stopped.facts else "stop", str(cause)
     if (gave_up := _surrender_of(before)) and gave_up.cause:
         return "failure", gave_up.cause.text
     if recovery := after.events.get(RECOVERY.name):

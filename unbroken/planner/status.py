@@ -155,6 +155,8 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         state, detail = "dead", "its launcher gave up"
     elif (stopped := attempt.events.get(STOPPED.name)) and is_live and "restart" in stopped.facts:
         state, detail = "recovering", str(stopped.facts["restart"])
+    elif stopped and "paused_by" in stopped.facts:
+        state, detail = "stopped", f"paused by {stopped.facts['paused_by']}"
     elif stopped:
         state, detail = "stopped", f"stopped by {stopped.facts.get('signal')}"
     elif CLOSED.name in attempt.events:

@@ -58,6 +58,10 @@ class Opened(Struct, frozen=True, tag=True):
     attempt: int
 
 
+class Closed(Struct, frozen=True, tag=True):
+    """The script has ended the run that it opened last, so a restart need not open it again."""
+
+
 class Fault(Struct, frozen=True, tag=True):
     """Counts a device's fault against this node until its launcher exits. It replaces an earlier one of the same device and rule."""
 
@@ -135,7 +139,7 @@ class Report(Struct, frozen=True, tag=True):
 
 
 Request = (
-    Ask | Subscribe | Opening | Opened | Fault | Skippable | Stepped | Paced | Parked | Report
+    Ask | Subscribe | Opening | Opened | Closed | Fault | Skippable | Stepped | Paced | Parked | Report
     | Joined | Trained | Launching | OpenedInside | Stopped | Ended
 )  # fmt: skip
 
@@ -144,7 +148,10 @@ class Launch(Struct, kw_only=True):
     """What the launcher knows.
 
     Attributes:
+        id: Names the launch. It is equal on all nodes and in all automatic restarts.
+        round: Names this start of the workers, on all nodes.
         runs: The runs that its workers have opened, in order.
+        awaited: The folder of a run that an earlier attempt has left unfinished, until this one opens it.
         is_stopping: It has passed on a stop signal, which a script's own handler may have consumed.
         is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit their step.
         restart: Why it signals its workers in order to restart them, or "".
@@ -155,8 +162,11 @@ class Launch(Struct, kw_only=True):
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
     """
 
+    id: str = ""
+    round: str = ""
     keeps_survivors: bool = False
     runs: list[Opened] = []
+    awaited: str = ""
     is_stopping: bool = False
     is_supervised: bool = False
     restart: str = ""

@@ -27,13 +27,13 @@ def test_the_hugging_face_trainer(tmp_path, monkeypatch, stop_at, last):
         def forward(self, x):
             return {"loss": super().forward(x).sum()}
 
-    class Early(TrainerCallback):
+    class EarlyStop(TrainerCallback):
         def on_step_end(self, args, state, control, **given):
             control.should_training_stop |= state.global_step == stop_at
 
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     options = {"num_train_epochs": 2, "per_device_train_batch_size": 4, "save_strategy": "no", "report_to": [], "use_cpu": True}
-    callbacks = [Early(), UnbrokenCallback(tmp_path / "run")]
+    callbacks = [EarlyStop(), UnbrokenCallback(tmp_path / "run")]
     Trainer(Model(2, 1), TrainingArguments(str(tmp_path / "out"), **options), train_dataset=ROWS, callbacks=callbacks).train()
     events = recorded(tmp_path / "run")
     assert (planned_steps(events), events["closed"].step, is_finished(events)) == (6, last, True)

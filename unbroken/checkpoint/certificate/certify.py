@@ -126,6 +126,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
         rescues: For each failure, whether the last finished step was saved from the surviving processes, or why not.
         finished: The script has reached its end. None if the folder does not record that, as with `Store`.
         total_steps: The planned length of the run, if it is recorded.
+        unchecked: What the certificate says nothing about.
     """
 
     certified: bool
@@ -157,6 +158,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
     rescues: list[RescueOutcome] = []
     finished: bool | None = None
     total_steps: int | None = None
+    unchecked: list[str] = []
 
 
 def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main") -> Certificate:
@@ -226,7 +228,23 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         rescues=_rescues(history),
         finished=is_finished(events) if records_end else None,
         total_steps=planned_steps(events),
+        unchecked=[] if against is not None else _unchecked(history, has_recomputed=superseded_equal is not None),
     )
+
+
+def _unchecked(history: History, *, has_recomputed: bool) -> list[str]:
+    """Return what only a comparison with a reference run would show."""
+    unchecked = ["that the results equal those of an uninterrupted run"]
+    resumes = [attempt.start for attempt in history.attempts[1:] if attempt.start is not None]
+    if not resumes:
+        return unchecked
+    if not has_recomputed:
+        unchecked.append("that a resume repeats the same computation: no step was computed twice")
+    unrecorded = [start for start in resumes if not start.facts.get("inputs_compared")]
+    if unrecorded:
+        unchecked.append(f"that code, settings files and packages were unchanged in {len(unrecorded)} of {len(resumes)} resumes")
+    unchecked.append("the contents of data files and of installed packages")
+    return unchecked
 
 
 def _examine(repository: Repository) -> tuple[History, list[str]]:

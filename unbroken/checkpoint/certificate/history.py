@@ -21,7 +21,7 @@ from unbroken.checkpoint.certificate.samples import ExpectedUnits
 from unbroken.core import rescues
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.events import APPROXIMATED, CONTINUED, DIVERGED, IRREPRODUCIBLE, ROLLBACK
+from unbroken.core.events import APPROXIMATED, CONTINUED, DIVERGED, IRREPRODUCIBLE, ROLLBACK, START
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, EventRecord, Generation, JournalLine, Loss, RootRecord, StepRecord
 from unbroken.store import paths
@@ -69,6 +69,7 @@ class Attempt:
     """If it ended with a silent data corruption: the last step that was not suspect."""
     skipped: dict[int, str] = field(default_factory=dict)
     rescue_events: list[EventRecord] = field(default_factory=list)
+    start: EventRecord | None = None
 
     @property
     def base(self) -> int:
@@ -251,6 +252,8 @@ class _Reader:
             self._take_root(number, record)
         elif isinstance(record, BeginRecord):
             self._take_begin(number, record)
+        elif record.name == START.name:
+            self._attempt.start = record
         elif record.name == DIVERGED.name:
             self._attempt.diverged = str(record.facts.get("reason"))
         elif record.name == APPROXIMATED.name and self._attempt.base < record.step <= self._attempt.end:

@@ -15,6 +15,7 @@ from unbroken.cluster.launcher.root_cause import (
     hear_late_ranks,
     is_mistake,
     is_shared,
+    last_line,
     root_cause,
     whole_message,
 )
@@ -28,6 +29,11 @@ from unbroken.core.ports import Clock
 
 WEDGED_S = 15.0
 """The watchdog needs a few seconds to write the stacks and to have the last step rescued."""
+
+NOT_REOPENED = (
+    "The program has ended before its training loop, so the training is unfinished. If it refuses its own earlier output, add its option "
+    "to resume or to overwrite, and start the command again. The run continues from its last snapshot."
+)
 
 
 class Evidence:
@@ -105,9 +111,25 @@ class Evidence:
         )
         by_rank = {ranks[local]: path for local, path in files.items()}
         failure = explain(failure, by_rank, progress if is_new else Progress(), was_oom_kill=oom_kills() > self._oom_kills)
+        failure = self._with_early_exit(failure)
         if pool.has_unkillable and failure.kind != "storage":  # it keeps its device's memory until the node is rebooted
             failure = replace(failure, broken="node", summary=f"{failure.summary or failure.error} (a worker cannot be killed)")
         return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
+
+    def _with_early_exit(self, failure: Failure) -> Failure:
+        """Name the first rank that has exited with 0 before the end of the training. The others have only lost their peer."""
+        pool = self._pool
+        if not pool.left_early:
+            return failure
+        local = pool.left_early[0]
+        blamed = replace(failure, rank=pool.assignment.ranks[local], summary="", line="", batch="", message="")
+        if pool.codes.get(local):
+            error = f"exit code 0 before it had reopened the unfinished run in {pool.links.launch.awaited or pool.links.unfinished}"
+            said = last_line(pool.logs.files.error_files.get(local, ""))
+            return replace(blamed, kind="refused", error=f"{error} (its last output: {said})" if said else error, message=NOT_REOPENED)
+        if failure.kind == "peer":
+            return replace(blamed, kind="unknown", error="exit code 0 while the other ranks were training")
+        return failure
 
     def _with_workers_reports(self, failure: Failure) -> Failure:
         attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks

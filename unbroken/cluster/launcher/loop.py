@@ -151,6 +151,7 @@ class Launcher:
             return self._idle.leave(job) or self._idle.give_up_on_leader()
         if node.id in job.rejected:
             return ended(Refused.exit_code, job.rejected[node.id])
+        self._name_launch(job)
         self._leader.note_failure(job)
         self.announcer.show(job, node, is_training=False)
         self._idle.test(job)
@@ -163,6 +164,18 @@ class Launcher:
         with self._around.inbox.interrupting():
             self._idle.get_ready(job, is_skipped=action == "skip")
         return self._idle.leave(job)
+
+    def _name_launch(self, job: JobState) -> None:
+        """Tell workers and standbys which launch they belong to. A spare also learns which run they must find."""
+        if not job.members:
+            return
+        launch = self._pool.links.launch
+        name = job.leader.job or job.members[0].id
+        launch.id = launch.id or name
+        launch.round = f"{name}-{job.round}"
+        is_founder = not job.round and job.index_of(self.meeting.node.id) is not None
+        if not is_founder and not self._rounds.job.members:
+            launch.awaited = job.run
 
     def _start_workers(self, job: JobState) -> None:
         pool, node, before = self._pool, self.meeting.node, self._rounds.job

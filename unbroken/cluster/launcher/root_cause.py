@@ -129,6 +129,12 @@ def whole_message(code: int, path: str) -> str:
     return text[:MAX_MESSAGE_CHARS] if text[:MAX_ERROR_CHARS] != text or "\n" in text else ""
 
 
+def last_line(path: str) -> str:
+    """Return the last line that the worker of this error file has printed, or ""."""
+    output, _ = _beside(path, OUTPUT_SUFFIX)
+    return output.strip().rpartition("\n")[2][:MAX_ERROR_CHARS]
+
+
 def has_error(path: str) -> bool:
     """Return True if a worker has written an error to this file."""
     return bool(read_error_file(path)[0])

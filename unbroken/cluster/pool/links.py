@@ -47,6 +47,7 @@ class WorkerLinks:
         inner_paths: The sockets of those launchers.
         stops: The signals after which workers have stopped, by attempt.
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns of each run.
+        unfinished: The folder of the run that was opened last, until the script ends it.
     """
 
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
@@ -60,6 +61,7 @@ class WorkerLinks:
         self.inner_paths: list[str] = []
         self.stops: dict[int, str] = {}
         self.supervisor = ""
+        self.unfinished = ""
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._inner_runs: list[link.Opened] = []
         self._subscribers: dict[int, socket.socket] = {}
@@ -115,8 +117,13 @@ class WorkerLinks:
             case link.Opening(run) if self.launch.is_undecided and run not in self.wanted:
                 self.wanted.append(run)
             case link.Opened():
+                if not self.launch.runs:  # a spare knows only of the job's first run, which may be finished
+                    self.launch.awaited = ""
                 self.launch.runs.append(request)
                 self.launch.notes.clear()
+                self._opened(request.directory)
+            case link.Closed():
+                self.unfinished = ""
             case link.Fault(finding, rank):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
                 if finding.severity == "failing":
@@ -137,11 +144,18 @@ class WorkerLinks:
                 self.inner_paths.append(path)
             case link.OpenedInside(opened):
                 self._inner_runs = [opened]
+                self._opened(opened.directory)
             case link.Stopped(signal, attempt):
                 self.stops[attempt] = signal
             case link.Ended(outcome):
                 self.outcomes.append(outcome)
                 self._inner_runs = []
+                self.unfinished = ""
+
+    def _opened(self, directory: str) -> None:
+        self.unfinished = directory
+        if directory == self.launch.awaited:
+            self.launch.awaited = ""
 
     def _accept(self) -> None:
         with self._listener:

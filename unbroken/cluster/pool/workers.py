@@ -23,6 +23,7 @@ from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import ERROR_FILE, Assignment, Logs, arguments, variables
 from unbroken.compat.torchrun import newer_option, start_process
 from unbroken.core.devices import Devices
+from unbroken.core.errors import Refused
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock, whole_environment
 from unbroken.worker.forkserver.server import THREADS_VARIABLE, Order
@@ -88,6 +89,7 @@ class WorkerPool:
     Attributes:
         codes: The exit codes of the workers that `poll` has seen exit.
         vacant: Failed workers that wait for a replacement. They count as neither failed nor ended.
+        left_early: The workers that have exited with 0 while the run was unfinished, in that order.
         has_unkillable: A worker has outlived `stop`.
     """
 
@@ -100,6 +102,7 @@ class WorkerPool:
         self.processes: dict[int, Process] = {}
         self.codes: dict[int, int] = {}
         self.vacant: set[int] = set()
+        self.left_early: list[int] = []
         self.is_started = self.is_forked = self.has_unkillable = False
         self._clock, self._say = clock, say
         self._no_run = NoRunWarning(self.links, clock, say)
@@ -132,6 +135,8 @@ class WorkerPool:
     def start(self, assignment: Assignment) -> None:
         """Start all workers, from the fork server if possible."""
         self.assignment, self.processes, self.codes, self.vacant = assignment, {}, {}, set()
+        self.left_early = []
+        self.links.launch.awaited = self.links.launch.awaited or self.links.unfinished
         self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
         self._events.assigned(assignment)
         self._no_run.started()
@@ -162,6 +167,7 @@ class WorkerPool:
         dead.reap()
         del self.codes[local]
         self.vacant.discard(local)
+        self.left_early = []
         self._events.restarts = int(env[ATTEMPT_VARIABLE])
         self._events.worker("START", local, self.processes[local].pid)
 
@@ -169,9 +175,22 @@ class WorkerPool:
         """Record the exit codes of workers that have exited."""
         self._no_run.look()
         for local, process in self.living.items():
-            if (code := process.exit_code()) is not None:
-                self.codes[local] = code
-                self._output.ended(local, code)
+            code = process.exit_code()
+            if code is None:
+                continue
+            if code == 0:
+                code = self._judge_success(local)
+            self.codes[local] = code
+            self._output.ended(local, code)
+
+    def _judge_success(self, local: int) -> int:
+        """Return the code that an exit with 0 counts as. A restart that has not reopened its unfinished run has failed (I25)."""
+        launch = self.links.launch
+        if launch.is_stopping or launch.restart:
+            return 0
+        if launch.awaited or self.links.unfinished:
+            self.left_early.append(local)
+        return Refused.exit_code if launch.awaited else 0
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
         """Wait until a worker exits or one of `fds` is readable. Returns False after the timeout."""

@@ -80,6 +80,8 @@ class OwnLoopData(ExternalSource):
     checks_resume: bool = False
     held: HeldRecord | None = None
     job: JobCheck | None = None
+    pause: dict[str, str] = dataclasses.field(default_factory=dict)
+    """What has paused the training, and in which launch."""
 
     @property
     def grade(self) -> Grade:
@@ -128,6 +130,8 @@ class OwnLoopData(ExternalSource):
                 state["held"] = record
         if self.job is not None and self.job.stored:
             state["job"] = self.job.stored
+        if self.pause:
+            state["pause"] = self.pause
         return state
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None: ...

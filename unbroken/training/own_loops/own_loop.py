@@ -59,6 +59,7 @@ from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
+from unbroken.training.recovery.attempts import attempt, launch_id
 from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.rewind import Rewind
@@ -656,6 +657,23 @@ class OwnLoop:
                 self._session.checkpointer.save(milestone=False, wait=False, explicit=False)
                 self._session.heartbeat.mark(Phase.OUTSIDE)
 
+    def pause(self, by: str) -> None:
+        """See `Adapter.pause`."""
+        self._session.paused_by = by
+        self._data.pause = {"by": by, "launch": launch_id()}
+
+    def continues_pause(self) -> bool:
+        """See `Adapter.continues_pause`."""
+        own = None
+        if pause := self.rank_state.get("pause"):
+            launch = launch_id()
+            own = pause["by"], pause["launch"] != launch if launch else not attempt()
+        for by, is_new_launch in filter(None, self._session.exchange.share(own, tuple[str, bool] | None)):
+            if not is_new_launch:
+                self.pause(by)
+            return bool(is_new_launch)
+        return False
+
     def interrupt(self) -> None:
         """Note that the loop was left at an unknown point, so that `close` does not save the state."""
         self._is_inside = True
@@ -675,7 +693,7 @@ class OwnLoop:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
         has_not_trained = self._unchecked is not None and self.completed > 0 and not (self._is_inside or self.resumes_early)
         has_trainer = self._data.job is not None
-        if has_not_trained and has_trainer and self._session.is_active and self._session.exchange.rank == 0:
+        if has_not_trained and has_trainer and not self._data.pause and self._session.is_active and self._session.exchange.rank == 0:
             logger.warning(
                 f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
                 "its stored result. To train anew, use a new run folder."

@@ -42,6 +42,17 @@ def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int =
         link.tell(link.Opened(directory, lineage, first_rank, attempt()))
 
 
+def tell_launcher_of_end() -> None:
+    """Record that the script has ended its run. Until then, a restart that does not open the run has failed."""
+    link.tell(link.Closed())
+
+
+def launch_id() -> str:
+    """Return a name that an automatic restart keeps and a new launch changes, or "" under another launcher."""
+    launch = link.tell(link.Ask())
+    return "" if launch is None else launch.id
+
+
 def launchers_notes() -> list[Note]:
     """Return the events that the launcher could not leave with the coordinator, because this node did not have rank 0 before."""
     launch = link.tell(link.Ask())

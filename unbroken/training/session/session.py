@@ -33,6 +33,7 @@ from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
+from unbroken.training.recovery.attempts import tell_launcher_of_end
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Rescuer
 from unbroken.training.session.banner import announce
@@ -78,6 +79,7 @@ class Session:
     Attributes:
         generation: The result of the newest recovery.
         counters: The progress of the loop. After a rollback they are replaced by `enter`.
+        paused_by: What in the script has asked to end the loop although the training is unfinished, or "".
     """
 
     def __init__(self, context: RunContext, driver: DriverHooks) -> None:
@@ -86,6 +88,8 @@ class Session:
         self.stop = StopRequest(context.clock)
         self.is_closed = False
         self.is_superseded = False
+        self.paused_by = ""
+        self._is_cut_short = False
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
         self.rescuer = Rescuer(context)
@@ -248,6 +252,7 @@ class Session:
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
         self.checkpointer.note(STOPPED.record(self.counters.step, facts), is_last=True)
         self.stop.obeyed()
+        self._is_cut_short = True
         self.close()
         step, committed = self.counters.step, self.context.link.committed
         reports = self.exchange.rank == 0 and committed is not None and committed.step == step
@@ -260,6 +265,7 @@ class Session:
 
     def leave(self, error: BaseException) -> None:
         """Have the last boundary rescued, then report that this rank is exiting with an error."""
+        self._is_cut_short = True
         self.context.bad_steps.failed(error)  # first, because NCCL's watchdog may end this process during the rescue
         self.rescuer.rescue()
         self.context.leave(error)
@@ -309,9 +315,18 @@ class Session:
             if not is_whole:
                 self.rescuer.rescue()
             self.rescuer.resign(has_failed=not is_whole)
+            if self.paused_by and not self._is_cut_short:
+                self._journal_pause()
             self.checkpointer.close(timeout_s, whole=is_whole)
+            if is_whole and not self._is_cut_short:
+                tell_launcher_of_end()
         finally:
             self._release()
+
+    def _journal_pause(self) -> None:
+        self.checkpointer.note(STOPPED.record(self.counters.step, {"paused_by": self.paused_by}))
+        if self.exchange.rank == 0:
+            logger.warning(f"{self.paused_by} has paused the unfinished training at step {self.counters.step}: start again to resume")
 
     def _replace_checkpointer(self) -> None:
         if self._checkpointer is not None:
