@@ -58,6 +58,7 @@ MOVED = {
     "training.step_report": "training.own_loops.step_report",
     "training.stepper": "training.run_loop.stepper",
     "training.updates": "training.own_loops.updates",
+    "worker.attach.without_trainer": "integrations.without_trainer",
 }
 """Released name to current name, both relative to `unbroken`. The entry of a package also covers its modules."""
 

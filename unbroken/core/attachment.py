@@ -26,6 +26,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
         directory: The run folder of the first training.
         flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside the command.
         loops: Also protect training loops that have no trainer.
+        loops_in: Installed packages in which to look for such loops.
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part of the command.
         trainings_before: How many trainings the command had finished when that launcher started.
@@ -36,6 +37,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
     directory: str
     flags: dict[str, str] = {}
     loops: bool = False
+    loops_in: tuple[str, ...] = ()
     arguments: str = ""
     is_rank: bool = False
     trainings_before: int = 0

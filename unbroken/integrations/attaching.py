@@ -14,9 +14,9 @@ from typing import Any
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
+from unbroken.integrations.without_trainer import skip_training
 from unbroken.worker.attach.outputs import forget_later_steps, give_way_to
 from unbroken.worker.attach.trainings import is_continued, training
-from unbroken.worker.attach.without_trainer import skip_training
 from unbroken.worker.attach.wrapping import process_rank, trainer_name
 
 _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")

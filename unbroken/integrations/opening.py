@@ -17,6 +17,7 @@ from unbroken.core.failures import FINAL_EXIT_CODES
 from unbroken.core.optional_part import OptionalPart, warn_of
 from unbroken.core.trial import trial_in_force
 from unbroken.integrations.existing_run import start_record
+from unbroken.integrations.without_trainer import train_without_run
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.safeguard import STORE_WAIT_S
@@ -56,6 +57,8 @@ def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[]
 
     part = OptionalPart("unbroken", is_own=counts, on_off=warn)
     part.call(open_run)
+    if part.is_off:
+        train_without_run()
     return not part.is_off
 
 

@@ -23,12 +23,20 @@ NAME_LISTS = ("params", "param_names")
 """The entries of a parameter group that list its parameters."""
 
 _PARAMETER = "unbroken.parameter"
+_PROXIES = frozenset({"AcceleratedOptimizer", "_FabricOptimizer", "LightningOptimizer"})
 _STANDARD_KEYS = ("state", "param_groups")
 
 
 def is_zero(optimizer: Optimizer) -> bool:
     """Return True for a ZeroRedundancyOptimizer. It is treated as one optimizer that has state for some of its parameters."""
     return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+
+
+def unwrapped(optimizer: Any) -> Any:
+    """Return the optimizer inside the proxies of Accelerate, Fabric and Lightning, which have no state. Other values pass through."""
+    while _PROXIES.intersection(kind.__name__ for kind in type(optimizer).__mro__):
+        optimizer = optimizer.optimizer
+    return optimizer
 
 
 def members(optimizer: Optimizer) -> dict[str, Optimizer]:

@@ -38,7 +38,7 @@ from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
 from unbroken.state.model_state import ModelState, Option, folded
 from unbroken.state.optimizer_pieces import optimizer_items
-from unbroken.state.optimizer_state import OptimizerState, members
+from unbroken.state.optimizer_state import OptimizerState, members, unwrapped
 from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for
 from unbroken.state.rng import Streams
@@ -470,7 +470,7 @@ class TrainingState:
         for scheduler in self.parts.schedulers.values():
             if isinstance(scheduler, type) or not all(hasattr(scheduler, name) for name in ("step", "state_dict", "load_state_dict")):
                 raise TypeError(f"scheduler= got {scheduler!r:.100}: pass a torch.optim.lr_scheduler, made from the optimizer")
-            owner = getattr(scheduler, "optimizer", None)
+            owner = unwrapped(getattr(scheduler, "optimizer", None))
             if isinstance(owner, torch.optim.Optimizer) and id(owner) not in known and not self.parts.engines:
                 raise ValueError(
                     f"scheduler {type(scheduler).__name__} belongs to an optimizer that is not in optimizer=: pass that optimizer too"

@@ -116,7 +116,7 @@ def _run_script(path: str) -> None:
     path = os.path.abspath(path)
     importer = _loop_importer()
     with io.open_code(path) as file:
-        code = (importer and importer.hooked_code(path)) or compile(file.read(), path, "exec")
+        code = (importer and importer.script_code(path)) or compile(file.read(), path, "exec")
     if not HAS_SAFE_PATH:
         sys.path[0] = os.path.dirname(os.path.realpath(path))
     module = ModuleType("__main__")

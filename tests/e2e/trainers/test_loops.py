@@ -6,6 +6,7 @@ import random
 import signal
 import subprocess
 import sys
+import textwrap
 
 import pytest
 
@@ -101,3 +102,51 @@ def test_an_unprotected_loop_is_given_two_commands_that_work(tmp_path):
     assert run == f"unbroken run --loops --json --attach {job.run} -- {GPT} out"
     done = subprocess.run(f"{sys.executable} -m {check}", shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, json.loads(done.stdout)["verdict"]) == (0, "exact"), done.stdout + done.stderr
+
+
+def install_package(folder):
+    """Install `gpt_loop.py` as the module `fitter.cli`, and return the entries for the job's path."""
+    package = folder / "site-packages" / "fitter"
+    package.mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "cli.py").write_text("def main():\n" + textwrap.indent(GPT.read_text(), "    "))
+    return [package.parent, LOOPS]
+
+
+@pytest.mark.parametrize("command", [["./fit", "out"], ["sh", "-c", "./fit out && true"]], ids=["forked", "from a shell"])
+def test_a_console_script_resumes(tmp_path, command):
+    path = install_package(tmp_path)
+    (tmp_path / "fit").write_text(f"#!{sys.executable}\nfrom fitter.cli import main\nmain()\n")
+    (tmp_path / "fit").chmod(0o755)
+    plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
+    job = Job(tmp_path, command, attach=["--loops"], kills="step:13:0", path=path).finish()
+    assert results(job) == results(plain)
+    assert job.steps().count(1) == 1 and "WARNING" not in job.errors
+
+
+def test_a_package_that_is_not_found_is_named_in_a_command_that_works(tmp_path):
+    path = install_package(tmp_path)
+    (tmp_path / "train.py").write_text("import importlib\nimportlib.import_module('fitter.cli').main()\n")
+    job = Job(tmp_path, ["train.py", "out"], attach=["--loops"], path=path).finish()
+    (command,) = (line.split() for line in job.errors.splitlines() if line.startswith("    unbroken run --loops-in fitter "))
+    assert "Attached to the loop at cli.py" in Job(tmp_path, ["python", "-m", *command], path=path).finish().errors
+
+
+UNPROTECTED = {
+    "an update of its own": ("    optimizer.step()\n", "", "--loops cannot protect it"),
+    "a bug of ours": (
+        "first = ",
+        "from unbroken.integrations.loops.run import LoopRun\nLoopRun.describe = None\nfirst = ",
+        "turned off after an unexpected error",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", UNPROTECTED)
+def test_a_loop_that_stays_unprotected_is_told_so_and_keeps_its_checkpoint(tmp_path, case):
+    old, new, warning = UNPROTECTED[case]
+    (tmp_path / "train.py").write_text((UNMODIFIED / "saving_loop.py").read_text().replace(old, new))
+    job = Job(tmp_path, ["train.py", "torch"], attach=["--loops"]).finish(4)
+    assert warning in job.errors.partition("SIGKILL")[0]
+    assert job.output.count("saved 4") == 1 and "would overwrite" in job.errors
+    assert "kernel log" not in job.errors

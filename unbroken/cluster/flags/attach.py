@@ -20,7 +20,7 @@ from unbroken.store.tiers.choose import absolute
 MEETING = ("standalone", "nnodes", "node_rank", "master_addr", "master_port", "rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf")
 """The flags that say how the nodes meet."""
 
-_NOT_PASSED_ON = ("attach", "loops", "json", "module", "no_python", "run_path")
+_NOT_PASSED_ON = ("attach", "loops", "loops_in", "json", "module", "no_python", "run_path")
 _PYTHON = re.compile(r"python[\d.]*")
 _MAX_FIRST_LINE = 4096
 
@@ -39,7 +39,9 @@ def attach(made: ArgumentParser, args: Namespace, given: Collection[str], argv: 
     """
     if not args.attach:
         raise ValueError("--attach needs a run folder")
-    attachment = Attachment(directory=absolute(args.attach), loops=args.loops, arguments=shlex.join(argv))
+    attachment = Attachment(
+        directory=absolute(args.attach), loops=args.loops, loops_in=tuple(args.loops_in or ()), arguments=shlex.join(argv)
+    )
     _drop_interpreter(args)
     is_script = args.no_python or args.module or args.training_script.endswith(".py")
     if is_script and _wants_ranks(given) and not _is_launcher(args):

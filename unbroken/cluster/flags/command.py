@@ -93,6 +93,12 @@ def parser() -> ArgumentParser:
         "Test the script first: unbroken check --attach DIR --loops ...",
     )
     made.add_argument(
+        "--loops-in",
+        action="append",
+        metavar="PACKAGE",
+        help="With --loops, also look for the loop in this installed package. The job prints this flag if it needs it. Repeatable.",
+    )
+    made.add_argument(
         "--requeue",
         action="store_true",
         help="Under Slurm, requeue the job when it has stopped for its time limit or a preemption, but not after scancel.",
@@ -164,6 +170,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     try:
         if args.loops and args.attach is None:
             raise ValueError("--loops needs a run folder: add --attach DIR")
+        if args.loops_in and not args.loops:
+            raise ValueError("--loops-in has no effect alone: add --loops")
         attached_step = tasks_to_compare(args, given)
         attachment = None if args.attach is None else attach(made, args, given, argv)
         is_command = attachment is not None and not attachment.is_rank

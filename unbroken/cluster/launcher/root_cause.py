@@ -192,7 +192,8 @@ def _about_exception(failure: Failure, code: int, path: str) -> Failure:
 def _about_exit(failure: Failure, code: int, path: str) -> Failure:
     reading = _read_exit(code, path)
     line = script_line(_dumped_stack(path)) if code < 0 else ""
-    return replace(failure, kind=reading.kind, broken=reading.broken, line=line)
+    is_refusal = reading.kind == "unknown" and code in FINAL_EXIT_CODES
+    return replace(failure, kind="refused" if is_refusal else reading.kind, broken=reading.broken, line=line)
 
 
 def _read_exception(path: str) -> Reading:

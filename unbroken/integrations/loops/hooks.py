@@ -12,7 +12,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from unbroken.core.attachment import attachment_in_force
-from unbroken.integrations.loops.sites import SOURCES, Site
+from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
 
 if TYPE_CHECKING:
     from unbroken.integrations.loops.run import LoopRun
@@ -45,7 +45,7 @@ def again(line: int) -> bool:
 
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
-    if function is not iter or not _is_wanted() or (_run is None and not _has_training_loop()):
+    if function is not iter or not _is_wanted() or (_run is None and not has_training_site()):
         return function(iterable)
     from unbroken.integrations.loops.cursors import iterate
 
@@ -89,7 +89,3 @@ def _is_wanted() -> bool:
     data = sys.modules.get("torch.utils.data")
     attachment = attachment_in_force()  # None inside a trainer
     return data is not None and data.get_worker_info() is None and attachment is not None and attachment.loops
-
-
-def _has_training_loop() -> bool:
-    return any(site.may_train_now() for source in SOURCES.values() for site in source.sites.values())

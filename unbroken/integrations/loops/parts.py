@@ -17,7 +17,7 @@ from unbroken.state import sharded
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.discovery import entries
 from unbroken.state.flatten import has_state
-from unbroken.state.optimizer_state import members
+from unbroken.state.optimizer_state import members, unwrapped
 from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 
@@ -97,7 +97,7 @@ class FoundParts:
     def _optimizers(self) -> dict[str, Optimizer]:
         of_engines = {id(layer) for engine in self.engines for layer in (*layers_of(engine.optimizer, "optimizer"), engine.basic_optimizer)}
         of_engines |= {id(engine.client_optimizer) for engine in self.engines}
-        found = _distinct((path, _without_wrapper(optimizer)) for path, optimizer in self._known.of_type(Optimizer))
+        found = _distinct((path, unwrapped(optimizer)) for path, optimizer in self._known.of_type(Optimizer))
         inner = {id(member) for optimizer in found.values() for name, member in members(optimizer).items() if name}
         return {path: one for path, one in found.items() if id(one) not in of_engines | inner and isinstance(one, Optimizer)}
 
@@ -109,7 +109,7 @@ class FoundParts:
             is_torchs = issubclass(type(value), torch.optim.lr_scheduler.LRScheduler)
             if not (is_torchs or (type(value).__module__.startswith(("timm.", "deepspeed.")) and "sched" in type(value).__module__)):
                 continue  # any other is an ordinary object
-            optimizer = _without_wrapper(vars(value).get("optimizer"))
+            optimizer = unwrapped(vars(value).get("optimizer"))
             if id(value) not in of_engines and has_state(value) and (id(optimizer) in ours or self.engines):
                 found[path] = value
         return found
@@ -138,12 +138,6 @@ def _covering(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, n
 
 def _without_fabric(module: Any) -> Any:
     return module._modules.get("_forward_module", module)
-
-
-def _without_wrapper(optimizer: Any) -> Any:
-    """Accelerate and Fabric wrap the optimizer in an object without state."""
-    names = {kind.__name__ for kind in type(optimizer).__mro__}
-    return optimizer.optimizer if names & {"AcceleratedOptimizer", "_FabricOptimizer"} else optimizer
 
 
 def _holds(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:

@@ -34,6 +34,7 @@ from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Way, position_of
 from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
@@ -53,6 +54,7 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     # These are the script's arbitrary objects, and the job would run without us (I23).
     found = OptionalPart(f"the protection of the loop at {site.place}").call(lambda: _find_objects(root))
     if found is None:
+        train_without_run()
         return None
     known, parts = found
     if not parts.models:  # each iteration builds its own, as in a cross-validation. The loops inside it get the runs

@@ -58,7 +58,11 @@ class Site:
 
     def may_train_now(self) -> bool:
         """Like `is_training`, but judged by the modules that have been imported so far."""
-        return _trains(_reached(self.summary, SOURCES.values()))
+        return self.trains_with(SOURCES.values())
+
+    def trains_with(self, sources: Iterable[Source]) -> bool:
+        """Return True if the loop reaches a backward pass and a step through the functions of these files."""
+        return _trains(_reached(self.summary, sources))
 
     @functools.cached_property
     def has_inner(self) -> bool:
@@ -103,6 +107,14 @@ class Source:
     def digest(self) -> str:
         """Comments and layout do not change it."""
         return hashlib.sha256("".join(map(_token, ast.walk(self._tree))).encode()).hexdigest()[:16]
+
+    @property
+    def has_backward(self) -> bool:
+        """Whether the file calls `backward` anywhere."""
+        return any(isinstance(node, ast.Call) and last_name(node.func) == "backward" for node in ast.walk(self._tree))
+
+    def sites_around(self, line: int) -> list[Site]:
+        return [site for site in self.sites.values() if site.node.lineno <= line <= (site.node.end_lineno or 0)]
 
     def liveness(self, scope: Scope) -> Liveness:
         if scope not in self._liveness:
@@ -155,6 +167,11 @@ class Source:
 
 SOURCES: dict[str, Source] = {}
 """The project's files that this process has compiled, by path."""
+
+
+def has_training_site() -> bool:
+    """Return True if a file that has been compiled so far has a training loop."""
+    return any(site.may_train_now() for source in SOURCES.values() for site in source.sites.values())
 
 
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:

@@ -68,6 +68,7 @@ from unbroken.training.session.safeguard import Safeguard, guarded
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.facts import Flags
 from unbroken.training.step.update import Applied
+from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt
 
@@ -130,6 +131,8 @@ class OwnLoop:
         device = device_of(parts.models)
         self._held = self._track_held(parts, holds, device)
         self._state = TrainingState(parts, Streams(self._config.seed or 0, device))
+        if has_trained():  # the notes are about arguments, and an attached job passes none
+            self._state.notes.clear()
         if job is not None:
             data.job = self._check_job(job, directory, has_loaded=has_loaded and bool(origin))
         self._describe_parallelism(wrapped)

@@ -1,6 +1,6 @@
 """Keep a restart of an unprotected loop from overwriting the checkpoints that its earlier attempt saved.
 
-From its first optimizer step on, such a loop lists what it saves in the launcher's folder. A restart that has read one of those files has
+From its first backward pass on, such a loop lists what it saves in the launcher's folder. A restart that has read one of those files has
 resumed by itself. One that has read none by its first step, or by the time that it would overwrite one, begins at step 0 and is stopped.
 """
 
@@ -26,7 +26,7 @@ SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".pkl", "
 
 STOPPED = """\
 stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it has saved. The loop is not protected, \
-and has not loaded that file. Make the script resume from it, or protect the loop with unbroken.follow"""
+and has not loaded that file. Make the script resume from it, or follow the warning at the job's first step"""
 
 _part = OptionalPart("the guard of the script's own checkpoints")
 
@@ -36,6 +36,8 @@ class SavedFiles:
 
     def __init__(self, path: Path, attempt: int) -> None:
         self.is_training = False
+        self.expects_run = False
+        """Whether an earlier attempt has opened a run. The unprotected loop may then have been only its prelude."""
         self._path = path
         self._attempt = attempt
         self._resumed = path.with_suffix(f".resumed-{attempt}")
@@ -48,7 +50,7 @@ class SavedFiles:
         self._since = 0.0
 
     def stepped(self) -> None:
-        """Record the first optimizer step. Raises SystemExit if this attempt has begun anew."""
+        """Record the first backward pass. Raises SystemExit if this attempt has begun anew."""
         if self.earlier:
             self._require_resumed(max(self.earlier, key=_modified))
         self.is_training = True
@@ -56,7 +58,7 @@ class SavedFiles:
 
     def saving(self, path: str) -> None:
         """Record that the script is about to write a checkpoint. Raises SystemExit instead of letting step 0 replace an earlier one."""
-        if path in self.earlier:
+        if path in self.earlier and not self.expects_run:
             self._require_resumed(path)
         if self.is_training and path not in self._listed:
             self._listed.add(path)
@@ -100,12 +102,13 @@ def watch_restart() -> None:
     if _files is not None or environment(ATTEMPT_VARIABLE, "0") == "0" or path is None or not path.exists():
         return
     launch = tell(Ask())
-    if launch is not None and not launch.runs:  # else the loop was only the prelude to a protected training
-        _part.call(functools.partial(_watch, path))
+    if launch is not None:
+        with _part.guard():
+            _watch(path).expects_run = bool(launch.runs)
 
 
 def stepped_unprotected() -> None:
-    """Call after the first optimizer step of a loop that has no run."""
+    """Call at the first backward pass of a loop that has no run."""
     if (path := _list_path()) is not None:
         with _part.guard():
             (_files or _watch(path)).stepped()

@@ -128,7 +128,7 @@ class _Recorder:
 
     def _begin(self, spec: ModuleSpec) -> Loaded | None:
         """Start a library module's record. For a module of the script, give up the lock and return None."""
-        if spec.name.partition(".")[0] == self._own_package or not _is_installed(spec):
+        if spec.name.partition(".")[0] == self._own_package or not _is_installed(spec) or _gets_loop_hooks(spec):
             if self._stack:
                 self._stack[-1].own_module = spec.name
             self._lock.release()
@@ -192,6 +192,12 @@ def read(path: str, offset: int) -> tuple[list[Import], int]:
             with contextlib.suppress(msgspec.MsgspecError):  # torn by a kill; the next worker logs it again
                 entries.append(msgspec.json.decode(line, type=Import))
     return entries, offset
+
+
+def _gets_loop_hooks(spec: ModuleSpec) -> bool:
+    """Return True if `--loops` rewrites this installed module. A fork server does not know the script, and would load it as it is."""
+    importer = sys.modules.get("unbroken.integrations.loops.importer")
+    return importer is not None and bool(importer.is_added(spec.name))
 
 
 def _is_installed(spec: ModuleSpec) -> bool:

@@ -167,6 +167,21 @@ SHAPES = {
             for batch in loader:
                 update(batch)
     """,
+    "scheduler of a wrapped optimizer": """
+        from accelerate import Accelerator
+        model, optimizer = Accelerator(cpu=True).prepare(model, optimizer)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.5)
+        for step in range(15):
+            update(torch.randn(4, 8))
+            scheduler.step()
+    """,
+    "schedule by hand": """
+        group = optimizer.param_groups[0]
+        group["initial_lr"] = group["lr"]
+        for step in range(15):
+            optimizer.param_groups[0]["lr"] = group["initial_lr"] / (step + 1)
+            update(torch.randn(4, 8))
+    """,
     "accelerate": """
         from accelerate import Accelerator
         accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
@@ -204,7 +219,8 @@ def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape)
     expected = script.plain()
     assert script.attached(fail_after=8) is None
     assert script.attached() == expected
-    assert "WARNING" not in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert "WARNING" not in said and "scheduler=" not in said
     assert script.num_updates == 9, "it went on from step 6"
     assert (script.certificate().grade, script.certificate().steps) == ("sequence", 15)
     assert script.attached() == expected, "a finished run gives its variables to the rest of the script"

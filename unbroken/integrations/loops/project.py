@@ -1,0 +1,159 @@
+"""Decide which modules are the *project*, whose loops get hooks: the user's own files, and the installed package that trains for them.
+
+Analysing a package slows its import, so an installed one is added only for a script that has no backward pass of its own, such as a
+console script. The decision is made from the source, before the script's first import.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import io
+import os
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+from unbroken.core.optional_part import PACKAGE
+from unbroken.integrations.loops.sites import Source
+from unbroken.training.own_loops.held.libraries import LIBRARIES
+
+FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
+"""Never part of the project, even as a checkout or as the package of `python -m`."""
+
+_LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), PACKAGE)
+_INSTALLED = ("site-packages", "dist-packages")
+_NOT_LIBRARY_CODE = frozenset({"benchmarks", "examples", "test", "testing", "tests"})
+_BACKWARD = b"backward("
+
+packages: set[str] = set()
+"""The packages that are part of the project even if they are installed."""
+
+
+def includes(module: str, path: str) -> bool:
+    """Return True if a module is part of the project."""
+    if not may_include(module, path):
+        return False
+    return module.partition(".")[0] in packages or not is_installed(module, path)
+
+
+def may_include(module: str, path: str) -> bool:
+    """Return False for a module of Python or of a framework."""
+    is_pythons = path.startswith(_LIBRARY_FOLDERS) and not any(part in path for part in _INSTALLED)
+    return not is_pythons and module.partition(".")[0] not in FRAMEWORKS
+
+
+def is_installed(module: str, path: str) -> bool:
+    """Return True for a module that pip has installed. With `--target`, only the record beside it shows that."""
+    return any(part in path for part in _INSTALLED) or _has_record(_search_folder(module, path))
+
+
+def training_packages(script: str) -> set[str]:
+    """Return the installed packages with a training loop that a script imports, directly or through its own modules.
+
+    The result is empty if one of those modules has a backward pass itself.
+    """
+    folders = [os.path.dirname(os.path.realpath(script)), *sys.path]
+    own_files = [script]
+    installed = set()
+    for path in own_files:
+        text = read(path)
+        if _BACKWARD in text and (source := parsed(path)) is not None and source.has_backward:
+            return set()
+        for module, found in _imports(text, path, folders):
+            if is_installed(module, found):
+                installed.add(module.partition(".")[0])
+            elif found not in own_files:
+                own_files.append(found)
+    return set(filter(has_training_loop, installed))
+
+
+def has_training_loop(package: str) -> bool:
+    """Return True if an installed package trains. Only the few files that are likely to tell are parsed."""
+    spec = None if package in LIBRARIES else PathFinder.find_spec(package)
+    if spec is None:
+        return False
+    # The user's own folders may hold a whole dataset.
+    folders = [folder for folder in spec.submodule_search_locations or () if is_installed(package, folder)]
+    paths = list(_files_in(folders)) or [str(spec.origin)]
+    likely = {path for path in paths if _BACKWARD in read(path)}
+    if not likely:
+        return False
+    likely.update(path for path in paths if "train" in os.path.basename(path))
+    sources = list(filter(None, map(parsed, likely)))
+    return any(site.trains_with(sources) for source in sources for site in source.sites.values())
+
+
+def read(path: str) -> bytes:
+    """Return the text of a file as Python would run it, or nothing if it cannot be read."""
+    try:
+        with io.open_code(os.path.abspath(path)) as file:
+            return file.read()
+    except OSError:
+        return b""
+
+
+def parsed(path: str) -> Source | None:
+    """Analyse a file without adding it to the project. Returns None if it is not valid Python."""
+    try:
+        return Source(path, ast.parse(read(path), path))
+    except (SyntaxError, ValueError, RecursionError):
+        return None
+
+
+def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the file of each module that a file imports, apart from well-known libraries. Nothing is executed."""
+    try:
+        tree = ast.parse(text, path)
+    except (SyntaxError, ValueError, RecursionError):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield from _locate(alias.name, folders)
+        elif isinstance(node, ast.ImportFrom):
+            where = [os.path.normpath(os.path.join(path, *[os.pardir] * node.level))] if node.level else folders
+            for alias in node.names:
+                yield from _locate(f"{node.module or ''}.{alias.name}".lstrip("."), where)
+
+
+def _locate(name: str, folders: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the modules along a dotted name, with their files."""
+    parts = name.split(".")
+    if parts[0] in LIBRARIES:
+        return
+    for length, part in enumerate(parts, 1):
+        spec = PathFinder.find_spec(part, folders)
+        if spec is None:
+            return
+        if spec.origin is not None and spec.origin.endswith(".py"):
+            yield ".".join(parts[:length]), spec.origin
+        if spec.submodule_search_locations is None:
+            return
+        folders = [os.path.join(folder, part) for folder in folders]
+
+
+def _files_in(folders: Iterable[str]) -> Iterator[str]:
+    for folder in folders:
+        for path in Path(folder).rglob("*.py"):
+            if _NOT_LIBRARY_CODE.isdisjoint(path.relative_to(folder).parts):
+                yield str(path)
+
+
+def _search_folder(module: str, path: str) -> str:
+    """Return the entry of `sys.path` in which a module was found."""
+    if os.path.basename(path) == "__init__.py":
+        path = os.path.dirname(path)
+    for _ in module.split("."):
+        path = os.path.dirname(path)
+    return path
+
+
+@functools.cache
+def _has_record(folder: str) -> bool:
+    try:
+        return any(entry.endswith(".dist-info") for entry in os.listdir(folder))
+    except OSError:
+        return False

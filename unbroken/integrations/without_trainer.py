@@ -1,0 +1,152 @@
+"""Tell a training that has no run what it lacks, and start the guard of its own checkpoints."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from types import ModuleType
+from typing import Any
+
+from unbroken.core.attachment import Attachment, attachment_in_force
+from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.ports import environment
+from unbroken.worker.attach.own_checkpoints import stepped_unprotected
+from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.link import Ask, tell
+
+NOT_ATTACHED = """\
+WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure reports, but no snapshots: a restart begins \
+at the script's first line, and is stopped if it does not load the checkpoints that the script has saved."""
+
+COMMANDS = """\
+The first of these commands tests in a few steps whether --loops resumes it exactly, and the second protects it:
+    unbroken check {arguments}
+    unbroken run {arguments}"""
+
+NO_COMMAND = """\
+--loops cannot protect it, because it needs a `for` or `while` statement outside a generator that reaches backward() and the step() of a \
+torch optimizer by name. Make the script resume from its own checkpoints, or use unbroken.follow. See docs/loops.md"""
+
+KERAS = """\
+WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \
+the script's first line. Add keras.callbacks.BackupAndRestore, so that it resumes by itself."""
+
+MAX_PROBES = 100
+"""A job that may still begin a protected training can make so many backward passes first, for example to find its batch size."""
+
+_PROTECTORS = (
+    "transformers.trainer",
+    "lightning.pytorch.trainer.trainer",
+    "pytorch_lightning.trainer.trainer",
+    "torchtitan.trainer",
+    "megatron.training.training",
+)
+
+_is_settled = False
+_is_turned_off = False
+_noticing = OptionalPart("the check for a loop without a trainer")
+
+
+def patch_autograd(module: ModuleType) -> None:
+    """Look at the first backward pass, because the optimizer may be none of torch's. The patch then removes itself."""
+    backward = module.backward
+    num_probes = 0
+
+    def notice() -> None:
+        nonlocal num_probes
+        num_probes += 1
+        if num_probes < MAX_PROBES and _may_open_run():
+            return
+        if module.backward is first_backward:
+            vars(module)["backward"] = backward
+        _warn_if_unprotected()
+
+    @functools.wraps(backward)
+    def first_backward(*args: Any, **kwargs: Any) -> Any:
+        if not sys.modules["torch"].compiler.is_compiling():
+            _noticing.call(notice)
+        return backward(*args, **kwargs)
+
+    vars(module)["backward"] = first_backward
+
+
+def patch_optimizer(module: ModuleType) -> None:
+    """Look at the first optimizer step, through the empty method that torch calls after each. A global step hook could not be removed."""
+    after_step = getattr(module.Optimizer, "_optimizer_step_code", None)
+
+    def after_first_step(optimizer: Any) -> None:
+        module.Optimizer._optimizer_step_code = after_step
+        _noticing.call(_warn_if_unprotected)
+
+    if after_step is not None:
+        module.Optimizer._optimizer_step_code = after_first_step
+
+
+def patch_keras(module: ModuleType) -> None:
+    """Look at the first step of a Keras optimizer, which is none of torch's."""
+    apply = module.BaseOptimizer.apply
+
+    @functools.wraps(apply)
+    def apply_first(*args: Any, **kwargs: Any) -> Any:
+        module.BaseOptimizer.apply = apply
+        _noticing.call(lambda: _warn_if_unprotected(KERAS))
+        return apply(*args, **kwargs)
+
+    module.BaseOptimizer.apply = apply_first
+
+
+def train_without_run() -> None:
+    """Note that a bug of unbroken has left the coming training without a run. The user has been told, and only the guard is missing."""
+    global _is_turned_off
+    _is_turned_off = True
+
+
+def _may_open_run() -> bool:
+    if _is_settled or _is_turned_off or has_trained():
+        return False
+    sites = sys.modules.get("unbroken.integrations.loops.sites")
+    has_loop = sites is not None and sites.has_training_site()
+    uses_api = "unbroken" in vars(sys.modules["__main__"])
+    return has_loop or uses_api or any(name in sys.modules for name in _PROTECTORS)
+
+
+def _warn_if_unprotected(warning: str = "") -> None:
+    global _is_settled
+    if _is_settled:
+        return
+    _is_settled = True
+    if _is_turned_off:
+        stepped_unprotected()
+        return
+
+    attachment = attachment_in_force()
+    if attachment is None or has_trained():
+        return
+    launch = tell(Ask())
+    if launch is not None and launch.runs:  # opened by `follow`, `Run` or `dcp_memory`
+        return
+    stepped_unprotected()
+    if environment("RANK", "0") == "0" and environment("LOCAL_RANK", "0") == "0":
+        logger.warning(warning or f"{NOT_ATTACHED} {_remedy(attachment)}")
+
+
+def _remedy(attachment: Attachment) -> str:
+    from unbroken.integrations.loops.advice import packages_to_name  # this module is loaded in the middle of torch's import
+
+    packages = packages_to_name(sys._getframe())
+    if packages is None:
+        return NO_COMMAND
+    flags = [] if attachment.loops else ["--loops"]
+    flags += [f"--loops-in {package}" for package in packages]
+    if not flags:
+        return NO_COMMAND
+    return COMMANDS.format(arguments=" ".join([*flags, attachment.arguments]))
+
+
+def skip_training(what: str, rank: int) -> None:
+    """Warn that a trainer's call is not attached. Its steps are then not taken for those of a loop without a trainer."""
+    global _is_settled
+    _is_settled = True
+    if rank == 0:
+        logger.warning(f"WARNING: not attached to {what}. A restart repeats it.")
