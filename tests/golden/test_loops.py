@@ -13,7 +13,7 @@ import torch
 from tests.scripts.unmodified.loops.common import plain
 from unbroken.integrations.loops.known import Known
 from unbroken.integrations.loops.passes import LOADERS
-from unbroken.integrations.loops.position import Way, position_of
+from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
 
 GOLDEN = Path(__file__).with_name("loops.json")
@@ -48,9 +48,10 @@ def test_the_variables_of_the_first_release_are_restored():
     stored = json.loads(GOLDEN.read_text())
     (known, variables), (_, expected) = before_the_loop(), before_the_loop()
     train(expected)
-    way = Way(known, bytes.fromhex(stored["position"]), list(map(torch.tensor, stored["tensors"])), torch.device("cpu"))
+    way = Resume(known, bytes.fromhex(stored["position"]), list(map(torch.tensor, stored["tensors"])), torch.device("cpu"))
     way.arrive(variables)
     assert not way.missing and not LOADERS.mismatch
+    LOADERS.remove()
     assert variables["alias"] is variables["meter"].recent and variables["first"] is variables["rows"][0]
     for one in (variables, expected):
         one.update(dice=one["dice"].random(), numbers=next(one["numbers"]))

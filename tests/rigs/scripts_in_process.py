@@ -9,11 +9,12 @@ from unittest import mock
 
 import numpy as np
 import torch
+from torch.utils.data import DataLoader
 
 import unbroken
 from tests.scripts.unmodified.loops.common import Noisy, plain, small_model
 from unbroken.core.attachment import ATTACHMENT, Attachment
-from unbroken.integrations.loops import sites
+from unbroken.integrations.loops import hooks, sites
 from unbroken.integrations.loops.importer import hooked_code
 from unbroken.worker.attach import trainings
 
@@ -75,7 +76,8 @@ class Script:
         torch.manual_seed(0), np.random.seed(0), random.seed(0)
         module = ModuleType("script")
         vars(module).update(__file__=str(self.path), tick=tick, small_model=small_model, Noisy=Noisy, folder=self.folder, result=None)
-        with mock.patch.dict(os.environ, environment):
+        with mock.patch.dict(os.environ, environment), mock.patch.object(DataLoader, "__iter__", DataLoader.__iter__):
+            hooks.patch_data_loader(torch.utils.data)
             sys.modules["script"] = module
             try:
                 exec(code, vars(module))

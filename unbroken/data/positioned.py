@@ -76,6 +76,11 @@ class PositionedLoader:
         """Whether batches can be skipped without loading them."""
         return self._batches is not None
 
+    def show_sampler_state(self) -> None:
+        """Keep the loader's own `state_dict` whole, for a script that saves or loads it."""
+        if self._batches is not None:
+            self._batches.shows_state = True
+
     def tolerate_errors(self) -> None:
         """Make a loader without workers deliver a `FailedBatch` instead of an exception. An iterable dataset cannot go on after one."""
         if self.can_skip and not self._loader.num_workers:

@@ -9,6 +9,7 @@ The record, or *trace*, is stored in checkpoints. Its keys:
     batch      a fingerprint of the latest batch
     draws      by batch number, the global generators before the sampler used them
     disturbed  by batch number, the samplers after another iteration has changed them
+    epochs     by batch number, the samplers' `epoch` after the script has set it. Only an endless sampler has any
     fetch      the latest fetch's number, and the global generators before it
 """
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import random
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -37,6 +38,7 @@ MAX_DRAWS = 64
 """For a sampler that uses the global generators during an epoch, their state is saved for this many of its latest draws (10 KB each)."""
 
 _MAX_DISTURBANCES = 2
+_MAX_EPOCHS = 16
 _END = object()
 
 
@@ -46,6 +48,26 @@ class _Expected(NamedTuple):
     epoch: int
     skip: int
     replay: Mapping[str, Any] | None
+
+
+class _WithState:
+    """An iterator that shows the state of the sampler's own, which torchdata puts into the script's checkpoints."""
+
+    def __init__(self, batches: Iterator[Any], inner: Callable[[], Any]) -> None:
+        self._batches = batches
+        self._inner = inner
+
+    def __iter__(self) -> _WithState:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def state_dict(self) -> Any:
+        return self._inner().state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        self._inner().load_state_dict(state)
 
 
 class PositionedBatches(BatchSampler):
@@ -64,6 +86,9 @@ class PositionedBatches(BatchSampler):
         self.seed = seed
         self.records_fetches = False
         """Whether to save the global generators before the latest fetch, for a loop that fetches ahead of training."""
+        self.shows_state = False
+        """Whether iterators pass on the `state_dict` of the sampler's own."""
+        self._replayed: Iterator[Any] | None = None
         self._stream = f"fetch/{rank}"
         self._globals = Streams(0, torch.device("cpu"))
         self._is_custom = any(not type(one).__module__.startswith(("torch.", "accelerate.")) for one in order.samplers.values())
@@ -91,11 +116,16 @@ class PositionedBatches(BatchSampler):
         start = {} if self.trace else self._with_globals(self._order.read())
 
         # Call iter() now, as the loader would: some samplers draw their order in it.
-        return self._iterate(iter(self._inner), start)
+        inner = iter(self._inner)
+        batches = self._iterate(inner, start)
+        if not self.shows_state or not hasattr(inner, "state_dict"):
+            return batches
+        return _WithState(batches, lambda: self._replayed if start and self._replayed is not None else inner)
 
     def expect(self, epoch: int, skip: int, replay: Mapping[str, Any] | None = None) -> None:
         """Treat the next iterator that is advanced as the training loop's. It omits its first `skip` batches."""
         self._expected = _Expected(epoch, skip, replay)
+        self._replayed = None
         self.trace = {}
         self.has_new_draws = False
 
@@ -131,7 +161,7 @@ class PositionedBatches(BatchSampler):
 
     def _draw_epoch(self, batches: Iterator[Any], expected: _Expected) -> Iterator[Any]:
         """Return all batches of the epoch, including those that are skipped."""
-        drawn = self._record(batches, 0) if expected.replay is None else self._replay(expected.replay)
+        drawn = self._record(batches, 0, self._epochs()) if expected.replay is None else self._replay(expected.replay)
 
         # After a change of the batch split, the dealer has the rest of this epoch. The sampler still advances, for the next one.
         is_resplit_epoch = "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
@@ -159,8 +189,8 @@ class PositionedBatches(BatchSampler):
         else:
             self.trace["fetch"] = {"number": number, "streams": self._globals.read()}
 
-    def _record(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
-        """Yield the sampler's batches from number `first` on, and keep the trace up to date."""
+    def _record(self, batches: Iterator[Any], first: int, epochs: dict[str, int]) -> Iterator[Any]:
+        """Yield the sampler's batches from number `first` on, and keep the trace up to date. `epochs` is as after the last one."""
         trace = self.trace
         for number in count(first):
             # This batch may be fetched ahead of training, and a replay then draws it again from here.
@@ -171,10 +201,14 @@ class PositionedBatches(BatchSampler):
                 trace["disturbed"] = _with_latest(trace["disturbed"], number, self._order.read(), _MAX_DISTURBANCES)
                 self._is_disturbed = False
 
+            if epochs != self._epochs():
+                trace["epochs"] = _with_latest(trace.get("epochs", {}), number, self._epochs(), _MAX_EPOCHS)
+
             # Only a custom sampler draws after its first batch. Training uses the same generators in between, so a replay needs them.
             may_draw = self._is_custom and number > 0
             before = self._globals.read() if may_draw else None
             batch = next(batches, _END)
+            epochs = self._epochs()
             if before is not None and fingerprint_of(before) != fingerprint_of(self._globals.read()):
                 trace["draws"] = _with_latest(trace["draws"], number, before, MAX_DRAWS)
                 self.has_new_draws = True
@@ -192,7 +226,7 @@ class PositionedBatches(BatchSampler):
 
         # A sampler draws its order in iter() or at the first batch, and the loader draws a seed between the two.
         self._write(trace["start"])
-        batches = iter(self._inner)
+        batches = self._replayed = iter(self._inner)
         self._write(trace["first"])
 
         latest = None
@@ -206,10 +240,11 @@ class PositionedBatches(BatchSampler):
         if trace.get("batch") not in (None, fingerprint_of(latest)):
             self._warn_of_other_order()
 
+        epochs = self._epochs()
         self._write(saved["order"] | {"streams": saved["streams"]})
         self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
         self._is_disturbed = True  # it may have been just before the checkpoint
-        yield from self._record(batches, trace["count"])
+        yield from self._record(batches, trace["count"], epochs)
 
     def _before_replay(self, trace: Mapping[str, Any], number: int) -> None:
         """Restore what the trace has about the moment before this batch was drawn."""
@@ -217,8 +252,16 @@ class PositionedBatches(BatchSampler):
             self._globals.write(trace["draws"][number])
         if number in trace["disturbed"]:
             self._order.write(trace["disturbed"][number])
+        for key, epoch in trace.get("epochs", {}).get(number, {}).items():
+            self._order.samplers[key].epoch = epoch
         if number == trace["count"] - 1:
             self._order.write(trace["latest"])
+
+    def _epochs(self) -> dict[str, int]:
+        """Return what `set_epoch` has stored. Only a custom sampler can start another one anew in the middle of an iteration."""
+        if not self._is_custom:
+            return {}
+        return {key: one.epoch for key, one in self._order.samplers.items() if type(vars(one).get("epoch")) is int}
 
     def _warn_of_other_order(self) -> None:
         names = ", ".join(type(one).__name__ for one in self._order.samplers.values())

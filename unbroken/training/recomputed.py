@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable, Sequence
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.events import ROLLBACK
@@ -18,6 +19,22 @@ WAIT_S = 10.0
 POLL_S = 0.2
 MAX_READS = 4
 """By `compare`, which reads at most once per step."""
+
+_PART_DIGITS = 8
+
+
+class PartedDigest(str):
+    """A unit's digest that is made of four shorter ones, so that a comparison can name the part that differs."""
+
+    NAMES = "digest_parts"
+    """The key of the parts' names in the rank's state, one on each line."""
+
+    @classmethod
+    def of(cls, digests: Iterable[str]) -> PartedDigest:
+        return cls("".join(digest[:_PART_DIGITS] for digest in digests))
+
+    def parts(self) -> list[str]:
+        return [self[start : start + _PART_DIGITS] for start in range(0, len(self), _PART_DIGITS)]
 
 
 class RecomputedSteps:
@@ -49,18 +66,35 @@ class RecomputedSteps:
                 self._before = {one.step: one for one in records if isinstance(one, StepRecord) and one.step > self._plan.step}
             self._is_complete = is_meant_to_differ or self._plan.last_step in self._before
 
-    def compare(self, step: int, applied: Applied, digested: str = "batch") -> str:
-        """Describe the first difference, or return "". Later ones follow from it. `digested` says what the units' digests cover."""
+    def compare(self, step: int, applied: Applied, parts: Sequence[str] | None = None) -> str:
+        """Describe the first difference, or return "". Later ones follow from it.
+
+        Args:
+            parts: The names of the parts of a `PartedDigest` that are compared, or None if the digests are those of batches.
+        """
+        if parts and step == self._plan.step + 1:  # nothing else checks the state that such a loop hides
+            self.wait_for(step)
         if step not in self._before and not self._is_complete and self._reads_left:
             self._reads_left -= 1
             self._read()
         before = self._before.pop(step, None)
         if before is None:
             return ""
-        is_same_batch = fold_digests(before.units) == fold_digests(applied.units)
-        if is_same_batch and (before.loss, before.status) == (applied.loss_bits, applied.status):
+        differing = _differing(fold_digests(before.units), fold_digests(applied.units), parts)
+        if not differing and (before.loss, before.status) == (applied.loss_bits, applied.status):
             return ""
         self._before, self._is_complete = {}, True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
-        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {'loss' if is_same_batch else digested}"
+        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"
+
+
+def _differing(before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None) -> str:
+    """Name the first part that differs. With parts, a small job has one unit for each rank."""
+    if parts is None:
+        return "" if before == now else "batch"
+    for number, name in enumerate(parts):
+        for rank, pair in enumerate(zip(before, now, strict=False)):
+            if len({PartedDigest(digest).parts()[number] for digest in pair}) > 1:
+                return f"{name} on rank {rank}" if len(now) > 1 else name
+    return ""

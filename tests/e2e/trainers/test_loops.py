@@ -62,12 +62,12 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
     assert (certificate.grade, certificate.steps) == ("sequence", 24), certificate.differences
 
 
-def test_a_script_that_a_shell_starts_resumes_and_repeats_one_step(tmp_path):
+def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_path):
     plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
     env = ENV | {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "SABOTAGE_STEP_S": "0.05"}
     job = Job(tmp_path / "job", ["sh", "-c", f"python {GPT} out && true"], attach=["--loops"], kills="step:9:0", env=env).finish()
     assert results(job) == results(plain)
-    assert job.steps().count(1) == 1 and job.steps().count(8) == 2, "step 8 had a snapshot, and is computed again as a check"
+    assert job.steps().count(1) == 1 and job.steps().count(8) == 1
     assert unbroken.open(job.run).certify().grade == "sequence"
 
 

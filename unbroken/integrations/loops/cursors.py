@@ -13,6 +13,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from unbroken.core.ports import SystemClock
 from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
 from unbroken.state.packing import fingerprint_of
@@ -22,6 +23,7 @@ MAX_DRAWS = 8
 
 _MAX_MEMBERS = 200
 _END = object()
+_clock = SystemClock()
 
 
 class Cursor:
@@ -31,12 +33,14 @@ class Cursor:
         origin: What `iter()` was called on, if a restart may do so again.
         is_left: The loop that has read from it has ended.
         goal: During a restart, the result of `state` at the snapshot.
+        reading_s: The time that its items have taken, apart from the first, which may start workers or fill a buffer.
     """
 
     def __init__(self, origin: Any = None) -> None:
         self.origin, self.count = origin, 0
         self.goal: Mapping[str, Any] | None = None
         self.is_left = False
+        self.reading_s = 0.0
         self._iterator: Any = None
         self._start, self._is_plain = LOADERS.streams.read(), False
         self._draws: dict[int, dict[str, Any]] = {}
@@ -86,7 +90,10 @@ class Cursor:
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
         before = streams.read()
+        began_s = _clock.monotonic()
         item = next(self._iterator)
+        if self.count:
+            self.reading_s += _clock.monotonic() - began_s
         if LOADERS.num_fetches == fetches and not self._fetches:  # else the loader's tracker records all this
             self._digest = batch_digest(item)
             if fingerprint_of(before) != fingerprint_of(streams.read()):
@@ -98,6 +105,11 @@ class Cursor:
 
     def count_fetches(self, tracker: Tracker, number: int) -> None:
         self._fetches[tracker] = self._fetches.get(tracker, 0) + number
+
+    @property
+    def trackers(self) -> list[Tracker]:
+        """The loaders that this cursor has read from."""
+        return list(self._fetches)
 
     def owned(self) -> list[Tracker]:
         """Return the trackers whose newest pass is this cursor's."""
@@ -133,6 +145,7 @@ class Cursor:
     def aim(self, goal: Mapping[str, Any]) -> None:
         """Begin to repeat the saved cursor. Call before `start`, if the iterator is still to be made."""
         self.goal, self._start = goal, goal["start"]
+        self._fetches = {tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped}
         if self._iterator is None:
             LOADERS.streams.write(goal["start"])
 

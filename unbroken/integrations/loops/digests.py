@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import operator
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections import UserDict, defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from unbroken.training.rescue.boundary import sample_of
 
 MAX_WHOLE = 1 << 14
 """A tensor of a batch with more elements is sampled, so that a batch of images costs no more than one of tokens."""
+
+MAX_MEMBERS = 16
 
 
 def batch_digest(batch: Any) -> str:
@@ -48,6 +51,25 @@ class Sampler:
                 sample = sample_of(tensor.detach())
                 groups[tensor.device, tensor.dtype].append((tensor, sample.shape, sample.stride()))
         self._groups = [list(zip(*group, strict=True)) for group in groups.values()]
+
+
+def carried_tensors(frames: Iterable[Mapping[str, Any]], is_from_setup: Callable[[Any], Any]) -> dict[str, list[torch.Tensor]]:
+    """Return, by variable, the tensors that one step leaves for the next, such as a prefetched batch.
+
+    Numbers, scalar tensors and what the set-up has made are left out. They hold timings, or a checkpoint that only a restart has
+    loaded, so they differ after an exact resume too.
+    """
+    found = {}
+    for variables in frames:
+        for name, value in variables.items():
+            if issubclass(type(value), dict | UserDict):
+                members = list(islice(value.values(), MAX_MEMBERS))
+            else:
+                members = value[:MAX_MEMBERS] if type(value) in (list, tuple) else [value]
+            carried = [one for one in members if type(one) is torch.Tensor and one.numel() > 1 and not is_from_setup(one)]
+            if carried and not is_from_setup(value):
+                found[name] = carried
+    return found
 
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:

@@ -26,7 +26,6 @@ LOST = (
     "{} cannot be saved, so a restart may change the result. Create it before the loop or at the start of each epoch, "
     "keep its state in Python attributes, or use unbroken.follow"
 )
-UNVERIFIED = "no step could be computed again, so state outside the script's Python objects was not checked. `unbroken check` tests it"
 
 _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
 
@@ -34,7 +33,6 @@ _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
 class _Stored(msgspec.Struct):
     sources: dict[str, str]
     numbers: dict[str, int]
-    is_verified: bool
 
 
 class Evidence:
@@ -44,7 +42,7 @@ class Evidence:
         with_loops = (source for source in SOURCES.values() if any(site.may_train_now() for site in source.sites.values()))
         sources = {os.path.basename(source.path): source.digest for source in with_loops}
         numbers = {name: value for name, value in known.variables.items() if type(value) is int and abs(value) < 1 << 63}
-        self._own = _Stored(sources, {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)}, False)
+        self._own = _Stored(sources, {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)})
         self._told: set[str] = set()
 
     def state(self, now: Capture) -> dict[str, Any]:
@@ -59,7 +57,6 @@ class Evidence:
             Refused: The user has started another script, and has not said that it continues the run.
         """
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
-        self._own.is_verified = before.is_verified
         edited = [name for name, digest in before.sources.items() if self._own.sources.get(name) != digest]
         if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
             raise Refused(f"{listed(edited)} has changed since step {step} of {directory} was saved. {WAYS_ON.format(step=step)}")
@@ -78,14 +75,6 @@ class Evidence:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
             logger.warning(f"WARNING: {LOST.format(listed(new, limit=MAX_NAMED))}")
-
-    def unverified(self, *, is_recomputed: bool) -> str:
-        """Return why nothing vouches for this resume, or "". Call after its first step. One check is enough for a run."""
-        self._own.is_verified |= is_recomputed
-        if self._own.is_verified or process_rank() or trial_in_force():  # `unbroken check` compares by itself
-            return ""
-        logger.warning(f"WARNING: {UNVERIFIED}")
-        return UNVERIFIED
 
 
 def listed(names: Sequence[str], limit: int = 4) -> str:

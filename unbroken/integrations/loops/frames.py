@@ -32,6 +32,10 @@ def write(frame: FrameType, values: Mapping[str, Any]) -> None:
     _drop_copy(frame, variables)
 
 
+def is_constructor_of(value: Any, frame: FrameType) -> bool:
+    return frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is value
+
+
 def _drop_copy(frame: FrameType, variables: Any) -> None:
     """The copy would keep a step's tensors alive during the next step. A debugger writes it back, so it must stay complete then."""
     if _HAS_COPY and _is_function(frame) and sys.gettrace() is None and sys.getprofile() is None:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from types import FrameType, TracebackType
+from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
 
 if TYPE_CHECKING:
@@ -50,6 +52,25 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     from unbroken.integrations.loops.cursors import iterate
 
     return iterate(iterable)
+
+
+def patch_data_loader(module: ModuleType) -> None:
+    """Track a loader that begins one endless pass in its constructor, as YOLO's does. At the loop, its workers would be running."""
+    attachment = attachment_in_force()
+    if attachment is None or not attachment.loops:
+        return
+    plain_iter = module.DataLoader.__iter__
+
+    @functools.wraps(plain_iter)
+    def early_iter(loader: Any) -> Any:
+        if not is_constructor_of(loader, sys._getframe(1)) or not _is_wanted() or not has_training_site():
+            return plain_iter(loader)
+        from unbroken.integrations.loops.passes import LOADERS
+
+        LOADERS.install()
+        return LOADERS.iterate(loader, is_constructing=True)
+
+    module.DataLoader.__iter__ = early_iter
 
 
 class _Entered:

@@ -23,6 +23,7 @@ class Level:
         cursor: Of a `for` statement.
         first: The first number of a `range`. A script that resumes by itself may choose another one.
         top, top_streams: The variables and the generators when the present iteration began, if it may enter another level.
+        top_loaders: By path, `Tracker.own_state` at that moment.
         remade: By id, the unsaved objects that were there when it was entered. A restart runs the code that has made them.
     """
 
@@ -35,6 +36,7 @@ class Level:
     num_entered: int = 0
     top: Capture | None = None
     top_streams: dict[str, Any] = field(default_factory=dict)
+    top_loaders: dict[str, Any] = field(default_factory=dict)
     remade: dict[int, Any] = field(default_factory=dict)
 
     @property

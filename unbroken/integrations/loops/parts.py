@@ -21,7 +21,7 @@ from unbroken.state.optimizer_state import members, unwrapped
 from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 
-MAX_SAMPLED, MAX_SAMPLED_VARIABLES = 256, 32
+MAX_SAMPLED = 256
 """About so many tensors are sampled in one step, which takes 1 ms."""
 
 
@@ -53,9 +53,9 @@ class FoundParts:
         self._members = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
         self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
 
-        self._layers = [_layers_with_state(module) for module in (*self.models.values(), *self._held_modules.values())]
+        self._layers = [_layers_with_state(module) for module in self.models.values()]
         self._all_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
-        num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters) + len(self._free)
+        num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
         self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
 
     def is_update(self, optimizer: Optimizer) -> bool:
@@ -69,8 +69,8 @@ class FoundParts:
         free = {path: self._known.objects[path] for path in self._free if self._is_in_use(path, referenced)}
         return SimpleNamespace(**self._held_modules, **free)
 
-    def state_tensors(self, turn: int, referenced: Set[str]) -> list[Any]:
-        """Return the tensors of the models, the optimizers and the held objects. Of many, each of `num_turns` gets an even share."""
+    def state_tensors(self, turn: int) -> list[Any]:
+        """Return the tensors of the models and the optimizers. Of many, each of `num_turns` gets an even share."""
         share, found = slice(turn, None, self.num_turns), list[Any]()
         for layers in self._layers:
             for layer in layers[share]:
@@ -80,10 +80,6 @@ class FoundParts:
             for parameter in [parameter for group in optimizer.param_groups for parameter in group["params"]][share]:
                 state = optimizer.state.get(parameter, {})
                 found += [state[name] for name in sorted(state, key=str)]
-        # The first ones are the variables themselves, which no other tensor stands for.
-        for path in (*self._free[:MAX_SAMPLED_VARIABLES], *self._free[MAX_SAMPLED_VARIABLES:][share]):
-            if self._is_in_use(path, referenced):
-                found.append(self._known.objects[path])
         return found
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:

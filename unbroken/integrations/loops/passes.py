@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import math
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
@@ -22,10 +23,17 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.loops.digests import batch_digest
+from unbroken.integrations.loops.frames import is_constructor_of
+from unbroken.state.discovery.origins import library_attributes
+from unbroken.state.generators import KINDS
 from unbroken.state.rng import Streams
 from unbroken.worker.attach.wrapping import process_rank
 
-_plain_iter: Any = DataLoader.__iter__
+VERSION = 2
+
+_own_iters: dict[Any, Any] = {}
+"""The `__iter__` of each loader class that is tracked."""
+
 _END = object()
 
 
@@ -47,6 +55,7 @@ class Consumer(Protocol):
     """A cursor, as a pass sees it."""
 
     is_left: bool
+    goal: Mapping[str, Any] | None
 
     def count_fetches(self, tracker: Tracker, number: int) -> None: ...
 
@@ -54,12 +63,13 @@ class Consumer(Protocol):
 
 
 class Loaders:
-    """The process's trackers. `DataLoader.__iter__` is replaced while there may be any.
+    """The process's trackers. The `__iter__` of torch's and torchdata's loader is replaced while there may be any.
 
     Attributes:
         consumers: The cursors that are starting or fetching right now, from the outermost.
         is_replaying: A restart has not reached its saved position yet.
         digest, samples: Of the batches that cursors have fetched since `take`.
+        version: See `Position`.
     """
 
     def __init__(self) -> None:
@@ -70,28 +80,51 @@ class Loaders:
         self.digest, self.samples = "", 0
         self.mismatch = ""
         self.num_fetches = 0
+        self.version = VERSION
+        self._patched: set[Any] = set()
         self._owner = 0
 
     def install(self) -> None:
         def tracked_iter(loader: Any) -> Any:
-            return self._iterate(loader)
+            return self.iterate(loader, is_constructing=is_constructor_of(loader, sys._getframe(1)))
 
-        if DataLoader.__iter__ is _plain_iter:
-            DataLoader.__iter__ = tracked_iter  # type: ignore[method-assign]
+        torchdata = sys.modules.get("torchdata.stateful_dataloader")
+        kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
+        for kind in kinds - self._patched:
+            _own_iters[kind] = kind.__iter__
+            kind.__iter__ = tracked_iter
+        self._patched |= kinds
         self._owner = os.getpid()
 
     def remove(self) -> None:
         """Leave the loaders as they were. Passes that are under way continue."""
-        DataLoader.__iter__ = _plain_iter  # type: ignore[method-assign]
+        while self._patched:
+            kind = self._patched.pop()
+            kind.__iter__ = _own_iters[kind]
         for tracker in self.trackers.values():
             tracker.placed.remove()
-        self.trackers, self.consumers, self.is_replaying, self.mismatch = {}, [], False, ""
+        self.trackers = {}
+        self.consumers = []
+        self.is_replaying = False
+        self.mismatch = ""
+        self.version = VERSION
+
+    def use_version(self, version: int) -> None:
+        """Track only the loaders that a run of this version has positions for."""
+        self.version = version
+        if version > 1:
+            return
+        for key, tracker in list(self.trackers.items()):
+            if hasattr(tracker.loader, "state_dict") or tracker.keeps_pass:
+                tracker.is_dropped = True
+                self.trackers.pop(key).placed.remove()
 
     def track(self, loader: Any, path: str = "") -> Tracker | None:
         """Return the loader's tracker, or None if it cannot have one. One without a `path` was made during training."""
         if id(loader) not in self.trackers:
             # Tracking would replace workers that are running, which changes their random numbers.
-            if hasattr(loader, "state_dict") or loader._iterator is not None:
+            has_running_workers = loader.persistent_workers and loader._iterator is not None
+            if has_running_workers or (self.version == 1 and hasattr(loader, "state_dict")):
                 return None
             self._forget_unused()
             self.trackers[id(loader)] = Tracker(self, loader)
@@ -108,17 +141,38 @@ class Loaders:
             if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
                 self.trackers.pop(key).placed.remove()
 
-    def _iterate(self, loader: Any) -> Any:
+    def iterate(self, loader: Any, *, is_constructing: bool) -> Any:
+        """Return `iter(loader)`, as a `Pass` if the training may read from it."""
         is_ours = os.getpid() == self._owner and threading.current_thread() is threading.main_thread() and not self.is_fetching
-        tracker = (self.track(loader) if self.consumers else self.trackers.get(id(loader))) if is_ours else None
-        if tracker is None:
+        if not is_ours:
+            return _plain_iter(loader)
+        may_train = self.consumers or (is_constructing and self.version > 1)
+        tracker = self.track(loader) if may_train else self.trackers.get(id(loader))
+        if tracker is None or self._is_prepared(loader):
             return _plain_iter(loader)
         if not self.consumers and not self.is_replaying and tracker.open_pass() is not None:  # an evaluation in the middle of an epoch
             return _plain_iter(loader)
         return Pass(tracker)
 
+    def _is_prepared(self, loader: Any) -> bool:
+        """Return True if the script has fixed the coming pass through torchdata's `state_dict` or `load_state_dict`.
+
+        A restart does so again, and reads that pass like any other iterator. If the snapshot is from a later pass, it is undone here.
+        """
+        if not getattr(loader, "_initial_iter_for_state_dict", False) and getattr(loader, "next_iter_state", None) is None:
+            return False
+        if not any(consumer.goal and consumer.goal["loaders"] for consumer in self.consumers):
+            return True
+        vars(loader).update(_iterator=None, _initial_iter_for_state_dict=False, next_iter_state=None)
+        return False
+
 
 LOADERS = Loaders()
+
+
+def _plain_iter(loader: Any) -> Any:
+    kind = next(base for base in type(loader).__mro__ if base in _own_iters)
+    return _own_iters[kind](loader)
 
 
 class Tracker:
@@ -127,11 +181,14 @@ class Tracker:
     Attributes:
         fetched: The batches of that pass.
         length: The batches of the last pass that reached its end.
+        is_dropped: It tracks no more, and its passes are plain iterators.
     """
 
     def __init__(self, loaders: Loaders, loader: Any) -> None:
         self.loaders, self.loader, self.path = loaders, loader, ""
         self.placed = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
+        self.placed.show_sampler_state()
+        self.is_dropped = False
         self.fetched = self.length = self._number = 0
         self.owners: list[weakref.ref[Any]] = []
         self._pass: weakref.ref[Pass] | None = None
@@ -142,6 +199,43 @@ class Tracker:
     @property
     def name(self) -> str:
         return self.path or f"a loader of {type(self.loader.dataset).__name__}"
+
+    @property
+    def keeps_pass(self) -> bool:
+        """Whether the loader holds the newest pass in an attribute, to serve all epochs from it."""
+        newest = self.newest_pass()
+        return newest is not None and any(value is newest for value in vars(self.loader).values())
+
+    @property
+    def kept_pass(self) -> Mapping[str, Any] | None:
+        """The saved state of such a pass, until the first fetch after a restart enters it."""
+        if self._restored is None or not self._restored.get("is_kept"):
+            return None
+        return self._restored
+
+    @property
+    def has_own_iter(self) -> bool:
+        """Whether a subclass overrides `__iter__`."""
+        return next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base)) not in _own_iters
+
+    def own_state(self) -> dict[str, Any]:
+        """Return what such an `__iter__` may draw its order from: the loader's numbers and generators, and its samplers."""
+        attributes = vars(self.loader)
+        names = sorted(attributes.keys() - library_attributes(self.loader.__class__))
+        return {
+            "numbers": {name: attributes[name] for name in names if type(attributes[name]) in (int, float)},
+            "generators": {name: kind.take(attributes[name]) for name in names if (kind := KINDS.get(type(attributes[name])))},
+            "place": self.placed.state() if self._pass is None else None,  # a pass saves the samplers itself
+        }
+
+    def load_own_state(self, saved: Mapping[str, Any]) -> None:
+        attributes = vars(self.loader)
+        attributes.update(saved["numbers"])
+        for name, state in saved["generators"].items():
+            if kind := KINDS.get(type(attributes.get(name))):
+                kind.put(attributes[name], state)
+        if saved["place"] is not None:
+            self.placed.restore(saved["place"])
 
     def open_pass(self) -> Pass | None:
         """Return the newest pass if it is still in use. A variable may keep one whose loop has ended early."""
@@ -179,18 +273,21 @@ class Tracker:
             return dict(self._restored)
         if self.open_pass() is None:  # persistent workers have prefetched for a pass that was left early
             self.placed.end_epoch()
-        counts = {"number": self._number, "fetched": self.fetched, "length": self.length}
+        counts = {"number": self._number, "fetched": self.fetched, "length": self.length, "is_kept": self.keeps_pass}
         return {"place": self.placed.state(), **counts, **self._latest}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore a loader between two passes."""
         self.placed.restore(saved["place"])
-        self._restored, self._number, self.length = saved, saved["number"], saved["length"]
+        self._number = saved["number"]
+        self.length = saved["length"]
+        self._restored = saved if self._number else None  # a loader that iterates by itself moves without a pass
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
         self._number, self.fetched, self.length = saved["number"], saved["fetched"], saved["length"]
         self._latest = {key: saved[key] for key in self._latest}
+        self._restored = None
         self.placed.enter(self._number - 1, streams, saved["place"], skip)
         return islice(_plain_iter(self.loader), self.placed.unskipped, None)
 
@@ -248,8 +345,9 @@ class Replay:
         self._chain = text_digest(self._chain, digest)
         self._loaded += 1
         is_last = self._first + self._loaded == self.saved["fetched"]
-        is_same = digest == self.saved["digest"] if self._first else self._chain == self.saved["chain"]
-        if is_last and not is_same:
+        saved_digest = self.saved["digest"]  # an evaluation's pass has none
+        is_same = digest == saved_digest if self._first else self._chain == self.saved["chain"]
+        if is_last and saved_digest and not is_same:
             self._tracker.loaders.mismatch = f"{self._tracker.name} did not repeat its batches"
         return batch
 
@@ -265,7 +363,9 @@ class Pass:
         self._batches: Iterator[Any] | None = None
         # During a restart, only its first fetch shows whether this is the saved pass, an earlier one, or an evaluation.
         self._is_replayed = self._loaders.is_replaying
-        if not self._is_replayed:
+        if tracker.kept_pass is not None:
+            tracker.adopt(self)
+        elif not self._is_replayed:
             self._batches = tracker.begin(self)
         elif tracker.open_pass() is None or self._loaders.consumers:
             tracker.adopt(self)
@@ -282,6 +382,8 @@ class Pass:
 
     def __next__(self) -> Any:
         loaders = self._loaders
+        if self._tracker.is_dropped and self._batches is not None:
+            return next(self._batches)
         was_fetching, loaders.is_fetching = loaders.is_fetching, True
         try:
             batch = self._replayed() if loaders.is_replaying and loaders.consumers else _END
@@ -310,6 +412,8 @@ class Pass:
 
     def _fetch(self) -> Any:
         tracker = self._tracker
+        if tracker.kept_pass is not None:
+            self._enter_kept(tracker.kept_pass)
         if self._batches is None:  # made before the saved position, and not the saved pass
             self._batches = _plain_iter(tracker.loader)
         if self._replay is not None:
@@ -322,6 +426,14 @@ class Pass:
         if is_tracked:
             tracker.record(batch)
         return batch
+
+    def _enter_kept(self, saved: Mapping[str, Any]) -> None:
+        streams = self._loaders.streams
+        now = streams.read()
+        replay = Replay(self._tracker, saved, is_direct=True)
+        replay.finish()
+        streams.write(now)
+        self.resume(replay)
 
     def _replayed(self) -> Any:
         """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real one."""

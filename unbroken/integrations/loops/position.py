@@ -40,6 +40,7 @@ class SavedLevel(msgspec.Struct):
     first: int | None
     top: SavedCapture | None
     top_streams: bytes
+    top_loaders: bytes = b""
 
 
 class Position(msgspec.Struct):
@@ -48,6 +49,7 @@ class Position(msgspec.Struct):
     Attributes:
         cursors, loaders: Packed. Those loaders are by path, and between two passes.
         lost: What has changed and is not saved.
+        version: Version 1 has no position for a loader with `state_dict`, or for a pass that a constructor has begun.
     """
 
     levels: list[SavedLevel]
@@ -56,6 +58,7 @@ class Position(msgspec.Struct):
     cursors: bytes
     loaders: bytes
     lost: list[str]
+    version: int = 1
 
 
 def position_of(known: Known, levels: list[Level], now: Capture, *, is_finished: bool) -> tuple[Position, list[torch.Tensor]]:
@@ -77,20 +80,26 @@ def position_of(known: Known, levels: list[Level], now: Capture, *, is_finished:
         if level is not levels[-1] and level.top is not None:
             top = saved(level.top)
             lost += lost_of(level.top, remade)
-        saved_levels.append(SavedLevel(level.site.key, level.ordinal, number, level.first, top, _packed(level.top_streams)))
+        at_top = _packed(level.top_streams), _packed(level.top_loaders)
+        saved_levels.append(SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top))
     saved_now = saved(now)
     lost += lost_of(now, remade)
 
     owned = {tracker for cursor in cursors for tracker in cursor.owned()}
     others = [tracker for tracker in LOADERS.trackers.values() if tracker not in owned]
-    lost += [f"the position in {tracker.name}" for tracker in others if tracker.open_pass() is not None and not is_finished]
-    loaders = {tracker.path: tracker.state() for tracker in others if tracker.path}
+    loaders = {}
+    for tracker in others:
+        is_as_constructed = tracker.keeps_pass and not tracker.fetched and tracker.kept_pass is None
+        if tracker.path and not is_as_constructed:
+            loaders[tracker.path] = tracker.state()
+        if tracker.open_pass() is not None and not tracker.keeps_pass and not is_finished:
+            lost.append(f"the position in {tracker.name}")
     states = [cursor.state() for cursor in cursors]
-    return Position(saved_levels, is_finished, saved_now, _packed(states), _packed(loaders), sorted(set(lost))), tensors
+    return Position(saved_levels, is_finished, saved_now, _packed(states), _packed(loaders), sorted(set(lost)), LOADERS.version), tensors
 
 
-class Way:
-    """The way back to a saved position.
+class Resume:
+    """Leads a restart back to a saved position.
 
     Attributes:
         missing: What could not be restored.
@@ -105,6 +114,7 @@ class Way:
         self._goals = packing.decode(self.position.cursors)
         self._aimed: dict[int, Cursor] = {}
         self.missing: list[str] = []
+        LOADERS.use_version(self.position.version)
         LOADERS.is_replaying = True
 
     def leads_through(self, depth: int, level: Level) -> bool:
@@ -132,6 +142,10 @@ class Way:
         saved = self.position.levels[depth]
         assert saved.top is not None
         self._restore(saved.top, stack)
+        own_states = packing.decode(saved.top_loaders) if saved.top_loaders else {}
+        for tracker in LOADERS.trackers.values():
+            if tracker.path in own_states:
+                tracker.load_own_state(own_states[tracker.path])
         LOADERS.streams.write(packing.decode(saved.top_streams))
 
     def arrive(self, stack: Stack) -> None:

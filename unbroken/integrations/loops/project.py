@@ -18,7 +18,7 @@ from pathlib import Path
 
 from unbroken.core.optional_part import PACKAGE
 from unbroken.integrations.loops.sites import Source
-from unbroken.training.own_loops.held.libraries import LIBRARIES
+from unbroken.state.discovery.origins import LIBRARIES
 
 FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
 """Never part of the project, even as a checkout or as the package of `python -m`."""

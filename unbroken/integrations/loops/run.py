@@ -6,6 +6,7 @@ import ast
 import contextlib
 import os
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from types import FrameType
 from typing import Any
 
@@ -23,7 +24,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.digests import Sampler
+from unbroken.integrations.loops.digests import Sampler, carried_tensors
 from unbroken.integrations.loops.evidence import Evidence, listed
 from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops.known import Known
@@ -31,11 +32,13 @@ from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.parts import FoundParts
 from unbroken.integrations.loops.passes import LOADERS
-from unbroken.integrations.loops.position import Way, position_of
+from unbroken.integrations.loops.position import Resume, position_of
+from unbroken.integrations.loops.rereading import RereadNotice
 from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
+from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank
@@ -44,6 +47,8 @@ NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore the script and its arguments, or use "
     "a new run folder with UNBROKEN_START_FROM={directory}"
 )
+
+DIGEST_PARTS = "batch\nstate of the random generators\nstate of the model or optimizer\nvalue of {}"
 
 
 def open_run(site: Site, frame: FrameType) -> LoopRun | None:
@@ -79,17 +84,14 @@ def _find_objects(root: Level) -> tuple[Known, FoundParts]:
 class LoopRun(Adapter):
     """One training: the outermost training loop, and those that run inside it."""
 
-    _checks_resume = True
-
     def __init__(self, root: Level, known: Known, parts: FoundParts, directory: str) -> None:
-        # A rescue would leave no step to compute again. Steps cannot be left out, because the script decides what an iteration does.
-        super().__init__(None, directory, rescue=False, skip_bad_steps=0)
+        super().__init__(None, directory, skip_bad_steps=0)
         self.exits = contextlib.ExitStack()
         self._known, self._found, self._evidence = known, parts, Evidence(known)
         self._levels = [root]
         self._num_unfollowed = 0
         """The running loops inside the innermost level that are no levels."""
-        self._way: Way | None = None
+        self._resuming: Resume | None = None
         self._live: Names | None = None
         """The variables of the innermost frame that a snapshot needs. None where none can be taken."""
         self._has_begun = self._is_finished = False
@@ -97,6 +99,9 @@ class LoopRun(Adapter):
         self._stepped: set[int] = set()
         self._referenced: set[str] | None = None
         self._problem = ""
+        self._carried: list[str] = []
+        self._rereading = RereadNotice()
+        self._known_cursors = dict(known.of_type(Cursor))
         self._samplers = [Sampler() for _ in range(parts.num_turns)]
 
     # -- what the adapter asks for ----------------------------------------------------------------------------------------------
@@ -127,7 +132,9 @@ class LoopRun(Adapter):
         position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
         self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
-        return {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients} | self._evidence.state(now)
+        state = {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients}
+        state[PartedDigest.NAMES] = DIGEST_PARTS.format(" or ".join(self._carried) or "a tensor variable")
+        return state | self._evidence.state(now)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         raise Refused(
@@ -137,8 +144,7 @@ class LoopRun(Adapter):
 
     def _mismatch(self) -> str:
         of_loaders = (tracker.placed.mismatch() for tracker in LOADERS.trackers.values())
-        problem = self._problem or next(filter(None, of_loaders), "")
-        return problem or self._evidence.unverified(is_recomputed=self.own_loop.recomputes_step)
+        return self._problem or next(filter(None, of_loaders), "")
 
     # -- the hooks --------------------------------------------------------------------------------------------------------------
 
@@ -153,8 +159,8 @@ class LoopRun(Adapter):
         root = self._levels[0]
         try:
             if self.is_resumed:
-                self._begin_way()
-            if self._way is None or not self._way.position.levels:
+                self._begin_resume()
+            if self._resuming is None or not self._resuming.position.levels:
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._enter(root)
         except BaseException:
@@ -171,7 +177,7 @@ class LoopRun(Adapter):
             return
         level = Level(site, frame, outer.num_entered, self._updates())
         outer.num_entered += 1
-        if self._way is not None and not self._way.leads_through(len(self._levels), level):
+        if self._resuming is not None and not self._resuming.leads_through(len(self._levels), level):
             self._num_unfollowed += 1  # it had ended before the snapshot. It trains again, and that is undone
             return
         self._levels.append(level)
@@ -199,11 +205,11 @@ class LoopRun(Adapter):
         level = self._levels[-1]
         if self._is_finished:
             return False
-        if self._way is not None:
-            self._follow_way(self._way, level)
+        if self._resuming is not None:
+            self._continue_resume(self._resuming, level)
         elif self._updates() > max(self._saved_updates, level.updates_before):
             self._finish_step(level.live_at_head)
-        if self._way is None and not self._is_in_step:
+        if self._resuming is None and not self._is_in_step:
             self.before_fetch()
             self._stepped.clear()
             self.own_loop.computing()
@@ -222,7 +228,7 @@ class LoopRun(Adapter):
                 cursor.is_left = True
         if level.cursor in LOADERS.consumers:  # its iterable could not be evaluated
             LOADERS.consumers.remove(level.cursor)
-        if self._way is None:
+        if self._resuming is None:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
@@ -250,8 +256,8 @@ class LoopRun(Adapter):
     def _enter(self, level: Level) -> None:
         if isinstance(level.site.node, ast.For):
             level.cursor = Cursor()
-        if self._way is not None:
-            self._way.aim(len(self._levels) - 1, level)
+        if self._resuming is not None:
+            self._resuming.aim(len(self._levels) - 1, level)
         if level.cursor is not None:  # `enumerate(loader)` begins a pass before `over` sees it
             LOADERS.consumers.append(level.cursor)
 
@@ -265,29 +271,43 @@ class LoopRun(Adapter):
 
     def _remember_top(self, level: Level) -> None:
         level.top = capture(self._known, Stack(self._levels, level.live_at_head).read())
+        level.top_loaders = {one.path: one.own_state() for one in LOADERS.trackers.values() if one.path and one.has_own_iter}
         level.top_streams = self.own_loop.streams.read()
 
     def _finish_step(self, live: Names) -> None:
         """Journal the step with a digest of its batches and of all state after it. A snapshot may follow."""
         self._live, self._saved_updates = live, self._updates()
         batches, samples = LOADERS.take()
-        self.begin_batch([batches, self.own_loop.safeguard.call(self._state_digest)], samples)
+        self.begin_batch(self.own_loop.safeguard.call(lambda: self._inspect(batches)), samples)
         self.end_batch(_loss_of(self._levels[-1]))
         self.end_step()
 
-    def _state_digest(self) -> str:
+    def _inspect(self, batches: str) -> PartedDigest:
+        """Look at the variables after a step, and return its digest in the order of `DIGEST_PARTS`."""
         assert self._live is not None
-        brief = capture(self._known, Stack(self._levels, self._live).read(), is_brief=True)
+        variables = Stack(self._levels, self._live).read()
+        if process_rank() == 0:
+            self._rereading.check(self._cursors_in(variables))
+        carried = carried_tensors(variables, self._known.path_of)
+        self._carried = list(carried)
+
         turn = self.own_loop.completed % self._found.num_turns
-        lasting = self._samplers[turn].digest(self._found.state_tensors(turn, brief.referenced))
-        rates = [group.get("lr") for optimizer in self._found.optimizers.values() for group in optimizer.param_groups]
+        trained = self._samplers[turn].digest(self._found.state_tensors(turn))
         streams = self.own_loop.streams.read() | {"python": None}  # libraries draw from that one in their threads
-        others = packing.fingerprint_of([list(map(str, rates)), streams]) or b""
-        return text_digest(msgspec.msgpack.encode(brief.data), Sampler().digest(brief.tensors), lasting, others)
+        generators = text_digest(packing.fingerprint_of(streams) or b"")
+        return PartedDigest.of([text_digest(batches), generators, trained, Sampler().digest(chain(*carried.values()))])
+
+    def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
+        """Return the cursors that the innermost level may read from, by a name for the user."""
+        cursors = self._known_cursors | {name: value for one in variables for name, value in one.items() if type(value) is Cursor}
+        level = self._levels[-1]
+        if level.cursor is not None and isinstance(level.site.node, ast.For):
+            cursors[f"the iterable at {level.site.place}"] = level.cursor
+        return cursors
 
     def _finish(self) -> None:
-        if self._way is not None:
-            raise self._not_reached(self._way)
+        if self._resuming is not None:
+            raise self._not_reached(self._resuming)
         self._is_finished, self._live = True, self._levels[0].live_after
         if self._updates() > self._saved_updates:
             self._finish_step(self._live)
@@ -296,28 +316,28 @@ class LoopRun(Adapter):
 
     # -- resuming ---------------------------------------------------------------------------------------------------------------
 
-    def _begin_way(self) -> None:
+    def _begin_resume(self) -> None:
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
         self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed)
-        self._way = Way(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
-        self._is_finished = self._way.position.is_finished
+        self._resuming = Resume(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
+        self._is_finished = self._resuming.position.is_finished
         if self.own_loop.completed:
             for optimizer in self._found.optimizers.values():
                 vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
-        if self._way.position.levels and not self._way.leads_through(0, self._levels[0]):
-            raise self._not_reached(self._way)
+        if self._resuming.position.levels and not self._resuming.leads_through(0, self._levels[0]):
+            raise self._not_reached(self._resuming)
 
-    def _follow_way(self, way: Way, level: Level) -> None:
+    def _continue_resume(self, resume: Resume, level: Level) -> None:
         depth = len(self._levels) - 1
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
-            raise self._not_reached(way)
-        way.skip_iterations(depth, level)
-        if way.ends_at(depth):
+            raise self._not_reached(resume)
+        resume.skip_iterations(depth, level)
+        if resume.ends_at(depth):
             self._begin_training(level.live_at_head)
         else:
-            way.restore_top(depth, Stack(self._levels, level.live_at_head))
+            resume.restore_top(depth, Stack(self._levels, level.live_at_head))
 
     def _begin_training(self, live: Names) -> None:
         """Undo what the repeated code has changed, and restore the variables. A new run takes its first snapshot."""
@@ -328,23 +348,23 @@ class LoopRun(Adapter):
             level.updates_before = self._saved_updates
 
     def _after_hooks(self) -> None:
-        way, self._way = self._way, None
-        if way is None:  # a new run with `start_from`
+        resume, self._resuming = self._resuming, None
+        if resume is None:  # a new run with `start_from`
             return
         assert self._live is not None
         stack = Stack(self._levels, self._live)
-        way.arrive(stack)
+        resume.arrive(stack)
         restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
         self._referenced = capture(self._known, stack.read()).referenced
-        unrestored = sorted({*way.position.lost, *way.missing})
+        unrestored = sorted({*resume.position.lost, *resume.missing})
         self._evidence.report_lost(unrestored, is_silent=True)
         problems = [f"{listed(unrestored)} could not be restored" if unrestored else "", LOADERS.mismatch]
         if problem := next(filter(None, problems), ""):
             logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")
         self._problem = self._problem or problem
 
-    def _not_reached(self, way: Way) -> Refused:
-        key = way.position.levels[-1].key
+    def _not_reached(self, resume: Resume) -> Refused:
+        key = resume.position.levels[-1].key
         return Refused(NOT_REACHED.format(step=self.own_loop.completed, key=key, directory=self.directory))
 
 

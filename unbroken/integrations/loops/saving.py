@@ -4,28 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
-from datetime import date, timedelta
-from itertools import islice
-from pathlib import PurePath
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.known import Known
-from unbroken.state import packing
-from unbroken.state.discovery import origins
 from unbroken.state.discovery.encoder import Encoder, state_of
 from unbroken.state.discovery.entries import are_identical, is_same
 from unbroken.state.discovery.graph import ABSENT, Holder
-from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.packing import SCALARS
 
-BRIEF_ITEMS = 16
-BRIEF_HOLDERS = 256
-"""A brief description has the last items of a sequence, and the changes of the objects that are nearest to the variables."""
+MAX_CURSORS = 256
+"""A list is searched for cursors only among its first items."""
 
 
 @dataclass
@@ -48,22 +40,15 @@ class Capture:
     cursor_paths: list[str] = field(default_factory=list)
 
 
-def capture(known: Known, frames: list[dict[str, Any]], *, is_brief: bool = False) -> Capture:
-    """Describe the variables of each frame, from the outermost. Tensors are referenced, not copied.
-
-    Args:
-        is_brief: Leave out floats and strings, which often hold timings, and most of what is long. It cannot be restored then.
-    """
-    encoder = _BriefEncoder(known) if is_brief else _LoopEncoder(known)
-    limit = BRIEF_HOLDERS if is_brief else None
-    paths = islice(known.holders, limit) if is_brief else known.written()
+def capture(known: Known, frames: list[dict[str, Any]]) -> Capture:
+    """Describe the variables of each frame, from the outermost. Tensors are referenced, not copied."""
+    encoder = _LoopEncoder(known)
     data = {
         "frames": [encoder.variables(variables, {} if depth else known.variables) for depth, variables in enumerate(frames)],
-        "changes": {path: change for path in paths if (change := encoder.changes(path, known.holders[path]))},
-        "states": {path: encoder.state(path, value) for path, value in islice(known.with_state.items(), limit)},
+        "changes": {path: change for path in known.written() if (change := encoder.changes(path, known.holders[path]))},
+        "states": {path: encoder.state(path, value) for path, value in known.with_state.items()},
     }
-    if not is_brief:
-        known.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
+    known.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
     return Capture(data, encoder.tensors, encoder.cursors, encoder.unsaved, encoder.referenced, encoder.tensor_paths, encoder.cursor_paths)
 
 
@@ -126,64 +111,12 @@ class _LoopEncoder(Encoder):
     def _new_items(self, path: str, value: Any, before: list[Any]) -> list[Any] | None:
         if len(value) == len(before):
             is_equal = value == set(before) if isinstance(value, set) else are_identical(value, before)
-            if is_equal and Cursor not in map(type, before[:BRIEF_HOLDERS]):
+            if is_equal and Cursor not in map(type, before[:MAX_CURSORS]):
                 return None
             places = {} if is_equal or SCALARS.issuperset(map(type, before)) else {id(item): place for place, item in enumerate(before)}
             if places and all(id(item) in places for item in value):  # shuffled data
                 return ["order", [places[id(item)] for item in value]]
         return ["items", self.items(path, value)]
-
-
-class _BriefEncoder(_LoopEncoder):
-    """Describes what two attempts at a step must agree on. Journals hold digests of the result, so its form must stay."""
-
-    def variables(self, variables: Mapping[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: node for name, node in super().variables(variables, before).items() if node not in (None, ["same"])}
-
-    def variable(self, path: str, value: Any, depth: int = 0) -> Any:
-        return None if self.graph.timers.clock_of(path, value) else self.value(path, value, depth)
-
-    def changes(self, path: str, holder: Holder) -> list[Any] | None:
-        value, before = holder
-        if isinstance(before, dict):
-            is_long = len(value if isinstance(value, dict) else before) > BRIEF_HOLDERS
-            if is_long or origins.belongs_to_process(value.__class__):
-                return None
-        elif len(value) > BRIEF_HOLDERS:
-            return [len(value) - len(before)] if len(value) != len(before) else None
-        elif len(value) == len(before) and all(map(_is_unchanged, value, before)):
-            return None
-        return super().changes(path, holder)
-
-    def state(self, path: str, value: Any) -> bytes | None:
-        if kind_of(value) is Kind.BUFFER:
-            return bytes(memoryview(value).cast("B")[:BRIEF_HOLDERS])
-        return super().state(path, value)
-
-    def value(self, path: str, value: Any, depth: int = 0) -> Any:
-        if type(value) in (float, str) or issubclass(type(value), np.floating | PurePath | date | timedelta):
-            return None
-        if type(value) is Cursor:
-            return ["cursor", value.count]
-        match node := super().value(path, value, depth):
-            case ["again" | "keep", *_]:
-                return None
-            case ["new", _, *content]:
-                return content
-        return node
-
-    def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
-        if type(value) is np.ndarray:
-            return [list(value.shape), packing.encode(value.flat[:BRIEF_HOLDERS]) if value.dtype.kind in "biu" else None]
-        return super().mutable(path, value, depth)
-
-    def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
-        last = [] if isinstance(value, set | frozenset) else list(value)[-BRIEF_ITEMS:]
-        return [len(value), *(self.value(path, item, depth) for item in last)]
-
-    def pairs(self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool) -> list[Any]:
-        first = dict(islice(found.items(), BRIEF_HOLDERS))
-        return [pair for pair in super().pairs(path, first, depth, is_dict=is_dict) if pair[1] is not None]
 
 
 def _is_unchanged(value: Any, before: Any) -> bool:

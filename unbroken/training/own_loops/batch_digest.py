@@ -11,6 +11,7 @@ from blake3 import blake3
 
 from unbroken.state import sharded
 from unbroken.state.tensors import host_bytes
+from unbroken.training.recomputed import PartedDigest
 
 
 def content_digest(value: Any) -> str:
@@ -48,6 +49,8 @@ class PendingDigest:
 
 def digest_later(value: Any) -> str | PendingDigest:
     """Like `content_digest`, but a batch that is on the device is hashed when the step ends."""
+    if isinstance(value, PartedDigest):
+        return value
     is_on_device = any(not (isinstance(part, bytes) or part.is_cpu) for part in _parts(value))
     return PendingDigest(value) if is_on_device else content_digest(value)
 

@@ -270,11 +270,6 @@ class OwnLoop:
         return self._session.counters.step + len(self._uneven.steps)
 
     @property
-    def recomputes_step(self) -> bool:
-        """Whether the step in progress is compared with an earlier attempt's. Only the first rank knows."""
-        return self._session.checkpointer.can_compare(self.completed + 1)
-
-    @property
     def joins(self) -> JoinWatcher:
         """Where the loop is in PyTorch's `Join`."""
         return self._joins

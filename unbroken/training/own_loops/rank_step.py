@@ -36,7 +36,7 @@ class RankStep(NamedTuple):
         unread = on_device(losses, device)
         must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
         report = StepReport(
-            units=tuple(str(unit.digest) for unit in self.units),
+            units=tuple(unit.digest if isinstance(unit.digest, str) else str(unit.digest) for unit in self.units),
             samples=sum(unit.samples for unit in self.units),
             loss=bits(self.own_loss()) if must_read else "",
             skipped=self.skipped,

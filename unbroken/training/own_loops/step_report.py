@@ -21,6 +21,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.training.recomputed import PartedDigest
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags, bits, from_bits
 
@@ -73,9 +74,9 @@ class ReportGatherer:
         if exchange.world_size == 1:
             ranks = [report if losses is None else _with_losses(report, losses.tolist())]
         else:
-            ranks = self._gather(exchange, msgspec.json.encode(report), losses)
+            ranks = self._gather(exchange, msgspec.json.encode(report, enc_hook=str), losses)
         counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
-        units = tuple(digest for rank in ranks for digest in rank.units)
+        units = tuple(str(digest) for rank in ranks for digest in rank.units)
         return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss))
 
     def _gather(self, exchange: Exchange, text: bytes, losses: torch.Tensor | None) -> list[StepReport]:
@@ -105,7 +106,7 @@ def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | N
     loss = from_bits(report.loss) if report.loss else 0.0
     sections: list[list[int]] = [
         _counts(report),
-        _split(int(text_digest(str(exchange.rank), *report.units)[:32], 16), _DIGEST_LIMBS),
+        _digest_limbs(exchange.rank, report.units),
         _split(int(Fraction(loss) * _LOSS_SCALE) if math.isfinite(loss) else 0, _LOSS_LIMBS),
         [str(loss) == name for name in _NON_FINITE],
         [0],  # for the checksum
@@ -118,7 +119,20 @@ def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | N
     counts, digest, limbs, non_finite, _ = (list(islice(sums, len(section))) for section in sections)
     mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)  # the sum itself could overflow the division
     loss_sum = mean * exchange.world_size + sum(float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count)
+    if _has_parts(report.units):
+        return _total(counts, (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),), loss_sum)
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum)
+
+
+def _has_parts(units: Sequence[str]) -> bool:
+    return len(units) == 1 and isinstance(units[0], PartedDigest)
+
+
+def _digest_limbs(rank: int, units: Sequence[str]) -> list[int]:
+    """Each part of a `PartedDigest` has its own limb, so that the sum still tells them apart."""
+    if _has_parts(units):
+        return [int(text_digest(str(rank), part)[: _LIMB_BITS // 4], 16) for part in PartedDigest(units[0]).parts()]
+    return _split(int(text_digest(str(rank), *units)[:32], 16), _DIGEST_LIMBS)
 
 
 def on_device(losses: Sequence[Any], device: torch.device) -> torch.Tensor | None:

@@ -164,10 +164,6 @@ class Checkpointer:
         """See `StepJournal.stepped`."""
         self._steps.stepped(attempt, applied, now_s)
 
-    def can_compare(self, step: int) -> bool:
-        """See `StepJournal.can_compare`."""
-        return self._steps.can_compare(step)
-
     def before_evaluation(self, rank_flags: list[Flags]) -> None:
         """Take an early snapshot if all ranks can afford one. Uses no collective."""
         if not any(flags.early_deferred or flags.agent_lost for flags in rank_flags):

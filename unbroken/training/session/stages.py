@@ -6,7 +6,7 @@ All ranks run each stage together. Collectives are matched by their order, so a 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -119,7 +119,7 @@ class Stages:
         context = self._context
         match cause:
             case Start() | Rejoin():
-                return self._leave_a_step(self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to)))
+                return self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to))
             case Rollback(at_most):
                 return self._ask(resume="must", at_most=at_most, from_copy=False)
 
@@ -133,22 +133,6 @@ class Stages:
         while plan.source == "memory" and not plan.state_root:
             plan = ask_for_base(at_most=plan.step - 1)
         return plan
-
-    def _leave_a_step(self, plan: Plan) -> Plan:
-        """Pass over a memory snapshot of the last finished step, for a loop that checks its resume by computing a step again."""
-        source = self._context.source
-        if not isinstance(source, ExternalSource) or not source.checks_resume:
-            return plan
-        is_of_last_step = 0 < plan.step >= plan.last_step and plan.stored_generation == plan.generation - 1
-        if not is_of_last_step or plan.source != "memory" or plan.milestone:
-            return plan
-
-        # The agent commits the newest snapshot when its worker dies. A checkpoint is given up only then, not after a stop.
-        if plan.state_root and not any(self._context.exchange.share(attempt() > 0, bool)):
-            return plan
-        with suppress(NoCheckpoint):
-            return self._ask(resume="must", at_most=plan.step - 1, from_copy=False)
-        return self._ask(resume="must", from_copy=False)
 
     def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:
         """Continue with the live state. Raises SaveFailed or Fenced unless it descends from the planned step."""

@@ -11,11 +11,14 @@ from unbroken.core.log import logger
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.context import RunContext
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.recomputed import RecomputedSteps
+from unbroken.training.recomputed import PartedDigest, RecomputedSteps
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.saver import Saver
 from unbroken.training.step.update import Applied
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
+from unbroken.worker.attach.trainings import nearest_training
+
+NOT_CHECKED = "No step is computed again, so state outside the script's Python objects is not checked. `unbroken check` tests it."
 
 
 class StepJournal:
@@ -26,6 +29,7 @@ class StepJournal:
         self._counters = generation.counters
         self._saver = saver
         self._timer = EvaluationTimer(context.watchdog.heartbeat, context.clock.monotonic())
+        self._digest_parts = _digest_parts(context, generation)
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
             self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, generation.plan, context.clock)
@@ -60,10 +64,6 @@ class StepJournal:
         saver.schedule.step_done()
         context.recording.call(lambda: self._compare_recomputed(applied))
 
-    def can_compare(self, step: int) -> bool:
-        """Return True on rank 0 if an earlier attempt has journaled this step, so that `stepped` compares the two."""
-        return self._recomputed is not None and self._recomputed.wait_for(step)
-
     def end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
         now_s = self._context.clock.monotonic()
@@ -80,17 +80,28 @@ class StepJournal:
 
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is None:
+            is_first_step = 1 < self._counters.step == self._saver.plan.step + 1
+            if is_first_step and self._digest_parts is not None and self._context.exchange.rank == 0:
+                logger.info(NOT_CHECKED)
             return
-        source = self._context.source
-        digested = "batch or state" if isinstance(source, ExternalSource) and source.checks_resume else "batch"
-        difference = self._recomputed.compare(self._counters.step, applied, digested)
+        difference = self._recomputed.compare(self._counters.step, applied, self._digest_parts)
         if not difference:
             return
         self._saver.journal.event(DIVERGED.record(self._counters.step, {"reason": difference}))
-        logger.warning(
-            f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels are nondeterministic. "
-            f"Check that all state is passed to the run, or try `unbroken check --steps {2 * max(1, self._saver.plan.step)} SCRIPT`"
-        )
+        steps = 2 * max(1, self._saver.plan.step)
+        attached = nearest_training()
+        if attached is None:
+            advice = f"Check that all state is passed to the run, or try `unbroken check --steps {steps} SCRIPT`"
+        else:
+            advice = f"To tell which, run `unbroken check --steps {steps} {attached.attachment.arguments}`"
+        logger.warning(f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels are nondeterministic. {advice}")
+
+
+def _digest_parts(context: RunContext, generation: Generation) -> list[str] | None:
+    """See `RecomputedSteps.compare`. The first release of `--loops` stored no names, and its digests cannot be compared."""
+    if not isinstance(context.source, ExternalSource) or context.source.facts().get("loader") != "loops":
+        return None
+    return str(generation.loader_state.get(PartedDigest.NAMES, "")).splitlines()
 
 
 def _must_repeat_steps(context: RunContext, generation: Generation) -> bool:

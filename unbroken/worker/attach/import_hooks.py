@@ -22,6 +22,7 @@ PATCHES = {
     "torchtitan.trainer": "unbroken.integrations.attaching:patch_torchtitan",
     "megatron.training.training": "unbroken.integrations.attaching:patch_megatron",
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
+    "torch.utils.data.dataloader": "unbroken.integrations.loops.hooks:patch_data_loader",
     "torch.autograd": "unbroken.integrations.without_trainer:patch_autograd",
     "llamafactory.train.callbacks": ".outputs:patch_llamafactory",
     "swift.utils.utils": ".outputs:patch_swift",

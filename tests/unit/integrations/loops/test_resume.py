@@ -4,6 +4,8 @@ import pytest
 
 from tests.rigs.scripts_in_process import Script
 
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # from torchdata
+
 SHAPES = {
     "epochs in functions": """
         class Meter:
@@ -175,6 +177,13 @@ SHAPES = {
             update(torch.randn(4, 8))
             scheduler.step()
     """,
+    "timings of all types": """
+        began, times, last = time.time_ns(), torch.zeros(15, dtype=torch.int64), torch.zeros(())
+        for step in range(15):
+            update(torch.randn(4, 8))
+            times[step] = time.time_ns() - began + last
+            began, last = time.time_ns(), torch.tensor(time.perf_counter())
+    """,
     "schedule by hand": """
         group = optimizer.param_groups[0]
         group["initial_lr"] = group["lr"]
@@ -197,7 +206,74 @@ SHAPES = {
     """,
 }
 
+EPOCHS = """
+        result = []
+        for epoch in range(3):
+            sampler.set_epoch(epoch)
+            for batch in loader:
+                update(batch)
+            result.append([model(batch).sum().item() for batch in validation])
+"""
+
+OWN_ITERATORS = {
+    "stateful loader": """
+        from torchdata.stateful_dataloader import StatefulDataLoader as Loader
+    """,
+    "stateful loader that is asked for its state": """
+        from torchdata.stateful_dataloader import StatefulDataLoader
+        def Loader(data, **options):
+            loader = StatefulDataLoader(data, **options)
+            if len(data) == 20:
+                loader.state_dict()
+            return loader
+    """,
+    "endless pass from the constructor": """
+        class Repeat:
+            def __init__(self, sampler):
+                self.sampler = sampler
+            def __iter__(self):
+                while True:
+                    yield from self.sampler
+        class Loader(DataLoader):
+            def __init__(self, data, **options):
+                super().__init__(data, **options)
+                vars(self)["batch_sampler"] = Repeat(self.batch_sampler)
+                self.iterator = super().__iter__()
+            def __len__(self):
+                return len(self.batch_sampler.sampler)
+            def __iter__(self):
+                for _ in range(len(self)):
+                    yield next(self.iterator)
+    """,
+    "iterator of its own": """
+        class Loader(DataLoader):
+            epoch = 0
+            def __iter__(self):
+                self.epoch += 1
+                return (torch.stack([self.dataset[index] for index in indices]) / self.epoch for indices in self.batch_sampler)
+    """,
+}
+OWN_ITERATORS["endless pass from the first epoch"] = (
+    OWN_ITERATORS["endless pass from the constructor"]
+    .replace("super().__iter__()", "None")
+    .replace("for _ in", "self.iterator = super().__iter__() if self.iterator is None else self.iterator\n                for _ in")
+)
+
+
+def with_loader(kind, options):
+    setup = f"""
+        sampler = torch.utils.data.DistributedSampler(range(20), 1, 0)
+        loader, validation = Loader(Noisy(20), batch_size=4, {options}), Loader(Noisy(8), batch_size=4, shuffle=True)
+    """
+    return OWN_ITERATORS[kind] + setup + EPOCHS
+
+
+SHAPES |= {kind: with_loader(kind, "shuffle=True, generator=torch.Generator().manual_seed(1)") for kind in OWN_ITERATORS}
+
 WITH_WORKERS = {
+    "stateful workers": with_loader("stateful loader", "shuffle=True, num_workers=2"),
+    "stateful persistent workers": with_loader("stateful loader", "sampler=sampler, num_workers=2, persistent_workers=True"),
+    "endless pass of workers": with_loader("endless pass from the constructor", "sampler=sampler, num_workers=2"),
     "persistent workers": """
         loader, validation = (DataLoader(Noisy(n), batch_size=4, shuffle=True, num_workers=2, persistent_workers=True) for n in (28, 12))
         result = []
@@ -239,6 +315,47 @@ def test_a_loop_resumes_from_any_step_and_again_after_that(tmp_path, capsys, sha
     assert len(results) > 1 and results[-1] == expected
     assert "WARNING" not in capsys.readouterr().err
     assert script.certificate().grade == "sequence"
+
+
+@pytest.mark.long
+def test_a_stateful_loader_still_gives_the_script_its_position(tmp_path):
+    text = """
+        from torchdata.stateful_dataloader import StatefulDataLoader
+        loader, other = (StatefulDataLoader(torch.arange(480.0).sin().view(60, 8), batch_size=4, shuffle=True) for _ in range(2))
+        for index, batch in enumerate(loader):
+            update(batch)
+            if index == 11:
+                torch.save(loader.state_dict(), folder / "position.pt")
+        other.load_state_dict(torch.load(folder / "position.pt"))
+        result = list(other)
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    script.attached(fail_after=8)
+    assert script.attached() == expected and len(expected[1]) == 3
+
+
+@pytest.mark.parametrize(("source", "num_read"), [("(batch for batch in Reader())", 15), ("Reader()", 6)], ids=["generator", "remedy"])
+def test_an_iterator_that_is_read_again_is_named_before_a_failure(tmp_path, capsys, source, num_read):
+    text = f"""
+        class Reader:
+            position = 0
+            def __iter__(self):
+                return self
+            def __next__(self):
+                print("read")
+                self.position += 1
+                return torch.full((4, 8), self.position / 10)
+        batches = {source}
+        for step in range(15):
+            update(next(batches))
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    script.attached(fail_after=11)
+    assert capsys.readouterr().err.count("A restart reads batches again") == (num_read == 15)
+    assert script.attached() == expected
+    assert capsys.readouterr().out.count("read") == num_read
 
 
 @pytest.mark.long

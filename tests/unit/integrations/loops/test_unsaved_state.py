@@ -1,13 +1,10 @@
-"""A loop with state that cannot be seen or saved is refused or reported, and is never certified as exact (I24)."""
+"""A loop with state that cannot be seen or saved is refused or reported, and is never resumed in silence (I24)."""
 
 import os
-from unittest import mock
 
 import pytest
 
-import unbroken
 from tests.rigs.scripts_in_process import Script
-from tests.rigs.waiting import wait_until
 from unbroken.core.errors import Refused
 
 LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
@@ -60,8 +57,11 @@ def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail
     at_first_snapshot = capsys.readouterr().err
     assert (f"WARNING: {name} cannot be saved" in at_first_snapshot) if name else ("WARNING" not in at_first_snapshot)
     assert script.attached() is not None
-    assert "WARNING" in capsys.readouterr().err
-    assert script.certificate().grade == "inexact"
+    said = capsys.readouterr().err
+    if name or fail_after == 8:
+        assert "WARNING" in said and script.certificate().grade == "inexact"
+    else:
+        assert "No step is computed again, so state outside the script's Python objects is not checked" in said
 
 
 def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
@@ -78,13 +78,24 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     assert script.certificate().grade == "inexact"
 
 
-def test_a_data_file_that_has_changed_is_reported(tmp_path, capsys):
-    script = Script(tmp_path, LOOP.replace("hidden", "int((folder / 'data').read_text())"))
+DIFFERENCES = {
+    "batch": "for batch in DataLoader(Noisy(60), 4, collate_fn=lambda rows: torch.stack(rows) + (step == 6) * data()):\n    update(batch)",
+    "state of the random generators": "while step < 15:\n    update(batch), torch.rand(data())",
+    "state of the model or optimizer": "while step < 15:\n    update(batch + data())",
+    "value of batch": "while step < 15:\n    update(batch)\n    batch = batch + data()",
+}
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("part", DIFFERENCES)
+def test_a_data_file_that_has_changed_is_reported_by_what_it_changes_first(tmp_path, capsys, part):
+    setup = "step, batch = 0, torch.randn(4, 8)\ndata = lambda: int((folder / 'data').read_text())\n"
+    script = Script(tmp_path, setup + DIFFERENCES[part] + "\n    step += 1")
     (tmp_path / "data").write_text("1")
     script.attached(fail_after=8)
     (tmp_path / "data").write_text("2")
     script.attached()
-    assert "step 7 was recomputed with a different batch or state" in capsys.readouterr().err
+    assert f"step 7 was recomputed with a different {part}." in capsys.readouterr().err
     assert script.certificate().grade == "inexact"
 
 
@@ -119,14 +130,10 @@ def test_a_restart_that_takes_another_way_is_refused(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_restart", [True, False])
-def test_only_a_restart_gives_up_a_checkpoint_of_the_last_step_to_compare_that_step(tmp_path, capsys, is_restart):
-    script = Script(tmp_path, LOOP.replace("hidden", "1"))
+@pytest.mark.defaults
+def test_an_error_loses_no_finished_step(tmp_path, capsys):
+    script = Script(tmp_path, "for step in range(15):\n    tick()\n    update(torch.randn(4, 8))")
     expected = script.plain()
-    script.attached(fail_after=7)
-    wait_until(lambda: unbroken.open(script.run).steps()[-1].step == 6, "step 6 is committed")
-    with mock.patch("unbroken.training.session.stages.attempt", return_value=int(is_restart)):
-        assert script.attached() == expected
-    assert (script.num_updates > 9) == is_restart
-    assert script.certificate().grade == ("sequence" if is_restart else "inexact")
-    assert ("no step could be computed again" in capsys.readouterr().err) != is_restart
+    script.attached(fail_after=2 * 7 + 1, every=100)
+    assert script.attached(every=100) == expected and script.num_updates == 2 * 8
+    assert "WARNING" not in capsys.readouterr().err and script.certificate().grade == "sequence"

@@ -1,0 +1,54 @@
+"""Name the iterators that a restart has to read again, with what that costs, long before a failure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import GeneratorType
+
+from unbroken.core.log import logger
+from unbroken.integrations.loops.cursors import Cursor
+
+MIN_ITEMS = 8
+"""The cost is reported once it has been measured on so many items."""
+
+SLOW_ITEM_S = 0.02
+
+READ_AGAIN = (
+    "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for each 1,000 items so far. To avoid that, "
+    "use a DataLoader of a map-style dataset, or call next() on an object of your own class that keeps its position in attributes."
+)
+
+
+class RereadNotice:
+    """Reports each iterator at most once."""
+
+    def __init__(self) -> None:
+        self._judged: set[str] = set()
+
+    def check(self, cursors: Mapping[str, Cursor]) -> None:
+        """Call after each step, with the cursors in use by name."""
+        for name, cursor in cursors.items():
+            if name not in self._judged and cursor.count >= MIN_ITEMS:
+                self._judged.add(name)
+                _report(name, cursor)
+
+
+def _report(name: str, cursor: Cursor) -> None:
+    item_s = cursor.reading_s / (cursor.count - 1)
+    streams = [tracker for tracker in cursor.trackers if not tracker.placed.can_skip]
+    if cursor.trackers and not streams:
+        return
+
+    # Workers hide their time behind the steps, but a restart waits for all of it.
+    has_workers = any(tracker.loader.num_workers for tracker in streams)
+    text = READ_AGAIN.format(name=name, bound="at least" if has_workers else "about", seconds=1000 * item_s)
+    if item_s >= SLOW_ITEM_S:
+        logger.warning(f"WARNING: {text}")
+    elif streams or any(map(_computes_items, cursor.members())):
+        logger.info(text)
+
+
+def _computes_items(member: object) -> bool:
+    if isinstance(member, GeneratorType):
+        return "tqdm" not in member.gi_code.co_filename
+    return type(member).__module__ not in ("builtins", "itertools", Cursor.__module__)
