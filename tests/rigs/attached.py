@@ -17,7 +17,9 @@ QUIET = {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_TELEMETRY": "1", "GRADIO_ANAL
 class Job:
     """One command in `folder`. With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`."""
 
-    def __init__(self, folder, command, *, attach=None, kills="", env=None, programs=Path(sys.executable).parent, path=(), name="job"):
+    def __init__(
+        self, folder, command, *, attach=None, kills="", env=None, programs=Path(sys.executable).parent, path=(), name="job", cwd=None
+    ):
         self.folder, self.run = Path(folder), Path(folder, "run")
         self.folder.mkdir(parents=True, exist_ok=True)
         self._stdout, self._stderr = self.folder / f"{name}.stdout", self.folder / f"{name}.stderr"
@@ -28,13 +30,14 @@ class Job:
             "SABOTAGE_DIR": str(self.folder),
             "UNBROKEN_LOSE_AT_MOST": "2 steps",
         }
+        variables = os.environ | QUIET | variables | (env or {})  # None unsets a variable
         if attach is not None:
             command = ["python", "-m", "unbroken", "run", "--json", "--attach", self.run, *attach, "--", *command]
         with open(self._stdout, "wb") as stdout, open(self._stderr, "wb") as stderr:
             self.process = subprocess.Popen(
                 [str(word) for word in command],
-                cwd=self.folder,
-                env=os.environ | QUIET | variables | (env or {}),
+                cwd=cwd or self.folder,
+                env={name: value for name, value in variables.items() if value is not None},
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,

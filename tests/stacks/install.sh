@@ -25,5 +25,13 @@ for stack in "$@"; do
         uv pip install --quiet --python "$env/bin/python" --python-version 3.12 --no-deps "$(sed -n 's/^# wheel: //p' "$wanted")"
         echo 'all:' >"$packages/megatron/core/datasets/Makefile"
     fi
+    if [ "$stack" = open_clip ]; then
+        # PyPI's torchvision cannot load its operators beside a CPU build of torch. Its transforms do not need them.
+        uv pip install --quiet --python "$env/bin/python" --no-deps "$(sed -n 's/^# wheel: //p' "$wanted")"
+        rm "$packages/torchvision/_meta_registrations.py" # it may be a hard link into uv's cache
+        touch "$packages/torchvision/_meta_registrations.py"
+        # DDP refuses device_ids on CPUs.
+        sed -i 's/device_ids=\[device\]/device_ids=None/' "$packages/open_clip_train/main.py"
+    fi
     cat "$wanted" pyproject.toml >"$env/installed"
 done

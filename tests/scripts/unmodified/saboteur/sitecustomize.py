@@ -4,6 +4,7 @@ SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps a
 field waits for a signal instead. Records go to the folder SABOTAGE_DIR.
 
 With SABOTAGE_WORKERS, each rank lists its pid and steps. SABOTAGE_PAUSE_S stretches each save and each batch of an evaluation.
+With SABOTAGE_UPDATES, each rank lists its pid and a digest of the weights after each update of any optimizer.
 
 For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume from its newest checkpoint.
 """
@@ -11,6 +12,7 @@ For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME mak
 import builtins
 import collections
 import functools
+import hashlib
 import os
 import signal
 import sys
@@ -219,6 +221,19 @@ def in_megatron_save(module):
     module.save_config = save_late
 
 
+def in_optimizers(module):
+    def show_weights(optimizer, *_):
+        digest = hashlib.sha256()
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                digest.update(parameter.detach().float().numpy().tobytes())
+        with open(os.path.join(os.environ["SABOTAGE_DIR"], f"updates-{os.environ.get('RANK', '0')}"), "a") as file:
+            file.write(f"{os.getpid()} {digest.hexdigest()[:16]}\n")
+        time.sleep(float(os.environ.get("SABOTAGE_STEP_S", "0")))
+
+    module.register_optimizer_step_post_hook(show_weights)
+
+
 PATCHES = {
     "deepspeed": run_deepspeed_on_cpus,
     "torchtitan.tools.utils": give_torchtitan_a_device,
@@ -231,6 +246,8 @@ PATCHES = {
     "torchtitan.trainer": in_torchtitan,
     "torchtitan.components.checkpointer.dcp": in_torchtitan_save,
 }
+if "SABOTAGE_UPDATES" in os.environ:
+    PATCHES = {"torch.optim.optimizer": in_optimizers}
 if "SABOTAGE_CUDA_ON_CPU" in os.environ:
     PATCHES |= {
         "torch": give_torch_a_gpu,

@@ -1,0 +1,29 @@
+"""Programs with a loop of their own come through three kills from outside, with default settings.
+
+Run this with `make test-stacks`, which installs them. `make test` does not collect it.
+"""
+
+import pytest
+
+from tests.stacks import programs
+from tests.stacks.comparison import STEP_S, results, strike
+from tests.stacks.kills import assert_certified
+
+pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(3600), pytest.mark.usefixtures("runtime")]
+
+
+@pytest.mark.parametrize("prepare", [programs.open_clip, programs.litgpt, programs.torchtune])
+def test_weights_logs_and_files_equal_the_plain_commands(prepare, tmp_path_factory, tmp_path):
+    program = prepare(tmp_path_factory.mktemp("inputs"))
+    expected = results(program, program.start(tmp_path / "plain").finish().folder)
+    assert all(expected.values())
+
+    job = program.start(tmp_path / "killed", attach=["--loops"], env={"SABOTAGE_STEP_S": str(STEP_S)})
+    try:
+        strike(job, len(expected["weights"][0]))
+    finally:
+        job.finish()
+    assert job.outcome["restarts"] == 3
+    assert results(program, job.folder) == expected
+    assert job.errors.count("Resumed") >= 3 and "unbroken: WARNING" not in job.errors
+    assert_certified(job)
