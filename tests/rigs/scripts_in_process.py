@@ -1,5 +1,6 @@
 """Run the text of a training script in the test's process, as it is or as `--attach --loops` would, and make it fail at a step."""
 
+import contextlib
 import os
 import random
 import sys
@@ -62,6 +63,13 @@ class Script:
                 return self._execute(code, fail_after, {ATTACHMENT: attachment, "UNBROKEN_LOSE_AT_MOST": f"{every} steps"})
             except Crash:
                 return None
+
+    def until_done(self, *errors, most=6):
+        """Start again after each of these errors, as the launcher would."""
+        for _ in range(most - 1):
+            with contextlib.suppress(*errors):
+                return self.attached()
+        return self.attached()
 
     def certificate(self):
         return unbroken.open(self.run).certify()

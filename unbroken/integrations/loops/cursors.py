@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from unbroken.core.ports import SystemClock
+from unbroken.data.failed import loaded
 from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
 from unbroken.state.packing import fingerprint_of
@@ -41,6 +42,7 @@ class Cursor:
         self.goal: Mapping[str, Any] | None = None
         self.is_left = False
         self.reading_s = 0.0
+        self._taken = (0, 0)
         self._iterator: Any = None
         self._start, self._is_plain = LOADERS.streams.read(), False
         self._draws: dict[int, dict[str, Any]] = {}
@@ -66,7 +68,16 @@ class Cursor:
             with self.consuming():
                 item = self._next_recorded()
         self.count += 1
+        if LOADERS.consumers or LOADERS.is_replaying:
+            return item
+        self._taken = LOADERS.step, self.taken_in(LOADERS.step) + 1
+        if LOADERS.may_skip and not LOADERS.is_dropping:
+            _raise_if_failed(item)
         return item
+
+    def taken_in(self, step: int) -> int:
+        """Return how many items the script has taken in this step, if none since."""
+        return self._taken[1] if self._taken[0] == step else 0
 
     def start(self, iterable: Any) -> Cursor:
         self._is_plain = type(iterable) in (range, list, tuple, itertools.count)
@@ -123,7 +134,14 @@ class Cursor:
         for tracker, fetches in self._fetches.items():
             is_direct = fetches - self.count <= 1 and not keeps_items
             loaders.append({"fetches": fetches, "saved": tracker.state() if tracker in owned else None, "is_direct": is_direct})
-        return {"count": self.count, "start": self._start, "draws": self._draws, "digest": self._digest, "loaders": loaders}
+        return {
+            "count": self.count,
+            "start": self._start,
+            "draws": self._draws,
+            "digest": self._digest,
+            "loaders": loaders,
+            "taken": self._taken,
+        }
 
     def members(self) -> list[Any]:
         """Return the iterators that this one reads from, as far as they can be found."""
@@ -175,6 +193,7 @@ class Cursor:
             replay.finish()
             if (newest := tracker.newest_pass()) is not None:
                 newest.resume(replay)
+        self._taken = goal.get("taken", (0, 0))
         has_same_fetches = list(self._fetches.values()) == [saved["fetches"] for saved in goal["loaders"]]
         self.goal, self._draws = None, dict(goal["draws"])
         return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
@@ -194,6 +213,13 @@ def is_raw_iterator(value: Any) -> bool:
     if issubclass(kind, Pass | _BaseDataLoaderIter):
         return True
     return issubclass(kind, Iterator) and not kind.__dictoffset__ and not issubclass(kind, io.IOBase) and not hasattr(kind, "__slots__")
+
+
+def _raise_if_failed(item: Any) -> None:
+    """`enumerate` and `zip` deliver the batch in a tuple."""
+    if type(loaded(item)) is tuple:
+        for member in item:
+            _raise_if_failed(member)
 
 
 def _is_loader(value: Any) -> bool:

@@ -50,7 +50,7 @@ class Evidence:
         numbers = {name: value for name, value in self._own.numbers.items() if now.data["frames"][0].get(name) == ["same"]}
         return {"evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))}
 
-    def compare(self, rank_state: Mapping[str, Any], directory: str, step: int) -> str:
+    def compare(self, rank_state: Mapping[str, Any], directory: str, step: int, *, is_resplit: bool) -> str:
         """Return why the resume may be inexact, or "".
 
         Raises:
@@ -61,6 +61,8 @@ class Evidence:
         if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
             raise Refused(f"{listed(edited)} has changed since step {step} of {directory} was saved. {WAYS_ON.format(step=step)}")
         changed = [name for name, value in before.numbers.items() if self._own.numbers.get(name, value) != value]
+        if is_resplit:  # they follow from the number of ranks
+            changed = []
         problem = f"{listed([*edited, *changed])} has changed since step {step}" if edited or changed else ""
         if problem and process_rank() == 0:
             logger.warning(f"WARNING: inexact resume: {problem}")

@@ -13,6 +13,7 @@ from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.core.patches import Patch
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
 
@@ -45,6 +46,14 @@ def again(line: int) -> bool:
     return _run.next_iteration()
 
 
+def leaving(line: int, number: int, condition: Any) -> bool:
+    """Return the truth of the condition of one of a loop's exits."""
+    is_true = bool(condition)
+    if _run is not None and _run.is_innermost(sys._getframe(1), line) and _is_wanted():
+        _run.tested_exit(number, is_true=is_true)
+    return is_true
+
+
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
     if function is not iter or not _is_wanted() or (_run is None and not has_training_site()):
@@ -70,7 +79,7 @@ def patch_data_loader(module: ModuleType) -> None:
         LOADERS.install()
         return LOADERS.iterate(loader, is_constructing=True)
 
-    module.DataLoader.__iter__ = early_iter
+    Patch(module.DataLoader, __iter__=early_iter)
 
 
 class _Entered:
@@ -99,7 +108,7 @@ class _Entered:
             _run = None
             run.end(error)
         elif self._is_level:
-            run.leave_level()
+            run.leave_level(has_failed=error is not None)
 
 
 def _is_wanted() -> bool:

@@ -31,6 +31,7 @@ class FoundParts:
     Attributes:
         engines: The DeepSpeed engines among the models. Each brings its own optimizer and scheduler.
         wrappers: The DDP wrappers.
+        torch_optimizers: The optimizers, and those inside the engines.
     """
 
     def __init__(self, known: Known) -> None:
@@ -54,7 +55,7 @@ class FoundParts:
         self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
-        self._all_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
+        self.torch_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
         num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
         self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
 
@@ -76,7 +77,7 @@ class FoundParts:
             for layer in layers[share]:
                 found += layer._parameters.values()
                 found += [buffer for name, buffer in layer._buffers.items() if name not in layer._non_persistent_buffers_set]
-        for optimizer in self._all_optimizers:
+        for optimizer in self.torch_optimizers:
             for parameter in [parameter for group in optimizer.param_groups for parameter in group["params"]][share]:
                 state = optimizer.state.get(parameter, {})
                 found += [state[name] for name in sorted(state, key=str)]

@@ -20,6 +20,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.patches import Patch
+from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.loops.digests import batch_digest
@@ -69,6 +71,9 @@ class Loaders:
         consumers: The cursors that are starting or fetching right now, from the outermost.
         is_replaying: A restart has not reached its saved position yet.
         digest, samples: Of the batches that cursors have fetched since `take`.
+        is_resplit: That position is from another number of ranks.
+        may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises its error, unless `is_dropping`.
+        step: The step in progress.
         version: See `Position`.
     """
 
@@ -80,8 +85,10 @@ class Loaders:
         self.digest, self.samples = "", 0
         self.mismatch = ""
         self.num_fetches = 0
+        self.is_resplit = self.may_skip = self.is_dropping = False
+        self.step = 0
         self.version = VERSION
-        self._patched: set[Any] = set()
+        self._patches: dict[Any, Patch] = {}
         self._owner = 0
 
     def install(self) -> None:
@@ -90,22 +97,21 @@ class Loaders:
 
         torchdata = sys.modules.get("torchdata.stateful_dataloader")
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
-        for kind in kinds - self._patched:
+        for kind in kinds - self._patches.keys():
             _own_iters[kind] = kind.__iter__
-            kind.__iter__ = tracked_iter
-        self._patched |= kinds
+            self._patches[kind] = Patch(kind, __iter__=tracked_iter)
         self._owner = os.getpid()
 
     def remove(self) -> None:
         """Leave the loaders as they were. Passes that are under way continue."""
-        while self._patched:
-            kind = self._patched.pop()
-            kind.__iter__ = _own_iters[kind]
+        while self._patches:
+            self._patches.popitem()[1].undo()
         for tracker in self.trackers.values():
             tracker.placed.remove()
         self.trackers = {}
         self.consumers = []
-        self.is_replaying = False
+        self.is_replaying = self.is_resplit = self.may_skip = False
+        self.step = 0
         self.mismatch = ""
         self.version = VERSION
 
@@ -235,7 +241,7 @@ class Tracker:
             if kind := KINDS.get(type(attributes.get(name))):
                 kind.put(attributes[name], state)
         if saved["place"] is not None:
-            self.placed.restore(saved["place"])
+            self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
 
     def open_pass(self) -> Pass | None:
         """Return the newest pass if it is still in use. A variable may keep one whose loop has ended early."""
@@ -247,6 +253,8 @@ class Tracker:
         return self._pass() if self._pass else None
 
     def begin(self, new: Pass) -> Iterator[Any]:
+        if self.loaders.may_skip:
+            self.placed.tolerate_errors()
         self.placed.begin(self._number, self.loaders.streams)
         self._number, self.fetched, self._restored = self._number + 1, 0, None
         self._latest = {"digest": "", "chain": "", "streams": {}}
@@ -274,11 +282,11 @@ class Tracker:
         if self.open_pass() is None:  # persistent workers have prefetched for a pass that was left early
             self.placed.end_epoch()
         counts = {"number": self._number, "fetched": self.fetched, "length": self.length, "is_kept": self.keeps_pass}
-        return {"place": self.placed.state(), **counts, **self._latest}
+        return {"place": self.placed.state(), "path": self.path, "batches": self.placed.length, **counts, **self._latest}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore a loader between two passes."""
-        self.placed.restore(saved["place"])
+        self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self._number = saved["number"]
         self.length = saved["length"]
         self._restored = saved if self._number else None  # a loader that iterates by itself moves without a pass
@@ -288,6 +296,9 @@ class Tracker:
         self._number, self.fetched, self.length = saved["number"], saved["fetched"], saved["length"]
         self._latest = {key: saved[key] for key in self._latest}
         self._restored = None
+        if self.loaders.may_skip:
+            self.placed.tolerate_errors()
+        self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self.placed.enter(self._number - 1, streams, saved["place"], skip)
         return islice(_plain_iter(self.loader), self.placed.unskipped, None)
 
@@ -321,7 +332,7 @@ class Replay:
         self.batches = tracker.enter(saved, self._first, self.streams)
         self._chain, self._loaded, self._is_done = "", 0, False
         self._held: Any = self._load() if saved["fetched"] else None
-        self.placeholder = copy.deepcopy(self._held)  # a consumer may write to it
+        self.placeholder = self._held if isinstance(self._held, FailedBatch) else copy.deepcopy(self._held)  # a consumer may write to it
 
     def batch(self, number: int) -> Any:
         """Return a batch that had been fetched before the snapshot."""
@@ -396,7 +407,7 @@ class Pass:
             loaders.is_fetching = was_fetching
         self._fetched += 1
         self._count(1)
-        return batch
+        return batch if loaders.consumers else loaded(batch)
 
     def resume(self, replay: Replay) -> None:
         """Continue as the saved pass."""

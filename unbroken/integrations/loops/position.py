@@ -18,6 +18,7 @@ from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.known import Known
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.pauses import stop_variables
 from unbroken.integrations.loops.restoring import Restorer
 from unbroken.integrations.loops.saving import Capture, lost_of
 from unbroken.state import packing
@@ -98,6 +99,13 @@ def position_of(known: Known, levels: list[Level], now: Capture, *, is_finished:
     return Position(saved_levels, is_finished, saved_now, _packed(states), _packed(loaders), sorted(set(lost)), LOADERS.version), tensors
 
 
+def decode_position(stored: bytes) -> Position:
+    try:
+        return msgspec.msgpack.decode(stored, type=Position)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise Damaged("/loader/position", f"is not valid: {error}") from error
+
+
 class Resume:
     """Leads a restart back to a saved position.
 
@@ -106,10 +114,8 @@ class Resume:
     """
 
     def __init__(self, known: Known, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
-        try:
-            self.position = msgspec.msgpack.decode(stored, type=Position)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Damaged("/loader/position", f"is not valid: {error}") from error
+        self.position = decode_position(stored)
+        self._stop_variables: set[str] = set()
         self._known, self._tensors, self._device = known, tensors, device
         self._goals = packing.decode(self.position.cursors)
         self._aimed: dict[int, Cursor] = {}
@@ -128,9 +134,18 @@ class Resume:
         """Call before the level's iterable is evaluated."""
         saved = self.position.levels[depth]
         level.first = saved.first
+        self._stop_variables |= stop_variables(level.site)
         if level.cursor is not None and saved.cursor is not None:
             level.cursor.aim(self._goals[saved.cursor])
             self._aimed[saved.cursor] = level.cursor
+
+    def follow_loader(self, level: Level, numbers: range) -> None:
+        """After a change of ranks, keep `for _ in range(len(loader))` in step with the iterator that its body reads from."""
+        goal: Any = None if level.cursor is None else level.cursor.goal
+        for other in self._goals if goal else ():
+            if other.get("count_before") == goal["count"] and other["loaders"][0]["saved"]["length"] == len(numbers):
+                goal["count"] = other["count"]
+                return
 
     def skip_iterations(self, depth: int, level: Level) -> None:
         """Skip the finished iterations. That of an outer level has begun, and is not skipped."""
@@ -155,18 +170,22 @@ class Resume:
         if not all(arrivals):
             LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
         self._restore_loaders(packing.decode(self.position.loaders))
+        if LOADERS.is_resplit:  # the ranks read other batches now
+            LOADERS.mismatch = ""
         LOADERS.is_replaying = False
         LOADERS.take()
 
     def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
         for tracker in LOADERS.trackers.values():
-            if tracker.path in saved:
+            has_begun_next = tracker.replay is not None and saved.get(tracker.path, {}).get("is_next")  # see `resplit`
+            if tracker.path in saved and not has_begun_next:
                 tracker.restore(saved[tracker.path])
             tracker.replay = None
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> None:
         capture = {"data": saved.data, "cursors": saved.cursors, "tensors": self._tensors[slice(*saved.tensors)]}
         restorer = Restorer(self._known, capture, self._goals, self._aimed, self._device)
+        restorer.kept = self._stop_variables
         stack.write(restorer.restore(stack.read()))
         self.missing += restorer.missing
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ class Restorer(Decoder):
         aimed: The cursors that repeat them so far, by that number. It is shared between the captures.
 
     Attributes:
+        kept: The names of variables and attributes that keep this process's value.
         missing: The paths of what could not be restored.
     """
 
@@ -37,6 +38,7 @@ class Restorer(Decoder):
         self._goals = goals
         self._aimed = aimed
         self._writes: list[Callable[[], None]] = []
+        self.kept: Container[str] = ()
         self.missing: list[str] = []
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -69,6 +71,10 @@ class Restorer(Decoder):
             try:
                 key = self.value(key_node, ABSENT)
                 found[key] = self.value(node, live.get(key, ABSENT))
+                if key in self.kept and key in live:
+                    found[key] = live[key]
+                elif key in self.kept and node is True:  # the flag's default is an attribute of the class
+                    found[key] = False
             except Missing as missing:
                 is_whole = False
                 if not missing.is_harmless:
@@ -123,7 +129,9 @@ class Restorer(Decoder):
             else:
                 raise Missing
             self._aimed[number] = cursor
-        self._aimed[number].advance(count)
+        goal = self._goals[number]
+        is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
+        self._aimed[number].advance(goal["count"] if is_final else min(count, goal["count"]))
         return self._aimed[number]
 
 

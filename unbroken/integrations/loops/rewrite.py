@@ -6,6 +6,8 @@ for batch in loader:    ->    with hooks.loop(path, line):
 while condition:        ->    with hooks.loop(path, line):
                                   while hooks.again(line) and condition:
 
+if condition: break     ->    if hooks.leaving(line, number, condition): break
+
 it = iter(loader)       ->    it = hooks.iterator(iter, loader)
 """
 
@@ -13,6 +15,7 @@ from __future__ import annotations
 
 import ast
 from types import CodeType
+from typing import Any
 
 from unbroken.integrations.loops.sites import SOURCES, Source, own_nodes
 
@@ -37,6 +40,12 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
 class _Rewriter(ast.NodeTransformer):
     def __init__(self, source: Source, iterators: set[tuple[int, int]]) -> None:
         self._source, self._iterators = source, iterators
+        self._exits = {_span(one.condition): (line, number) for line, site in source.sites.items() for number, one in enumerate(site.exits)}
+
+    def visit(self, node: ast.AST) -> Any:
+        if isinstance(node, ast.expr) and _span(node) in self._exits:
+            return _call("leaving", node, *self._exits[_span(node)], node)
+        return super().visit(node)
 
     def visit_For(self, node: ast.For) -> ast.stmt:
         self.generic_visit(node)
@@ -60,6 +69,10 @@ class _Rewriter(ast.NodeTransformer):
     def _enclosed(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
         context = _call("loop", header, self._source.path, loop.lineno)
         return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
+
+
+def _span(node: ast.expr) -> tuple[int | None, ...]:
+    return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
 
 
 def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:

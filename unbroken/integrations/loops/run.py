@@ -32,10 +32,13 @@ from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.parts import FoundParts
 from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.rereading import RereadNotice
+from unbroken.integrations.loops.resplit import convert_position
 from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
 from unbroken.training.recomputed import PartedDigest
@@ -70,7 +73,7 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
         run = LoopRun(root, known, parts, directory)
         if not run.start():
             return None
-        run.exits = exits.pop_all()
+        run.exits.push(exits.pop_all())
     return run
 
 
@@ -85,7 +88,7 @@ class LoopRun(Adapter):
     """One training: the outermost training loop, and those that run inside it."""
 
     def __init__(self, root: Level, known: Known, parts: FoundParts, directory: str) -> None:
-        super().__init__(None, directory, skip_bad_steps=0)
+        super().__init__(None, directory)
         self.exits = contextlib.ExitStack()
         self._known, self._found, self._evidence = known, parts, Evidence(known)
         self._levels = [root]
@@ -103,6 +106,17 @@ class LoopRun(Adapter):
         self._rereading = RereadNotice()
         self._known_cursors = dict(known.of_type(Cursor))
         self._samplers = [Sampler() for _ in range(parts.num_turns)]
+
+        # For skipping
+        self._iterations = 0
+        self._interval = 1
+        """The iterations of the innermost level that the last update took."""
+        self._has_dropped_no_data = False
+        """Whether the previous step was left out by omitting only numbers. If this one is bad too, the body makes its own batches."""
+        self._suppression: contextlib.ExitStack | None = None
+
+        self._paused_by = ""
+        self._updates_at_pause = -1
 
     # -- what the adapter asks for ----------------------------------------------------------------------------------------------
 
@@ -133,14 +147,13 @@ class LoopRun(Adapter):
         self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
         state = {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients}
+        state |= {"update_interval": self._interval, "has_dropped_no_data": self._has_dropped_no_data}
         state[PartedDigest.NAMES] = DIGEST_PARTS.format(" or ".join(self._carried) or "a tensor variable")
         return state | self._evidence.state(now)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
-        raise Refused(
-            f"with --loops, a run resumes only on its {change.before['world_size']} ranks, because each has variables of its own. "
-            f"Use a new run folder with UNBROKEN_START_FROM={self.directory}"
-        )
+        LOADERS.is_resplit = True
+        return convert_position(saved, change, os.fspath(self.directory)) if "position" in saved else None
 
     def _mismatch(self) -> str:
         of_loaders = (tracker.placed.mismatch() for tracker in LOADERS.trackers.values())
@@ -156,6 +169,7 @@ class LoopRun(Adapter):
         if not self.open():
             return False
         LOADERS.streams = self.own_loop.streams
+        LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
         try:
             if self.is_resumed:
@@ -166,7 +180,8 @@ class LoopRun(Adapter):
         except BaseException:
             self.abandon()
             raise
-        self._wrapping.callback(register_optimizer_step_post_hook(self._optimizer_stepped).remove)
+        self.exits.callback(register_optimizer_step_post_hook(self._optimizer_stepped).remove)
+        self.exits.callback(self._allow_updates)
         return True
 
     def enter(self, site: Site, frame: FrameType) -> None:
@@ -181,6 +196,7 @@ class LoopRun(Adapter):
             self._num_unfollowed += 1  # it had ended before the snapshot. It trains again, and that is undone
             return
         self._levels.append(level)
+        self._iterations = 0
         with self.own_loop.safeguard.guard():
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
@@ -198,6 +214,8 @@ class LoopRun(Adapter):
         if type(iterable) is range:
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
+            if self._resuming is not None:
+                self._resuming.follow_loader(level, iterable)
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
 
     def next_iteration(self) -> bool:
@@ -207,18 +225,39 @@ class LoopRun(Adapter):
             return False
         if self._resuming is not None:
             self._continue_resume(self._resuming, level)
-        elif self._updates() > max(self._saved_updates, level.updates_before):
+        elif self._updates() > max(self._saved_updates, level.updates_before) and not self._is_pausing:
             self._finish_step(level.live_at_head)
-        if self._resuming is None and not self._is_in_step:
-            self.before_fetch()
-            self._stepped.clear()
-            self.own_loop.computing()
+        if self._resuming is None:
+            self._begin_step()
+            while self.skips_step and self._skip(level):
+                self._begin_step()
+            self._iterations += 1
         level.num_entered = 0
         if level.site.has_inner:
             self.own_loop.safeguard.call(lambda: self._remember_top(level))
         return True
 
-    def leave_level(self) -> None:
+    def tested_exit(self, number: int, *, is_true: bool) -> None:
+        """Called with the result of a condition under which the innermost level is left."""
+        level = self._levels[-1]
+        tested = level.site.exits[number]
+        if is_true != tested.leaves_if or self._is_pausing:
+            return
+        if not self.own_loop.safeguard.call(lambda: is_pause(level.site, tested.condition)):
+            return
+        self._paused_by = f"`{ast.unparse(tested.condition)}` in the loop at {level.site.place}"
+        self._updates_at_pause = self._updates()
+        if tested.is_at_end and self._resuming is None and self._updates() > max(self._saved_updates, level.updates_before):
+            self._finish_step(level.live_at_head)
+            self.save()
+            self.boundary()
+
+    @property
+    def _is_pausing(self) -> bool:
+        """Whether the script is on its way out. Another update shows that it has only cut an epoch short."""
+        return self._updates() == self._updates_at_pause
+
+    def leave_level(self, *, has_failed: bool) -> None:
         if self._num_unfollowed:
             self._num_unfollowed -= 1
             return
@@ -228,11 +267,14 @@ class LoopRun(Adapter):
                 cursor.is_left = True
         if level.cursor in LOADERS.consumers:  # its iterable could not be evaluated
             LOADERS.consumers.remove(level.cursor)
-        if self._resuming is None:
+        self._iterations = 0
+        if self._resuming is None and not has_failed:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
         """Leave the outermost loop, and close the run."""
+        if self._is_pausing and not isinstance(error, Exception):
+            self.pause(self._paused_by)
         if error is not None:
             self._fail(error)
             return
@@ -246,7 +288,10 @@ class LoopRun(Adapter):
     def _fail(self, error: BaseException) -> None:
         """Leave without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
+            if self._is_in_step and self._updates() > self._saved_updates:
+                self.boundary()  # an error after the update is from the logging or the evaluation, so no batch is skipped for it
             self.leave(error)
+            self.own_loop.interrupt()
         if not isinstance(error, Exception) or not dist.is_initialized():  # the script may catch it, and train again
             self.abandon()
         self.exits.__exit__(RuntimeError, RuntimeError(), None)  # so that the training does not count as finished
@@ -274,12 +319,48 @@ class LoopRun(Adapter):
         level.top_loaders = {one.path: one.own_state() for one in LOADERS.trackers.values() if one.path and one.has_own_iter}
         level.top_streams = self.own_loop.streams.read()
 
+    def _begin_step(self) -> None:
+        if self._is_in_step:
+            return
+        self.before_fetch()
+        LOADERS.step = self.own_loop.completed + 1
+        self._stepped.clear()
+        self._iterations = 0
+        if not self.skips_step:
+            self.own_loop.computing()
+
+    def _skip(self, level: Level) -> bool:
+        """Drop the batches of a step that is left out, and return True. Otherwise let the body run without an update."""
+        if can_drop(level) and not self._has_dropped_no_data and not self._iterations:
+            cursors = capture(self._known, Stack(self._levels, level.live_at_head).read()).cursors
+            if batches := take_batches(level, self._interval, cursors):
+                self._allow_updates()
+                self._has_dropped_no_data = all(type(batch) is int for batch in batches)
+                self._live = level.live_at_head
+                LOADERS.take()
+                self.drop(batches)
+                self.end_step()
+                return True
+        if self._suppression is None:
+            found = self._found
+            self._suppression = contextlib.ExitStack()
+            self._suppression.enter_context(suppressed_updates(found.torch_optimizers, found.models.values(), self._optimizer_stepped))
+        return False
+
+    def _allow_updates(self) -> None:
+        if self._suppression is not None:
+            self._suppression.close()
+            self._suppression = None
+
     def _finish_step(self, live: Names) -> None:
         """Journal the step with a digest of its batches and of all state after it. A snapshot may follow."""
         self._live, self._saved_updates = live, self._updates()
+        self._allow_updates()
+        self._interval = self._iterations or self._interval
+        self._has_dropped_no_data = False
         batches, samples = LOADERS.take()
         self.begin_batch(self.own_loop.safeguard.call(lambda: self._inspect(batches)), samples)
-        self.end_batch(_loss_of(self._levels[-1]))
+        self.end_batch(None if self.skips_step else _loss_of(self._levels[-1]))
         self.end_step()
 
     def _inspect(self, batches: str) -> PartedDigest:
@@ -306,6 +387,10 @@ class LoopRun(Adapter):
         return cursors
 
     def _finish(self) -> None:
+        self._allow_updates()
+        if self._is_pausing:  # the next launch continues at the last boundary, which this rescues if the state is still that
+            self.abandon()
+            return
         if self._resuming is not None:
             raise self._not_reached(self._resuming)
         self._is_finished, self._live = True, self._levels[0].live_after
@@ -320,7 +405,9 @@ class LoopRun(Adapter):
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
-        self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed)
+        self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed, is_resplit=LOADERS.is_resplit)
+        self._interval = saved.get("update_interval", 1)
+        self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
         self._resuming = Resume(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
         self._is_finished = self._resuming.position.is_finished
         if self.own_loop.completed:

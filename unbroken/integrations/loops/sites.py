@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from types import CodeType
+from typing import NamedTuple
 
 from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope
 
@@ -39,6 +40,19 @@ class Summary:
     marks: set[str] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
     sites: list[Site] = field(default_factory=list)
+
+
+class Exit(NamedTuple):
+    """One condition under which a loop is left.
+
+    Attributes:
+        leaves_if: True in an `if` statement, and False in the test of a `while`.
+        is_at_end: Nothing else of the iteration follows.
+    """
+
+    condition: ast.expr
+    leaves_if: bool
+    is_at_end: bool
 
 
 @dataclass(eq=False)
@@ -69,6 +83,16 @@ class Site:
         """Whether another training loop may run inside this one."""
         inner = (site for summary in _reached(self.summary, SOURCES.values()) for site in summary.sites)
         return any(site is not self and site.is_training for site in inner)
+
+    @functools.cached_property
+    def exits(self) -> list[Exit]:
+        """Each operand of `if a or b: break` and of `while a and b` is an exit of its own."""
+        loop = self.node
+        found = [Exit(test, False, False) for test in _operands(loop.test, ast.And)] if isinstance(loop, ast.While) else []
+        for statement in _exit_statements(loop):
+            is_at_end = statement is loop.body[-1] and not statement.orelse
+            found += [Exit(test, True, is_at_end) for test in _operands(statement.test, ast.Or)]
+        return [one for one in found if not isinstance(one.condition, ast.Constant)]
 
     @property
     def place(self) -> str:
@@ -187,6 +211,25 @@ def last_name(node: ast.AST) -> str:
     while isinstance(node, ast.Subscript | ast.Call):
         node = node.value if isinstance(node, ast.Subscript) else node.func
     return node.attr if isinstance(node, ast.Attribute) else getattr(node, "id", "")
+
+
+def _operands(test: ast.expr, operator: type[ast.boolop]) -> list[ast.expr]:
+    return test.values if isinstance(test, ast.BoolOp) and isinstance(test.op, operator) else [test]
+
+
+def _exit_statements(node: ast.AST) -> Iterator[ast.If]:
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.If) and _is_exit(child):
+            yield child
+        if isinstance(child, ast.If | ast.With | ast.Try):
+            yield from _exit_statements(child)
+
+
+def _is_exit(statement: ast.stmt) -> bool:
+    if not isinstance(statement, ast.If):
+        return False
+    last = statement.body[-1]
+    return isinstance(last, ast.Break | ast.Return) or (isinstance(last, ast.Expr) and last_name(last.value) == "exit")
 
 
 def _marks(call: ast.Call) -> frozenset[str]:

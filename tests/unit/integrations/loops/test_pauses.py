@@ -1,0 +1,123 @@
+"""A loop that ends on a clock, a file or a signal is continued by the next launch. One that ends on its numbers is finished (I25)."""
+
+import textwrap
+from unittest import mock
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+from unbroken.integrations.loops import sites
+from unbroken.integrations.loops.pauses import is_pause
+from unbroken.integrations.loops.rewrite import compile_with_hooks
+
+ASKING = """
+def train(step):
+    update(torch.randn(4, 8))
+    if step == 7 and (folder / "wanted").exists():
+        (folder / "stop").touch()
+"""
+
+# The loop, and the number of updates of the second launch.
+LOOPS = {
+    "at the end of a step": (
+        """
+        stop = False
+        for epoch in range(3):
+            for index in range(5):
+                train(5 * epoch + index)
+                if (folder / "stop").exists():
+                    stop = True
+                if stop:
+                    break
+            if stop:
+                break
+        """,
+        7,
+    ),
+    "in the test of a while": (
+        """
+        step = 0
+        while step < 15 and not (folder / "stop").exists():
+            train(step)
+            step += 1
+        """,
+        7,
+    ),
+    "between epochs": (
+        """
+        for epoch in range(3):
+            if (folder / "stop").exists():
+                break
+            for index in range(5):
+                train(5 * epoch + index)
+            optimizer.param_groups[0]["lr"] /= 2
+        """,
+        5,
+    ),
+    "in the middle of a step": (
+        """
+        def main():
+            for step in range(99):
+                train(step)
+                if step == 14 or (folder / "stop").exists():
+                    return
+                optimizer.param_groups[0]["lr"] /= 2
+        main()
+        """,
+        9,
+    ),
+}
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("case", LOOPS)
+def test_I25_the_next_launch_continues_a_pause_to_the_bits_of_the_plain_script(tmp_path, capsys, monkeypatch, case):
+    monkeypatch.setenv("UNBROKEN_RESCUE", "off" if case == "at the end of a step" else "on")
+    loop, num_updates = LOOPS[case]
+    script = Script(tmp_path, ASKING + textwrap.dedent(loop))
+    expected = script.plain()
+    (tmp_path / "wanted").touch()
+    assert script.attached() != expected
+    assert "has paused the unfinished training" in capsys.readouterr().err
+    (tmp_path / "wanted").unlink()
+    (tmp_path / "stop").unlink()
+    assert script.attached() == expected and script.num_updates == num_updates
+    assert "paused" not in capsys.readouterr().err
+
+
+SCRIPT = """
+class Killer:
+    def __init__(self):
+        self.now = False
+        signal.signal(signal.SIGUSR1, self.handle)
+    def handle(self, *_):
+        self.now = True
+def is_late():
+    return time.time() > deadline
+def timed():
+    end = time.time()
+def main(end):
+    first = load() if os.path.exists(path) else 0
+    elapsed, bad_epochs, is_stale = 0, 0, False
+    while True:
+        loss.backward()
+        optimizer.step()
+        elapsed = time.time() - began
+        stats = {"loss": loss, "time": elapsed}
+        done = step == end or elapsed > 9
+        bad_epochs += 1
+        if bad_epochs > 3:
+            is_stale = True
+        if CONDITION:
+            break
+"""
+PAUSES = ["elapsed > 9", "killer.now", "step % 9 == 0 and is_late()", "torch.tensor(int(is_late())).item()"]
+ENDS = ["step == end", "step - first > 9", "is_stale", "stats['loss'] < 1", "done"]
+
+
+@pytest.mark.parametrize("condition", PAUSES + ENDS)
+def test_only_a_clock_a_file_or_a_signal_makes_a_pause(condition):
+    with mock.patch.dict(sites.SOURCES, clear=True):
+        compile_with_hooks(SCRIPT.replace("CONDITION", condition).encode(), "train.py")
+        (site,) = sites.SOURCES["train.py"].sites.values()
+        assert is_pause(site, site.exits[0].condition) == (condition in PAUSES)

@@ -1,0 +1,96 @@
+"""Convert a saved position to another number of ranks, as if the run had always had that number.
+
+Each rank keeps its variables, and a new rank gets those of rank 0. A cursor over a DataLoader moves to the first unused sample. Any other
+iterator keeps its count, because it counts steps or epochs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from unbroken.core.errors import Refused
+from unbroken.data.split import SplitChange
+from unbroken.integrations.loops.passes import LOADERS, Tracker
+from unbroken.integrations.loops.position import decode_position
+from unbroken.state import packing
+from unbroken.worker.attach.wrapping import process_rank
+
+NOT_CONVERTIBLE = (
+    "this loop resumes only on its {ranks} ranks, because its position is not a number of batches in one loader's epoch. "
+    "Use that many, or a new run folder with UNBROKEN_START_FROM={directory}"
+)
+
+
+def convert_position(rank_state: dict[str, Any], change: SplitChange, directory: str) -> int | None:
+    """Convert a rank's state in place. Returns the value for `SplitChange.converted`.
+
+    Raises:
+        Refused: The loop combines several loaders, or its epochs share one pass.
+    """
+    position = decode_position(rank_state["position"])
+    goals = packing.decode(position.cursors)
+    resting = packing.decode(position.loaders)
+    in_use = [tracker for tracker in LOADERS.trackers.values() if tracker.path and tracker.path not in resting]
+
+    converted = []
+    for goal in goals:
+        if not any(loader["saved"] for loader in goal["loaders"]):
+            continue
+        if not _is_convertible(goal):
+            raise Refused(NOT_CONVERTIBLE.format(ranks=change.before["world_size"], directory=directory))
+        saved = goal["loaders"][0]["saved"]
+        tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)  # version 1 has no paths
+        converted.append(_convert_cursor(goal, tracker, change))
+        if tracker is not None and not saved["fetched"]:  # a wrapper may begin that pass only after the resume
+            resting[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
+    for saved in resting.values():
+        saved["is_kept"] = False
+
+    if process_rank() >= change.before["world_size"]:  # or it would draw the same numbers as rank 0
+        for capture in filter(None, [position.now, *(level.top for level in position.levels)]):
+            capture.data["states"] = {}
+    position.cursors = packing.encode(goals) or b""
+    position.loaders = packing.encode(resting) or b""
+    rank_state["position"] = msgspec.msgpack.encode(position)
+    rank_state["gradients"]["pending"] = {}
+    return converted[0] if converted and None not in converted else None
+
+
+def _is_convertible(goal: dict[str, Any]) -> bool:
+    """Return True for a cursor that has taken whole passes of one loader, and the start of another, batch by batch."""
+    if len(goal["loaders"]) > 1:
+        return False
+    (loader,) = goal["loaders"]
+    saved = loader["saved"]
+    earlier = loader["fetches"] - saved["fetched"]
+    has_whole_passes = not earlier or (earlier > 0 and saved["length"] and not earlier % saved["length"])
+    return bool(has_whole_passes and loader["is_direct"] and goal["count"] <= loader["fetches"] and not saved.get("is_kept"))
+
+
+def _convert_cursor(goal: dict[str, Any], tracker: Tracker | None, change: SplitChange) -> int | None:
+    """`tracker` is None for a loader that each epoch creates, which does not exist yet."""
+    (loader,) = goal["loaders"]
+    saved = loader["saved"]
+    ahead = loader["fetches"] - goal["count"]
+    done = saved["fetched"] - ahead
+    num_passes = (loader["fetches"] - saved["fetched"]) // (saved["length"] or 1)
+
+    length = exact = None
+    if tracker is not None:
+        length = tracker.placed.length
+        exact = tracker.placed.resplit(saved["place"], saved["number"] - 1, done)
+    else:
+        saved["place"]["epoch_order"] = {}
+    lengths = {"batches": saved.get("batches") or -1}, {"batches": length or -1}
+    done = SplitChange({**change.before, **lengths[0]}, {**change.now, **lengths[1]}, exact).batches(done)
+    if done in (0, length):
+        ahead = 0
+
+    saved["length"] = length or saved["length"]
+    saved["fetched"] = done + ahead
+    loader["fetches"] = num_passes * saved["length"] + saved["fetched"]
+    goal["count_before"] = goal["count"]
+    goal["count"] = loader["fetches"] - ahead
+    return exact

@@ -1,0 +1,83 @@
+"""Leave out a bad step, although the script decides what an iteration does.
+
+If the batches come from the `for` statement or from `next()`, they are taken and dropped, and the body does not run. Otherwise only the
+body can move the data on, so it runs, and its update is suppressed. The choice follows from the source, so all ranks make the same one.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from unbroken.core.patches import Patch
+from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.levels import Level
+from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.sites import last_name
+
+
+def can_drop(level: Level) -> bool:
+    """Return True if the data may move on without the loop's body."""
+    if level.site.has_inner or _prefetches(level):
+        return False
+    return level.cursor is not None or "next" in level.site.summary.names
+
+
+def take_batches(level: Level, num_iterations: int, cursors: Sequence[Cursor]) -> list[Any]:
+    """Take as much as the previous step did, from the level and from the cursors in its variables. Returns nothing at the level's end."""
+    others = [cursor for cursor in dict.fromkeys(cursors) if cursor is not level.cursor]
+    shares = {cursor: cursor.taken_in(LOADERS.step - 1) for cursor in others}
+    if LOADERS.step == 1 and "next" in level.site.summary.names:
+        shares = dict.fromkeys(others, 1)
+
+    LOADERS.is_dropping = True
+    try:
+        taken = [] if level.cursor is None else list(islice(level.cursor, num_iterations))
+        if taken or level.cursor is None:
+            taken += [batch for cursor, share in shares.items() for batch in islice(cursor, share)]
+    finally:
+        LOADERS.is_dropping = False
+    return taken
+
+
+@contextlib.contextmanager
+def suppressed_updates(
+    optimizers: Iterable[Optimizer], models: Iterable[nn.Module], on_step: Callable[[Optimizer], None]
+) -> Iterator[None]:
+    """Make `step()` only call `on_step`, and afterwards repair the buffers that the batch has made non-finite."""
+    buffers = [(buffer, buffer.clone()) for model in models for buffer in model.buffers() if buffer.is_floating_point()]
+    with contextlib.ExitStack() as patches:
+        for optimizer in optimizers:
+            patches.enter_context(Patch(optimizer, step=_idle_step(optimizer, on_step)))
+        yield
+    with torch.no_grad():
+        for buffer, before in buffers:
+            if not buffer.isfinite().all():
+                buffer.copy_(before)
+
+
+def _idle_step(optimizer: Optimizer, on_step: Callable[[Optimizer], None]) -> Callable[..., Any]:
+    @functools.wraps(optimizer.step)
+    def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
+        on_step(optimizer)
+        return None if closure is None else closure()
+
+    return step
+
+
+def _prefetches(level: Level) -> bool:
+    """Return True if the body keeps the result of `next()` for the following iteration. The bad batch is then in a variable."""
+    for node in ast.walk(level.site.node):
+        if isinstance(node, ast.Assign) and "next" in map(last_name, ast.walk(node.value)):
+            assigned = {last_name(part) for target in node.targets for part in ast.walk(target)}
+            if assigned & level.live_at_head:
+                return True
+    return False
