@@ -14,7 +14,7 @@ from unbroken.core.records import Piece
 from unbroken.state.flatten import flatten, view
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
-from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job, JobCheck
 
 GOLDEN = Path(__file__).with_name("held.json")
@@ -38,7 +38,7 @@ def write():
     held.begin()
     callback.teacher.weight.data.fill_(3)
     callback.averages, callback.count = {"a": (torch.tensor([1.5]), 2)}, 7
-    held.look({})
+    held.scan({})
     pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
     GOLDEN.write_text(json.dumps({"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()}, indent=1) + "\n")
 

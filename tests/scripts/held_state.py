@@ -156,12 +156,26 @@ class Queue(Keeper):
 
 
 class LateAverage(Keeper):
-    """Cannot be saved: a restart has no way to construct it."""
+    """Is created during training, and is no copy of the model."""
+
+    def loss(self, model, x):
+        return (model(x) - self.average(x).detach()).square().mean() if hasattr(self, "average") else super().loss(model, x)
 
     def stepped(self, model):
         if not hasattr(self, "average"):
             self.average = torch.optim.swa_utils.AveragedModel(model)
         self.average.update_parameters(model)
+
+
+class LateOptimizer(Keeper):
+    """Cannot be saved: a restart has no way to construct the optimizer."""
+
+    def stepped(self, model):
+        if not hasattr(self, "probe"):
+            weight = torch.zeros(2, requires_grad=True)
+            self.probe = weight, torch.optim.Adam([weight])
+        self.probe[0].grad = torch.ones(2)
+        self.probe[1].step()
 
 
 class Several(Keeper):
@@ -234,7 +248,7 @@ class Computed:
         return self.out
 
 
-SAVED = (Teacher, Reference, Average, Anchor, LateCopy, Classifier, ValueHead, Queue)
+SAVED = (Teacher, Reference, Average, Anchor, LateCopy, Classifier, ValueHead, Queue, LateAverage)
 
 
 def rows(data_seed=0, num=32 * RANKS):

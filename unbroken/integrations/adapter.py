@@ -45,7 +45,7 @@ from unbroken.integrations.versions import check_version, require_attributes
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest, digest_later
-from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.rewind import Rewind

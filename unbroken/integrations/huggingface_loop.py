@@ -22,7 +22,7 @@ from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, r
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.stop_flags import watch_stop_flag
-from unbroken.training.own_loops.held.walk import named_by_class
+from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded
 from unbroken.worker.attach.outputs import forget_later_steps
 

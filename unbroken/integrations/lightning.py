@@ -33,7 +33,7 @@ from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
-from unbroken.training.own_loops.held.walk import named_by_class
+from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded
 
 UNTESTED = (3,)

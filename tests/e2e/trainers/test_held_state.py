@@ -16,7 +16,8 @@ from unbroken.state.training_state import Parts
 from unbroken.training.check import check
 from unbroken.training.own_loops.held import held_state
 from unbroken.training.own_loops.held.changes import Changes
-from unbroken.training.own_loops.held.walk import Roots
+from unbroken.training.own_loops.held.record import decode_record
+from unbroken.training.own_loops.held.roots import Roots
 
 pytestmark = pytest.mark.filterwarnings(SLOW_DISK)
 
@@ -64,9 +65,9 @@ def test_a_teacher_that_never_changes_is_in_no_checkpoint(directory, driver):
 @pytest.mark.long
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
 def test_I21_what_cannot_be_saved_is_named_at_once_and_in_the_certificate(directory, driver, capfd):
-    scripts.fail(driver, directory, scripts.LateAverage, 5)
-    assert "keeper.average has changed and cannot be saved" in capfd.readouterr().err
-    assert driver(directory, scripts.LateAverage) == driver(None, scripts.LateAverage)
+    scripts.fail(driver, directory, scripts.LateOptimizer, 5)
+    assert "keeper.probe has changed and cannot be saved" in capfd.readouterr().err
+    assert driver(directory, scripts.LateOptimizer) == driver(None, scripts.LateOptimizer)
     assert "could not be given its earlier values" in capfd.readouterr().err
     end_agent(directory)
     assert unbroken.open(directory).certify().grade == "inexact"
@@ -118,7 +119,7 @@ def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(direc
 
 @pytest.mark.long
 def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(directory, capfd, monkeypatch):
-    monkeypatch.setattr(Changes, "among", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(Changes, "find_changed", lambda *_, **__: 1 / 0)
     assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(None, scripts.Reference)
     assert capfd.readouterr().err.count("the state beside the model is no longer saved") == 1
 
@@ -127,8 +128,8 @@ def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(direct
 def test_check_names_a_tensor_that_is_not_saved_although_the_weights_agree(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.getcwd())
     monkeypatch.chdir(tmp_path)
-    result = check(["-m", "tests.scripts.held_state", "accelerate", "LateAverage", "8", "run"], 4, print)
-    assert result.verdict == "lost-state" and all("keeper.average" in name for name in result.variables)
+    result = check(["-m", "tests.scripts.held_state", "accelerate", "LateOptimizer", "8", "run"], 4, print)
+    assert result.verdict == "lost-state" and all("keeper.probe" in name for name in result.variables)
 
 
 @pytest.mark.parametrize("is_attached", [True, False])
@@ -139,5 +140,6 @@ def test_a_callbacks_own_counter_is_saved_only_for_a_script_that_does_not_know_o
     held = held_state.HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
     held.begin()
     callback.steps += 1
-    held.look({})
-    assert (b"Callback.steps" in held.record()) == is_attached
+    held.scan({})
+    record = decode_record(held.record())
+    assert ([change.key for change in record.changes], record.left) == ((["steps"], []) if is_attached else ([], ["Callback.steps"]))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from unbroken.integrations.loops.known import Known
 from unbroken.state import sharded
 from unbroken.state.deepspeed.engine import is_engine
-from unbroken.state.discovery import entries
+from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.flatten import has_state
 from unbroken.state.optimizer_state import members, unwrapped
 from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
@@ -53,6 +54,10 @@ class FoundParts:
         self._held_modules = {path: module for path, module in modules.items() if not self._is_trained(module)}
         self._members = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
         self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
+        unopened = ((path, value) for path, value in known.of_type(object) if path not in known.holders)
+        self._of_libraries = {
+            path: one for path, one in unopened if kind_of(one) is Kind.OBJECT and origins.is_algorithm_class(cast(Any, type(one)))
+        }
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
         self.torch_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
@@ -68,7 +73,7 @@ class FoundParts:
     def held(self, referenced: Set[str] | None) -> SimpleNamespace:
         """Return the other modules, and the tensors that are still in use. `referenced` is that of the newest capture."""
         free = {path: self._known.objects[path] for path in self._free if self._is_in_use(path, referenced)}
-        return SimpleNamespace(**self._held_modules, **free)
+        return SimpleNamespace(**self._held_modules, **free, **self._of_libraries)
 
     def state_tensors(self, turn: int) -> list[Any]:
         """Return the tensors of the models and the optimizers. Of many, each of `num_turns` gets an even share."""
@@ -82,6 +87,10 @@ class FoundParts:
                 state = optimizer.state.get(parameter, {})
                 found += [state[name] for name in sorted(state, key=str)]
         return found
+
+    def discarded(self, referenced: Set[str] | None) -> list[Any]:
+        """Return the tensors that are no longer in use."""
+        return [self._known.objects[path] for path in self._free if not self._is_in_use(path, referenced)]
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
         return referenced is None or path in referenced or _holds(*self._known.places[path], self._known.objects[path])

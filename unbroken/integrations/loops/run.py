@@ -41,6 +41,7 @@ from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
+from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
@@ -136,6 +137,17 @@ class LoopRun(Adapter):
 
     def holds(self) -> Mapping[str, Any]:
         return {"script": self._found.held(self._referenced)}
+
+    def _roots(self) -> Roots:
+        """Leave out what the loop's position holds."""
+        known = self._known
+        in_position = {id(known.objects[path]) for path in (*known.holders, *known.with_state)}
+        return Roots(
+            self.holds(),
+            ignored_ids=in_position | {id(self)},
+            follows_code=False,
+            discarded=lambda: self._found.discarded(self._referenced),
+        )
 
     def rank_state(self) -> dict[str, Any]:
         if self._live is None:  # the run is being opened

@@ -41,7 +41,7 @@ Accelerate took an epoch's last snapshot before the code at the end of the epoch
 class HeldRecord(Protocol):
     """The part of `HeldState` that is saved with the rank's state."""
 
-    def look(self, rank_state: dict[str, Any], /) -> None: ...
+    def scan(self, rank_state: dict[str, Any], /) -> None: ...
 
     def record(self) -> bytes: ...
 
@@ -125,7 +125,7 @@ class OwnLoopData(ExternalSource):
         if self.is_resplit:
             state["split"] = split_of(self.given)
         if self.held is not None:
-            self.held.look(state)  # it leaves out the tensors that are in `state` already
+            self.held.scan(state)  # it leaves out the tensors that are in `state` already
             if record := self.held.record():
                 state["held"] = record
         if self.job is not None and self.job.stored:

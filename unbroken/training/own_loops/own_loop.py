@@ -49,8 +49,8 @@ from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
 from unbroken.training.own_loops.held.held_state import HeldState
+from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.held.trial import write_fingerprints
-from unbroken.training.own_loops.held.walk import Roots
 from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies

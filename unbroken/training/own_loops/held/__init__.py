@@ -1,4 +1,6 @@
-"""The state that a trainer, its callbacks and its model hold without having registered it, such as a reference model or an average.
+"""The state that a script holds without having registered it, such as a reference model, an average or the best loss.
 
-`walk` finds it, `changes` tells which of it training has changed, and `held_state` saves and restores that part.
+graph       where `state.discovery` looks for it           changes    which of its tensors were written in place
+selection   which changes are saved, and which are named   codec      adds modules and optimizers to the encoder
+held_state  saves and restores it                          record     the stored form; `first_format` reads the earlier one
 """

@@ -2,7 +2,7 @@
 
     /held        their tensors, by name                                    logical, unless the ranks turn out to differ
     /rank_held   tensors that are shards without a known place             per rank
-    rank state   skeletons, counters, and what could not be saved          see `Record`
+    rank state   the plain values,    and what could not be saved          see `Record`
 
 A restore has two parts, because start-up hooks create objects after the run is opened. `restore` fills the tensors that exist, and keeps
 the others in host memory. `settle` follows the hooks, and puts everything in its place.
@@ -11,34 +11,34 @@ the others in host memory. `settle` follows the hooks, and puts everything in it
 from __future__ import annotations
 
 import contextlib
-from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+import functools
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 import torch
-from torch import nn
-from torch.optim import Optimizer
 
 from unbroken.core.errors import Damaged, describe
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.state import names, pointers, sharded, tensors
+from unbroken.state import names, pointers, sharded, tensors, wrappers
+from unbroken.state.discovery.decoder import Missing
+from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Builder, Pieces
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
-from unbroken.training.own_loops.held.changes import Changes, form_of, hashes_of
-from unbroken.training.own_loops.held.placing import can_fill, copy_of, put, source_of
-from unbroken.training.own_loops.held.record import Copy, Record, Saved, decode_record, saved_of
-from unbroken.training.own_loops.held.trained import MODEL, TrainedModules
-from unbroken.training.own_loops.held.values import is_generator
-from unbroken.training.own_loops.held.walk import TRAINER, Found, Roots, Slot, walk
+from unbroken.training.own_loops.held import first_format
+from unbroken.training.own_loops.held.changes import Changes, Constants, can_fill, form_of, hashes_of
+from unbroken.training.own_loops.held.codec import HeldDecoder
+from unbroken.training.own_loops.held.graph import HeldGraph
+from unbroken.training.own_loops.held.record import Record, decode_record
+from unbroken.training.own_loops.held.roots import Roots
+from unbroken.training.own_loops.held.selection import Selection
 from unbroken.worker.attach.trainings import nearest_training
 
 MAX_NAMED = 4
-
-MAX_GROWTHS = 64
-"""A list of tensors that has grown so often collects outputs. Saving it would cost more with every step."""
+MAX_LEFT = 12
 
 REMEDY = "Create it before training begins, or pass it in extras="
 
@@ -49,35 +49,45 @@ class HeldState:
     Attributes:
         optimized: The parameters that are in one of the optimizers but in no model, such as those of a loss. They are always saved.
         mismatch: Why the last restore is incomplete, or "".
-        is_thorough: Whether each look hashes all unchanged tensors.
+        is_thorough: Whether each scan hashes all unchanged tensors.
     """
 
     def __init__(self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock) -> None:
-        self._parts, self._roots, self._device, self._clock = parts, roots, device, clock
-        self._is_attached = nearest_training() is not None
-        self._outputs: set[str] = set()
-        """The lists that keep growing. Later walks leave them out."""
+        self._parts = parts
+        self._roots = roots
+        self._device = device
+        self._clock = clock
         self.optimized = _outside_models(parts)
-        self.mismatch, self.is_thorough = "", False
-        self._trained = TrainedModules(parts.models)
-        found = self._walk()
-        self._changes = Changes(found.slots, clock)
-        self._placed = {name for name, slot in found.slots.items() if _has_place(slot)} if sharded.is_sharded(parts.models) else set()
+        self.mismatch = ""
+        self.is_thorough = False
+
+        # The tensors as the script has built them.
+        graph = self._walk()
+        leaves = _leaves(graph)
+        self._changes = Changes(leaves, clock)
+        self._placed = {path for path in leaves if _has_place(graph.tensors[path])} if sharded.is_sharded(parts.models) else set()
         self._objects: dict[str, list[str]] = defaultdict(list)
-        for name in filter(self._changes.__contains__, found.slots):
-            self._objects[_object_of(name)].append(name)
-        self._digests = {name: self._changes.digest(slots) for name, slots in self._objects.items()}
-        self._changed: set[str] = set()
-        self._tensors = {name: self._stored_tensors(name, found.slots[name]) for name in self.optimized}
-        self._own = {name for name in self.optimized if self._is_own(name, found.slots[name])}
+        for path in leaves:
+            if not graph.owners[path].is_variable:  # such a constant may be anything, such as the noise for sample images
+                self._objects[_object_of(path)].append(path)
+        self._digests = {name: self._changes.digest(paths) for name, paths in self._objects.items()}
+
+        # What the next snapshot holds.
+        self._written = set(self.optimized)
+        self._tensors: dict[str, list[torch.Tensor]] = {}
+        self._own: set[str] = set()
+        self._store_written(graph, {path: leaves[path] for path in self.optimized})
         self._record = Record()
-        self._at_entry: Found | None = None
-        self._entry_forms: dict[str, Any] = {}
-        self._is_restored = self._is_resharded = self._is_from_older = False
-        self._lengths: dict[str, int] = {}
-        self._growths: Counter[str] = Counter()
-        self._told: set[str] = set()
+        self._constants = Constants({})
+
+        self._selection: Selection | None = None
+        self._is_scanning = False
+        self._is_restored = False
+        self._is_resharded = False
+        self._is_from_older = False
         self._restored: Changes | None = None
+        self._told: set[str] = set()
+        self._large = LargeVariables()
 
     # -- saving -----------------------------------------------------------------------------------------------------------------
 
@@ -86,62 +96,64 @@ class HeldState:
         self.settle()
         if self.mismatch:
             _warn(f"{self.mismatch}, so the result may differ from that of an uninterrupted run. Seed it, or pass it in extras=")
-        self._at_entry = found = self._walk()
-        self._entry_forms = {name: form_of(slot.tensors) for name, slot in found.slots.items() if slot.tensors}
-        self._changed |= self._with_other_shards(self._changes.written(found.slots), found.slots)  # even if with the same values
-        for slot in found.slots.values():  # the script may replace them to free their memory
-            slot.value, slot.tensors = None, []
-        found.modules.clear()
-        found.holders = dict.fromkeys(found.holders)
+        if self._record.left and _is_first_rank():
+            left = _listed(self._record.left, MAX_LEFT)
+            logger.info(f"left to the script, and not restored: {left}. If the training depends on one of them, pass it in extras=")
+        leaves = _leaves(self._select().graph)
+        self._written |= self._with_other_shards(self._changes.written(leaves))  # even if with the same values
+        self._is_scanning = True
 
-    def look(self, rank_state: Mapping[str, Any]) -> None:
+    def scan(self, rank_state: Mapping[str, Any]) -> None:
         """Bring `items` and `record` up to date, leaving out what the extras or `rank_state` hold.
 
-        Call at a boundary. Uses no collective, so ranks may look at different ones.
+        Call at a boundary. Uses no collective, so ranks may scan at different ones.
         """
-        if self._at_entry is None:
+        if not self._is_scanning or self._is_restored:
             return
         try:
-            self._look(rank_state)
+            self._scan(rank_state)
         except Exception as error:  # noqa: BLE001  the objects are arbitrary, and the job would run without us (I23)
-            self._at_entry, self._tensors = None, {name: self._tensors[name] for name in self.optimized if name in self._tensors}
-            self._record = Record({name: Saved() for name in self._tensors}, lost=["the state beside the model"])
+            self._is_scanning = False
+            self._tensors = {name: self._tensors[name] for name in self.optimized if name in self._tensors}
+            self._record = Record(written=list(self._tensors), lost=["the state beside the model"])
             logger.warning(f"WARNING: the state beside the model is no longer saved, so a restart may change the result: {describe(error)}")
 
-    def _look(self, rank_state: Mapping[str, Any]) -> None:
-        found = self._walk()
-        with_tensors = {name: slot for name, slot in found.slots.items() if slot.tensors}
-        elsewhere: list[Item] = []
-        with contextlib.suppress(TypeError):  # the snapshot reports what cannot be stored
-            elsewhere = flatten([self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True) if with_tensors else []
-        covered = {tensors.view_key(item.data) for item in elsewhere if isinstance(item.data, torch.Tensor)}
-        caches = {name for name, slot in with_tensors.items() if self._is_cache(name, slot, found)}
-        own = {name: slot for name, slot in with_tensors.items() if name not in caches and not _is_covered(slot, covered)}
-        unchanged = {name: slot for name, slot in own.items() if name not in self._changed and name not in self.optimized}
-        self._changed |= self._with_other_shards(self._changes.among(unchanged, is_thorough=self.is_thorough), own)
+    def _scan(self, rank_state: Mapping[str, Any]) -> None:
+        selection = self._select()
+        graph = selection.graph
+        covered = functools.cache(lambda: self._views_elsewhere(rank_state))
 
-        copies = self._late_copies(found)
-        saved = {name: slot for name, slot in own.items() if name in self._changed or name in self.optimized}
-        lost = {name for name, slot in saved.items() if not self._can_restore(name, slot, copies) or self._keeps_growing(name, slot)}
-        saved = {name: slot for name, slot in saved.items() if name not in lost}
-        self._tensors = {name: self._stored_tensors(name, slot) for name, slot in saved.items()}
-        self._own = {name for name, slot in saved.items() if self._is_own(name, slot)}
-        saved |= self._changed_values(found, {found.slots[name].owner for name in caches | lost})
+        def is_covered(found: Sequence[torch.Tensor]) -> bool:
+            return bool(covered()) and all(tensors.view_key(tensor) in covered() for tensor in found)
 
-        lost_objects = sorted({self._outermost_new(name, found) for name in lost} | set(self._record.lost))
-        constant = unchanged.keys() - self._changed
-        constants = {name: self._digests[name] for name, slots in self._objects.items() if constant.issuperset(slots)}
-        self._record = Record({name: saved_of(slot) for name, slot in saved.items()}, copies, constants, lost_objects)
-        self._warn_of(lost_objects)
-        if self._is_from_older and (names_now := sorted(set(map(_object_of, self._tensors)))):
-            self._is_from_older = False
-            logger.warning(
-                f"WARNING: an earlier version of unbroken did not save {_listed(names_now)}, so this resume has started it from the "
-                "script's values. It is saved from now on."
-            )
+        selection.update(is_covered)
+        self._find_written(graph)
+        written = _leaves(graph, filter(self._written.__contains__, graph.tensors))
+        written = {
+            path: found for path, found in written.items() if path in self.optimized or graph.is_shard(path) or not is_covered(found)
+        }
+        self._store_written(graph, written)
+
+        constant = graph.tensors.keys() - self._written
+        self._record = Record(
+            changes=[one.change for one in selection.saved],
+            written=list(written),
+            tensors=self._store_assigned(selection),
+            referenced=sorted(selection.encoder.referenced),
+            digests={name: self._digests[name] for name, paths in self._objects.items() if constant.issuperset(paths)},
+            left=selection.left[: 8 * MAX_LEFT],
+            lost=sorted({*selection.lost, *self._record.lost}),
+        )
+        self._report()
+
+    def close(self) -> None:
+        """Let go of the script's objects."""
+        self._is_scanning = False
+        self._selection = None
+        self._constants = Constants({})
 
     def items(self) -> list[Item]:
-        """Return the pieces of the tensors, as of the last `look` or `restore`."""
+        """Return the pieces of the tensors, as of the last `scan` or `restore`."""
         shared = {name: found for name, found in self._tensors.items() if name not in self._own}
         own = {name: found for name, found in self._tensors.items() if name in self._own}
         items = flatten(shared, HELD, kind="extra", shards=True) if shared else []
@@ -153,110 +165,105 @@ class HeldState:
 
     def fingerprints(self) -> dict[str, tuple[str, str]]:
         """Return the form and the hash of every reachable tensor, saved or not."""
-        slots = self._walk().slots
-        return {name: (str(form_of(slot.tensors)), hashes_of(slot.tensors).hex()) for name, slot in slots.items() if slot.tensors}
+        graph = self._walk()
+        leaves = _leaves(graph)
+        if self._selection is not None:  # a variable that the loop has set is no state
+            leaves = {path: one for path, one in leaves.items() if not graph.owners[path].is_variable or path in self._written}
+        return {path: (str(form_of(found)), hashes_of(found).hex()) for path, found in leaves.items()}
 
-    def _walk(self) -> Found:
-        if not self._trained.is_current(self._parts.models):
-            self._trained = TrainedModules(self._parts.models)
-        return walk(self._parts, self._roots(), self.optimized, self._outputs, self._trained)
+    def _walk(self) -> HeldGraph:
+        return HeldGraph(self._parts, self._roots(), self.optimized)
 
-    def _is_cache(self, name: str, slot: Slot, found: Found) -> bool:
-        """Return True for a tensor that a layer of the trained model has created or resized, such as a mask or a kept activation."""
-        return slot.owner in found.layers and form_of(slot.tensors) != self._entry_forms.get(name)
+    def _select(self) -> Selection:
+        """The first call takes the objects for the script's own. The tensors that start-up hooks have created count as written."""
+        if self._selection is None:
+            graph = self._walk()
+            self._selection = Selection(graph, self._parts.models, is_attached=nearest_training() is not None)
+            if graph.loop is not None:  # the script has made these from the restored state on purpose
+                late = (path for path in graph.tensors if graph.owners[path].is_variable and path not in self._changes)
+                self._changes.remember(_leaves(graph, late))
+        return self._selection
 
-    def _with_other_shards(self, changed: set[str], slots: Mapping[str, Slot]) -> set[str]:
+    def _find_written(self, graph: HeldGraph) -> None:
+        is_audit = self.is_thorough or self._changes.is_audit_due
+        known = self._constants.paths
+        is_current = not is_audit and bool(known) and known <= graph.tensors.keys() and self._constants.are_unchanged()
+        suspects = _leaves(graph, graph.tensors.keys() - self._written - (known if is_current else set()))
+        self._written |= self._with_other_shards(self._changes.find_changed(suspects, is_audit=is_audit))
+        if not is_current:
+            plain = {path: found[0] for path, found in suspects.items() if found[0] is graph.tensors[path]}
+            self._constants = Constants({path: tensor for path, tensor in plain.items() if path not in self._written})
+
+    def _views_elsewhere(self, rank_state: Mapping[str, Any]) -> set[tensors.View | None]:
+        with contextlib.suppress(TypeError):  # the snapshot reports what cannot be stored
+            items = flatten([self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True)
+            return {tensors.view_key(item.data) for item in items if isinstance(item.data, torch.Tensor)} - {None}
+        return set()
+
+    def _with_other_shards(self, changed: set[str]) -> set[str]:
         """All ranks must save their shards of a tensor, even one whose own shard is unchanged. So they all save the whole object."""
-        objects = {_object_of(name) for name in changed & self._placed}
-        return changed | {name for name in self._placed if name in slots and _object_of(name) in objects} if objects else changed
+        objects = {_object_of(path) for path in changed & self._placed}
+        return changed | {path for path in self._placed if _object_of(path) in objects} if objects else changed
 
-    def _is_own(self, name: str, slot: Slot) -> bool:
-        return slot.is_shard and not (name in self._placed and _has_place(slot))
+    def _stored_form(self, path: str, value: Any, leaves: list[torch.Tensor]) -> list[torch.Tensor]:
+        if path in self._placed and _has_place(value):
+            return [value]
+        return [tensor.clone() if tensor.is_inference() else tensor for tensor in leaves]  # those have no version counter
 
-    def _stored_tensors(self, name: str, slot: Slot) -> list[torch.Tensor]:
-        if slot.is_shard and not self._is_own(name, slot):
-            return [slot.value]
-        return [tensor.clone() if tensor.is_inference() else tensor for tensor in slot.tensors]  # those have no version counter
+    def _store_written(self, graph: HeldGraph, leaves: Mapping[str, list[torch.Tensor]]) -> None:
+        self._tensors = {path: self._stored_form(path, graph.tensors[path], found) for path, found in leaves.items()}
+        self._own = {path for path, found in self._tensors.items() if graph.is_shard(path) and not sharded.is_distributed(found[0])}
 
-    def _can_restore(self, name: str, slot: Slot, copies: Mapping[str, Copy]) -> bool:
-        """Return True if a restarted script will have a place for this slot."""
-        assert self._at_entry is not None
-        if any(name.startswith(f"{copied}.") for copied in copies):
-            return True
-        if slot.is_fixed:
-            return form_of(slot.tensors) == self._entry_forms.get(name)
-        return slot.parent in self._at_entry.holders and (name in self._at_entry.slots or type(slot.key) is str)
+    def _store_assigned(self, selection: Selection) -> dict[int, tuple[str, int]]:
+        """Add the tensors that training has created, in one list for each changed value. Returns `Record.tensors`."""
+        encoder = selection.encoder
+        places = {}
+        for one in selection.saved:
+            for number in one.tensors:
+                tensor = encoder.tensors[number]
+                name = encoder.tensor_paths[number] if number in encoder.shards else one.name
+                if name in selection.graph.tensors:  # the first tensor of this name lives on elsewhere
+                    name += " now"
+                if number in encoder.shards:
+                    (tensor,) = self._stored_form(name, encoder.shards[number], [tensor])
+                    self._own |= set() if sharded.is_distributed(tensor) else {name}
+                stored = self._tensors.setdefault(name, [])
+                places[number] = name, len(stored)
+                stored.append(tensor)
+        return places
 
-    def _keeps_growing(self, name: str, slot: Slot) -> bool:
-        self._growths[name] += len(slot.tensors) > self._lengths.get(name, 0)
-        self._lengths[name] = len(slot.tensors)
-        if self._growths[name] > MAX_GROWTHS and len(slot.tensors) > MAX_GROWTHS and not isinstance(slot.value, Optimizer):
-            self._outputs.add(name)
-        return name in self._outputs
-
-    def _late_copies(self, found: Found) -> dict[str, Copy]:
-        """Find the modules that were created during training, and that a copy of a trained module can stand for."""
-        assert self._at_entry is not None
-        copies = {}
-        for name, (parent, key, module) in found.modules.items():
-            is_late = name not in self._at_entry.holders or name in self._record.copies
-            if not is_late or parent not in self._at_entry.holders or type(key) is not str:
-                continue
-            source = self._record.copies[name].source if name in self._record.copies else source_of(module, self._trained_modules())
-            if source is not None:
-                modes = [one.training for one in module.modules()]
-                copies[name] = Copy(parent, key, source, modes, [parameter.requires_grad for parameter in module.parameters()])
-        return copies
-
-    def _trained_modules(self) -> dict[str, nn.Module]:
-        return {f"{key}:{name}": module for key, model in self._parts.models.items() for name, module in names.modules(model)}
-
-    def _changed_values(self, found: Found, incomplete: set[str]) -> dict[str, Slot]:
-        """Return the changed slots without tensors that are safe to restore, such as the counter beside an average.
-
-        A flag may say that a file is open or that a cache is filled. So nothing is taken from an object that has gained something which
-        is not saved.
-        """
-        before = self._at_entry
-        assert before is not None
-        incomplete |= found.with_caches | {owner for name, owner in found.opaque.items() if name not in before.opaque}
-        with_tensors = {prefix for slot in found.slots.values() if slot.tensors for prefix in _prefixes(slot.owner)}
-        changed = {}
-        for name, slot in found.slots.items():
-            if slot.tensors or slot.is_fixed:
-                continue
-            is_same = name in before.slots and name not in self._entry_forms and before.slots[name].skeleton == slot.skeleton
-            if (is_same and name not in self._record.saved and name not in self._changes) or not self._can_restore(name, slot, {}):
-                continue
-            had_tensors = name in self._changes or name in self._entry_forms or isinstance(slot.value, Optimizer)
-            has_tensors = slot.owner in with_tensors or _is_scheduler(slot, found)
-            is_safe = _is_training_state(slot, has_tensors=has_tensors, is_attached=self._is_attached)
-            if had_tensors or is_generator(slot.skeleton) or (is_safe and slot.owner not in incomplete):
-                changed[name] = slot
-        return changed
-
-    def _outermost_new(self, name: str, found: Found) -> str:
-        """Return the name of the object that was created during training and has this slot, or else the slot's own."""
-        assert self._at_entry is not None
-        new = (prefix for prefix in _prefixes(name) if prefix in found.holders and prefix not in self._at_entry.holders)
-        return next(new, name)
-
-    def _warn_of(self, lost: Sequence[str]) -> None:
-        new = [name for name in lost if name not in self._told]
+    def _report(self) -> None:
+        new = [name for name in self._record.lost if name not in self._told]
         self._told.update(new)
         if new:
             _warn(f"{_listed(new)} has changed and cannot be saved, so a restart may change the result. {REMEDY}")
+        self._large.report((_object_of(name), tensor) for name, found in self._tensors.items() for tensor in found)
+        if self._is_from_older and self._tensors:
+            self._is_from_older = False
+            logger.warning(
+                f"WARNING: an earlier version of unbroken did not save {_listed(sorted(set(map(_object_of, self._tensors))))}, so this "
+                "resume has started it from the script's values. It is saved from now on."
+            )
 
     # -- restoring --------------------------------------------------------------------------------------------------------------
 
     def shard_items(self) -> list[Item]:
         """Return the pieces of all DTensors that a checkpoint may hold."""
-        return flatten({name: [slot.value] for name, slot in self._walk().slots.items() if name in self._placed}, HELD, shards=True)
+        found = self._walk().tensors if self._placed else {}
+        return flatten({path: [value] for path, value in found.items() if path in self._placed}, HELD, shards=True)
 
     def restore(self, pieces: Pieces) -> None:
-        """Load the stored tensors. Until `begin`, `items` returns exactly those."""
-        builder, slots, earlier = Builder(pieces), self._walk().slots, self._tensors if self._is_restored else {}
-        self._tensors, self._own, self._at_entry, self._is_restored = {}, set(), None, True
+        """Load the stored tensors. Until `settle`, `items` returns exactly those."""
+        builder = Builder(pieces)
+        targets = self._tensors
+        if self._selection is None and not self._is_restored and (HELD in pieces or RANK_HELD in pieces):
+            graph = self._walk()
+            # If training has replaced a view, filling it would overwrite the tensor behind it.
+            whole = {path: found for path, found in _leaves(graph).items() if graph.is_shard(path) or _is_whole(graph.tensors[path])}
+            targets = {path: self._stored_form(path, graph.tensors[path], found) for path, found in whole.items()}
+        self._tensors = {}
+        self._own = set()
+        self._is_restored = True
         loaded: dict[str, torch.Tensor] = {}
         used: set[int] = set()
         for top in (top for top in (HELD, RANK_HELD) if top in pieces):
@@ -265,7 +272,7 @@ class HeldState:
                 if any(piece.dtype not in tensors.DTYPES for _, piece, _ in stored):
                     raise Damaged(f"{top}/{pointers.token(name)}", "is not a list of tensors")
                 forms = [(tensors.DTYPES[piece.dtype], piece.shape) for _, piece, _ in stored]
-                live = earlier.get(name) or (self._stored_tensors(name, slots[name]) if name in slots else [])
+                live = targets.get(name, [])
                 is_in_place = can_fill(list(map(sharded.local, live)), forms, used)
                 for number, (pointer, piece, data) in enumerate(stored):
                     if is_in_place:
@@ -283,49 +290,111 @@ class HeldState:
             is_resharded: The number of ranks has changed.
             is_from_older: A version that did not save held state has trained up to here.
         """
-        self._record, self._is_resharded, self._is_from_older = decode_record(stored), is_resharded, is_from_older
+        self._record = decode_record(stored)
+        self._is_resharded = is_resharded
+        self._is_from_older = is_from_older
         self._told = set(self._record.lost)
-        self._restored = Changes(self._filled(self._walk().slots), self._clock)
-
-    def _filled(self, slots: Mapping[str, Slot]) -> dict[str, Slot]:
-        """Return the slots whose own tensors `restore` has written."""
-        restored = {id(tensor) for found in self._tensors.values() for tensor in found}
-        return {name: slot for name, slot in slots.items() if slot.tensors and id(slot.tensors[0]) in restored}
+        if self._tensors:
+            self._restored = Changes(self._filled(self._walk()), self._clock)
 
     def settle(self) -> None:
         """Put the restored values in their places, and set `mismatch`. Call after the start-up hooks. Idempotent."""
         if not self._is_restored:
             return
         self._is_restored = False
-        record, is_resharded = self._record, self._is_resharded
-        found = self._walk()
-        for name, late in record.copies.items():
-            if name not in found.modules and late.parent in found.holders and late.source in (trained := self._trained_modules()):
-                found.holders[late.parent][late.key] = copy_of(trained[late.source], late)
-        found = self._walk() if record.copies else found
-
+        record = self._record
+        graph = self._select().graph
         missing = list(record.lost)
         if (restored := self._restored) is not None:  # a hook's writes have been undone by now, but not those of the script itself
-            missing += restored.among({name: slot for name, slot in self._filled(found.slots).items() if name in restored})
+            missing += restored.find_changed({path: found for path, found in self._filled(graph).items() if path in restored})
             self._restored = None
-        used: set[int] = set()
-        for name, saved in record.saved.items():
-            is_other_shard = is_resharded and (name in self._own or (saved.parent is None and name not in self._tensors))
-            values, holder = list(map(sharded.local, self._tensors.get(name, []))), found.holders.get(saved.parent or "")
-            if is_other_shard or (not put(saved, found.slots.get(name), values, holder, used=used, device=self._device) and values):
-                missing.append(name)
-        self._changed |= self._tensors.keys()
-        if not is_resharded:
-            missing += [name for name, digest in record.constants.items() if self._digests.get(name, digest) != digest]
+
+        usable = {name: found for name, found in self._tensors.items() if not (self._is_resharded and name in self._own)}
+        stored = {name: list(map(sharded.local, found)) for name, found in usable.items()}
+        missing += self._apply_first_format(stored) if record.saved else self._apply(stored)
+        if not self._is_resharded:
+            missing += [name for name, digest in record.digests.items() if self._digests.get(name, digest) != digest]
         # A start-up hook may have derived a constant from the model, which has been trained since.
-        constants = {name: slot for name, slot in found.slots.items() if name in self._changes and _object_of(name) in record.constants}
-        missing += self._changes.among(constants)
+        constants = (path for name in record.digests | record.constants for path in self._objects.get(name, ()) if path in graph.tensors)
+        missing += self._changes.find_changed(_leaves(graph, constants))
         if missing:
             self.mismatch = f"{_listed(sorted(set(map(_object_of, missing))))} could not be given its earlier values"
 
+    def _filled(self, graph: HeldGraph) -> dict[str, list[torch.Tensor]]:
+        """Return the script's tensors that `restore` has written."""
+        restored = {id(tensor) for found in self._tensors.values() for tensor in found}
+        return {path: found for path, found in _leaves(graph).items() if id(found[0]) in restored}
+
+    def _apply(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
+        """Restore the record's values. Returns the names of those that have tensors and no place."""
+        record = self._record
+        selection = self._select()
+        missing = [path for path in record.written if not self._fill(selection.graph, path, stored.get(path))]
+        numbered = {number: stored[name][index] for number, (name, index) in record.tensors.items() if index < len(stored.get(name, ()))}
+        decoder = HeldDecoder(selection.graph, numbered, self._device, self._parts.models)
+        selection.undo()
+        selection.expect(record.changes, set(record.referenced))
+        for change in record.changes:
+            try:
+                decoder.apply(change)
+            except (Missing, LookupError, TypeError, ValueError):  # the script may have been edited
+                (missing if change.has_tensors else record.left).append(".".join(filter(None, (change.path, change.key))))
+        return missing
+
+    def _apply_first_format(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
+        first_format.create_copies(self._record, self._select().graph, self._parts.models)
+        graph = self._walk()
+        missing = []
+        filled: set[int] = set()
+        for name, saved in self._record.saved.items():
+            if saved.parent is None:
+                missing += [] if self._fill(graph, name, stored.get(name)) else [name]
+                continue
+            try:
+                first_format.put(name, saved, stored.get(name, []), graph, device=self._device, filled=filled)
+            except (Missing, LookupError):
+                missing += [name] if name in self._tensors else []
+        return missing
+
+    def _fill(self, graph: HeldGraph, path: str, values: list[torch.Tensor] | None) -> bool:
+        """Give one of the script's tensors its stored values. Returns False if they do not fit."""
+        if path not in graph.tensors or not values:
+            return False
+        self._written.add(path)
+        tensor = graph.tensors[path]
+        leaves = graph.leaves(path)
+        if form_of(leaves) != form_of(values):
+            is_resized = tensors.is_plain(tensor) and not graph.is_shard(path)
+            if is_resized:
+                tensor.data = values[0].to(tensor.device)
+            return is_resized
+        for target, value in zip(leaves, values, strict=True):
+            if tensors.view_key(target) != tensors.view_key(value):
+                # An expanded tensor has one element behind each stride of 0.
+                index = tuple(slice(None if stride else 1) for stride in target.stride())
+                with torch.inference_mode(target.is_inference()):
+                    target.detach()[index].copy_(value.detach()[index])
+        if torch.is_tensor(tensor):
+            wrappers.drop_caches(sharded.local(tensor))
+        return True
+
+
+def _leaves(graph: HeldGraph, paths: Iterable[str] | None = None) -> dict[str, list[torch.Tensor]]:
+    return {path: found for path in (graph.tensors if paths is None else paths) if (found := graph.leaves(path))}
+
+
+def _is_whole(value: Any) -> bool:
+    if type(value) is torch.Tensor:
+        return value.nbytes == value.untyped_storage().nbytes()
+    return torch.is_tensor(value) or value.base is None
+
+
+def _is_first_rank() -> bool:
+    return not (torch.distributed.is_initialized() and torch.distributed.get_rank())
+
 
 def _warn(text: str) -> None:
-    if not (torch.distributed.is_initialized() and torch.distributed.get_rank()):
+    if _is_first_rank():
         logger.warning(f"WARNING: {text}")
 
 
@@ -344,35 +413,10 @@ def _outside_models(parts: Parts) -> dict[str, torch.Tensor]:
     return found
 
 
-def _has_place(slot: Slot) -> bool:
+def _has_place(value: Any) -> bool:
     """Return True for a DTensor that can be stored as a box of the whole tensor, and so be read on another mesh."""
-    value = slot.value
-    return slot.is_shard and sharded.is_distributed(value) and not sharded.refusal(value) and tensors.is_plain(sharded.local(value))
-
-
-def _is_covered(slot: Slot, covered: set[tensors.View | None]) -> bool:
-    return all(tensors.view_key(tensor) in covered or not tensor.numel() for tensor in slot.tensors) and not slot.is_shard
-
-
-def _is_training_state(slot: Slot, *, has_tensors: bool, is_attached: bool) -> bool:
-    """Guess whether a value without tensors belongs to the training, and not to the process, as a start time or a log does."""
-    kind = type(slot.value)
-    if slot.owner == TRAINER:
-        return kind is not bool  # a trainer's flags say what it has prepared
-    if slot.owner == MODEL or (slot.owner.startswith(f"{MODEL}.") and not has_tensors):
-        return kind in (bool, int, float)
-    # A script that calls unbroken knows about restarts. It may count per process, and has `extras` for the counters that it wants back.
-    return has_tensors or (kind is int and is_attached)
-
-
-def _is_scheduler(slot: Slot, found: Found) -> bool:
-    attributes = found.holders.get(slot.owner)
-    return isinstance(attributes, dict) and "last_epoch" in attributes
-
-
-def _prefixes(name: str) -> list[str]:
-    """Return the names of the objects and containers on the way to `name`, and that name."""
-    return [*(name[:end] for end, character in enumerate(name) if character in ".["), name]
+    is_distributed = torch.is_tensor(value) and sharded.is_distributed(value)
+    return is_distributed and not sharded.refusal(value) and tensors.is_plain(sharded.local(value))
 
 
 def _object_of(name: str) -> str:
@@ -380,6 +424,6 @@ def _object_of(name: str) -> str:
     return ".".join(name.split(".")[:2])
 
 
-def _listed(found: Sequence[str]) -> str:
-    more = f" and {len(found) - MAX_NAMED} more" if len(found) > MAX_NAMED else ""
-    return ", ".join(found[:MAX_NAMED]) + more
+def _listed(found: Sequence[str], limit: int = MAX_NAMED) -> str:
+    more = f" and {len(found) - limit} more" if len(found) > limit else ""
+    return ", ".join(found[:limit]) + more

@@ -7,11 +7,19 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Damaged
-from unbroken.training.own_loops.held.walk import Slot
+
+
+class Change(msgspec.Struct, array_like=True):
+    """The new value of the attribute `key` of the object at `path`, or without a key that object's content. See `discovery.encoder`."""
+
+    path: str
+    key: str | None
+    node: Any = None
+    has_tensors: bool = False
 
 
 class Saved(msgspec.Struct, array_like=True):
-    """A slot's place and skeleton. `parent` is None if its tensors are filled in place."""
+    """In the first format: a value's place and skeleton. `parent` is None if its tensors are filled in place."""
 
     parent: str | None = None
     key: str | int | None = None
@@ -19,7 +27,7 @@ class Saved(msgspec.Struct, array_like=True):
 
 
 class Copy(msgspec.Struct, array_like=True):
-    """A module that was copied from the trained module `source` during training."""
+    """In the first format: a module that was copied from the trained module `source` during training."""
 
     parent: str
     key: str | int
@@ -32,19 +40,24 @@ class Record(msgspec.Struct, omit_defaults=True):
     """A rank's part, stored as MessagePack.
 
     Attributes:
-        constants: A digest of each object's unchanged tensors, which a restart relies on the script to build again.
-        lost: What has changed and is not saved.
+        written: The paths of the script's tensors that have been written in place. They are stored under these names.
+        tensors: By the number that the nodes of `changes` use, a tensor's stored name and its index in that list.
+        referenced: The paths of the script's objects that the nodes refer to.
+        digests: Of each object's unchanged tensors, which a restart relies on the script to build again.
+        left, lost: What has changed and is not saved. See `selection`.
+        saved, copies, constants: The first format's counterparts of `changes` and `digests`.
     """
 
+    changes: list[Change] = []
+    written: list[str] = []
+    tensors: dict[int, tuple[str, int]] = {}
+    referenced: list[str] = []
+    digests: dict[str, str] = {}
+    left: list[str] = []
+    lost: list[str] = []
     saved: dict[str, Saved] = {}
     copies: dict[str, Copy] = {}
     constants: dict[str, str] = {}
-    lost: list[str] = []
-
-
-def saved_of(slot: Slot) -> Saved:
-    """Describe a slot that is saved."""
-    return Saved() if slot.is_fixed else Saved(slot.parent, slot.key if type(slot.key) in (str, int) else None, slot.skeleton)
 
 
 def decode_record(stored: bytes) -> Record:

@@ -1,0 +1,193 @@
+"""Each type of state, in each kind of holder, comes back after a restart, belongs to the process, or is named (I24)."""
+
+import copy
+import itertools
+import math
+import random
+import threading
+import time
+import weakref
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from tests.scripts.state_kinds import KINDS
+from unbroken.core.ports import SystemClock
+from unbroken.state.discovery import graph
+from unbroken.state.flatten import view
+from unbroken.state.training_state import Parts
+from unbroken.training.own_loops.held import held_state
+from unbroken.training.own_loops.held.record import decode_record
+from unbroken.training.own_loops.held.roots import Roots
+
+GLOBAL = None
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(2, 2)
+
+
+class Callback:
+    def uses_global(self):
+        return GLOBAL
+
+
+class Slotted:
+    __slots__ = ("state",)
+
+
+class Process:
+    """One start of an attached job. `build` gets the model and the callback, and returns the holder of the state."""
+
+    def __init__(self, build, snapshot=None):
+        torch.manual_seed(0)
+        self.model, callback = Model(), Callback()
+        self.holder = build(self.model, callback)
+        parts = Parts(models={"": self.model}, optimizers={"": torch.optim.SGD(self.model.parameters())})
+        self.held = held_state.HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+        if snapshot:
+            self.held.restore(snapshot[0])
+            self.held.resume(snapshot[1], is_resharded=False, is_from_older=False)
+        self.held.begin()
+
+    def snapshot(self):
+        self.held.scan({})
+        self.record = decode_record(self.held.record())
+        return {item.piece.pointer: (item.piece, bytes(view(item))) for item in self.held.items()}, self.held.record()
+
+
+@pytest.fixture(autouse=True)
+def attached(monkeypatch):
+    monkeypatch.setattr(held_state, "nearest_training", object)
+    monkeypatch.setitem(globals(), "GLOBAL", None)
+
+
+def inside(owner, holder, wrap=lambda holder: holder):
+    owner.inner = wrap(holder)
+    return holder
+
+
+def in_global(holder):
+    globals()["GLOBAL"] = holder
+    return holder
+
+
+HOLDERS = {
+    "model": lambda model, callback: model,
+    "callback": lambda model, callback: callback,
+    "slots": lambda model, callback: inside(callback, Slotted()),
+    "untrained module": lambda model, callback: inside(callback, Model()),
+    "object in a list": lambda model, callback: inside(model, SimpleNamespace(), lambda holder: {"all": [holder]}),
+    "closure": lambda model, callback: inside(callback, SimpleNamespace(), lambda holder: lambda: holder),
+    "global": lambda model, callback: in_global(SimpleNamespace()),
+}
+
+
+def callback_with(**makers):
+    def build(model, callback):
+        vars(callback).update({name: make() for name, make in makers.items()})
+        return callback
+
+    return build
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("name", KINDS)
+def test_state_continues_through_restarts(name, holder):
+    kind = KINDS[name]
+
+    def build(model, callback):
+        found = HOLDERS[holder](model, callback)
+        found.state = kind.make()
+        return found
+
+    expected, snapshot = kind.make(), None
+    for steps in (range(2), (), range(2, 5), ()):
+        process = Process(build, snapshot)
+        assert kind.read(process.holder.state) == kind.read(expected)
+        for step in steps:
+            process.holder.state = kind.advance(process.holder.state, step)
+            expected = kind.advance(expected, step)
+            process.snapshot()
+        snapshot = process.snapshot()
+        assert not (process.held.mismatch or process.record.lost or process.record.left)
+
+
+@pytest.mark.parametrize("clock", [time.time, time.time_ns, time.monotonic, time.perf_counter])
+def test_a_timer_does_not_come_back_stale(clock):
+    build = callback_with(last=clock, first=lambda: None, best=lambda: math.inf)
+    process = Process(build)
+    vars(process.holder).update(last=clock(), first=clock(), best=0.25)
+    snapshot, restarted = process.snapshot(), clock()
+    callback = Process(build, snapshot).holder
+    assert min(callback.last, callback.first) >= restarted and callback.best == 0.25
+
+
+def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_restored(capfd):
+    build = callback_with(lock=lambda: None, is_open=bool, elapsed=float, best=lambda: math.inf)
+    process = Process(build)
+    vars(process.holder).update(lock=threading.Lock(), is_open=True, elapsed=3.5, best=0.25)
+    assert vars(Process(build, process.snapshot()).holder) == {"lock": None, "is_open": False, "elapsed": 0, "best": 0.25}
+    said = capfd.readouterr().err
+    assert "not restored: Callback.is_open, Callback.elapsed." in said and "WARNING" not in said
+
+
+@pytest.mark.parametrize(
+    ("value", "fate"),
+    [
+        (itertools.count, "lost"),
+        (lambda: torch.eye(2).to_sparse(), "lost"),
+        (lambda: [{"loss": 1.0} for _ in range(3000)], "left"),
+        (object, "left"),
+    ],
+    ids=["iterator", "sparse tensor", "long log", "unknown type"],
+)
+def test_what_cannot_be_saved_is_named(value, fate):
+    process = Process(callback_with())
+    process.holder.state = value()
+    process.snapshot()
+    assert getattr(process.record, fate) == ["Callback.state"]
+
+
+def test_the_limits_of_the_walk_are_named(monkeypatch):
+    monkeypatch.setattr(graph, "MAX_OBJECTS", 50)
+    process = Process(callback_with(rows=lambda: [[] for _ in range(2000)], many=lambda: [[] for _ in range(100)]))
+    process.snapshot()
+    assert "the first 50 objects" in process.record.left[0] and process.record.left[1] == "the items of Callback.rows"
+
+
+def test_replaced_tensors_and_modules_are_freed():
+    process = Process(callback_with(averages=lambda: {"a": [torch.ones(2)]}, teacher=Model))
+    callback = process.holder
+    first = [weakref.ref(callback.averages["a"][0]), weakref.ref(callback.teacher.layer.weight)]
+    callback.averages, callback.teacher = {"a": [torch.zeros(2)]}, copy.deepcopy(process.model)
+    for _ in range(2):
+        process.snapshot()
+    assert [reference() for reference in first] == [None, None]
+
+
+def test_a_view_that_has_moved_on_does_not_overwrite_its_data():
+    def build(model, callback):
+        callback.data = torch.arange(8.0)
+        callback.window = callback.data[:2]
+        return callback
+
+    process = Process(build)
+    process.holder.window = process.holder.data[4:6]
+    callback = Process(build, process.snapshot()).holder
+    assert (callback.data.tolist(), callback.window.tolist()) == (list(range(8)), [4, 5])
+
+
+def test_aliases_and_keys_that_are_parameters_are_kept():
+    process = Process(callback_with())
+    process.holder.sums = process.holder.alias = {parameter: torch.ones(1) for parameter in process.model.parameters()}
+    restarted = Process(callback_with(), process.snapshot())
+    assert restarted.holder.sums is restarted.holder.alias and restarted.holder.sums[restarted.model.layer.bias] == 1
+
+
+def test_a_job_that_changes_nothing_stores_nothing():
+    assert Process(callback_with(dice=lambda: random.Random(0), names=lambda: ["a"], lock=threading.Lock)).snapshot() == ({}, b"")
