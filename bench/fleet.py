@@ -1,6 +1,8 @@
 """Faults that last, injected from outside into real jobs on simulated nodes. Prints JSON, and exits with 1 if a promise is broken.
 
 faults  The interruptions of Llama 3's pre-training, in their proportions, hit a Trainer job with ZeRO 3 on three nodes with spares.
+        With `--mix byterobust`, the job evaluates and saves, and also meets edits, full disks, lost mounts and the OOM killer. That needs
+        root and cgroup v1.
 bugs    Twenty jobs have a bug or a bad sample, and must blame no hardware.
 model   A pretrained model is fine-tuned while a node breaks for good, and then its data is unreadable for a minute.
 """
@@ -13,6 +15,8 @@ import itertools
 import json
 import os
 import random
+import re
+import shutil
 import signal
 import statistics
 import sys
@@ -21,8 +25,11 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
+import psutil
+
 from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
 from tests.rigs.faulty_hardware import INFINIBAND, cuda
+from tests.rigs.host_limits import MemoryGroup, SharedDisk
 from tests.rigs.nodes import signal_all
 from tests.rigs.warm import CHECKOUT, search_path
 
@@ -44,7 +51,7 @@ LINK = [{"how": "abort", "text": INFINIBAND}]
 # Table 5 of "The Llama 3 Herd of Models" (2024) gives the counts. It gives no symptoms and no durations, so those are our choice.
 # ZeRO has no replica that could expose a silent corruption, so here it is one that ends in NaN.
 # Each kind has what it belongs to, how long it lasts, and its symptoms.
-KINDS = {
+LLAMA_3 = {
     "Faulty GPU": (148, "device", "for good", [*LAUNCH, *OTHER, {"how": "raise", "text": "backend returned status 719"}]),
     "GPU HBM3 memory": (72, "device", "for good", ECC),
     "Software bug": (54, "device", "once", [{"how": "SIGSEGV"}, {"how": "raise", "text": "an internal assertion failed"}]),
@@ -65,6 +72,29 @@ KINDS = {
     "System memory": (2, "node", "for good", [{"how": "SIGBUS"}]),
 }
 
+# About the shares in "Robust LLM Training Infrastructure at ByteDance" (2025). The symptoms and the kinds after the mounts are our choice.
+BYTEROBUST = {
+    "Broken device": (18, "device", "for good", [*ECC, *LAUNCH]),
+    "Passing device error": (18, "device", "once", LAUNCH),
+    "Edit": (17, "files", (0, 0), [{"how": "edit", "where": "host"}]),
+    "Host memory": (10, "node", "once", [{"how": "leak"}]),
+    "Hang in a step": (6, "node", "once", [{"how": "hang"}, {"how": "SIGSTOP"}]),
+    "Hang in an evaluation": (2, "node", "once", [{"how": "hang", "where": "eval"}]),
+    "Hang in a restart": (2, "node", "once", [{"how": "hang", "where": "start"}]),
+    "Full disk": (5, "files", (20, 40), [{"how": "full", "where": "host"}]),
+    "Lost mount": (2, "files", (20, 40), [{"how": "unmount", "where": "host"}]),
+    "NaN": (5, "node", "once", [{"how": "nan", "where": "loss"}]),
+    "SIGTERM to a worker": (5, "node", "once", [{"how": "SIGTERM"}]),
+    "Crash": (4, "node", "once", [{"how": "SIGSEGV"}, {"how": "SIGKILL"}]),
+    "Network error": (2, "node", "once", LINK),
+    "Unreadable data": (2, "job", (5, 15), [{"how": "EIO", "where": "data"}]),
+    "Lost node": (2, "host", "for good", [{"how": "SIGKILL"}]),
+}
+MIXES = {"llama3": LLAMA_3, "byterobust": BYTEROBUST}
+KINDS = LLAMA_3 | BYTEROBUST
+MAX_GROWTH = 1.15
+"""Of each number in `Campaign.footprint`. They vary with the nodes' roles and the moment."""
+
 
 def with_deepspeed(folder: Path) -> dict[str, str]:
     """Return an environment with DeepSpeed and none of the other engines. The fork server preloads only from a `site-packages` folder."""
@@ -79,12 +109,15 @@ def with_deepspeed(folder: Path) -> dict[str, str]:
 class Campaign:
     """A running job, and an operator who repairs the nodes that it has left. The job itself is never touched."""
 
-    def __init__(self, cluster: FaultyCluster, seed: int) -> None:
+    def __init__(self, cluster: FaultyCluster, seed: int, spares: int, disk: SharedDisk | None, memory: MemoryGroup | None) -> None:
+        self._disk = disk
+        self._memory = memory
+        self._conditions: dict[int, contextlib.ExitStack] = {}
         self._cluster, self._dice, self._ids = cluster, random.Random(seed), itertools.count()
         self._down: set[str] = set()
         self._retired: set[str] = set()  # the launchers of nodes that have been rebooted since
         self.blamed: dict[str, str] = {}
-        cluster.start_all(f"node{index}" for index in range(NODES + SPARES))
+        cluster.start_all(f"node{index}" for index in range(NODES + spares))
         cluster.until(lambda: cluster.step >= 30, "the first steps")
         ends_s = [step.time_s for step in cluster.steps if step.rank == 0]
         self.step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s[-10:]))
@@ -97,7 +130,7 @@ class Campaign:
         for kind, seat in zip(kinds, self._dice.sample(cluster.seats, len(kinds)), strict=True):
             time.sleep(self._dice.uniform(0, 3) * bool(faults))
             faults.append(self._inject(kind, seat))
-        cluster.until(lambda: all(map(self._is_over, faults)), f"the end of {kinds}")
+        cluster.until(lambda: sum(map(self._ends, faults)) == len(faults), f"the end of {kinds}")
         since_s, furthest = time.time(), cluster.step
         cluster.until(lambda: all(seat.time_s > since_s and seat.number > furthest for seat in cluster.seats), f"progress after {kinds}")
         return time.time() - began_s - (cluster.step - first) * self.step_s
@@ -109,16 +142,59 @@ class Campaign:
         fault |= {"device": seat.device} if scope == "device" else {}
         if duration != "for good":
             fault |= {"once": True} if duration == "once" else {"until_s": time.time() + self._dice.uniform(*duration)}
+        self._conditions[fault["id"]] = self._change_host(fault)
         if scope == "host":  # a stopped node closes no connection, as after a loss of power
             node = self._cluster.nodes[seat.node]
             signal_all(node.freeze(), signal.Signals[fault["how"]])
             self._down.add(seat.node)
         else:
             self._cluster.add_fault(**fault)
-        if fault["where"] == "start":  # the board's loss ends the worker, and its devices then do not come up
+        if fault["where"] == "start" or fault["how"] == "unmount":  # these show in a restart
             with contextlib.suppress(ProcessLookupError):
                 os.kill(seat.pid, signal.SIGKILL)
         return fault
+
+    def _change_host(self, fault: dict) -> contextlib.ExitStack:
+        """Bring about a fault that is not simulated. Closing the result ends it."""
+        condition = contextlib.ExitStack()
+        match fault["how"]:
+            case "edit":
+                script = self._cluster.folder / JOB.name
+                script.write_text(re.sub(r"learning_rate=.*,", f"learning_rate={fault['id'] + 1}e-4,", script.read_text()))
+            case "full":
+                condition.enter_context(self._disk.full())
+            case "unmount":
+                condition.enter_context(self._disk.unmounted())
+            case "leak":
+                condition.enter_context(self._memory.limited(256 << 20))
+        return self._cluster.enter_context(condition)
+
+    def _ends(self, fault: dict) -> bool:
+        """Return True once a fault is over, and undo what it has done to the host."""
+        if not self._is_over(fault):
+            return False
+        struck = self._cluster.folder / f"struck-{fault['id']}"
+        if fault.get("once") and struck.exists() and all(seat.time_s < struck.stat().st_mtime + 2 for seat in self._cluster.seats):
+            return False
+        self._conditions[fault["id"]].close()
+        return True
+
+    def footprint(self) -> dict[str, int]:
+        """Return what the job's processes and checkpoints take, as the median of several looks."""
+        looks = []
+        while len(looks) < 5:
+            time.sleep(3)
+            with contextlib.suppress(psutil.Error, FileNotFoundError):
+                processes = {process for node in self._cluster.nodes.values() for process in node.processes()}
+                look = {
+                    "processes": len(processes),
+                    "open_files": sum(process.num_fds() for process in processes),
+                    "resident_bytes": sum(process.memory_info().rss for process in processes),
+                    "checkpoint_bytes": folder_bytes(self._cluster.run / "packs"),
+                    "run_folder_bytes": folder_bytes(self._cluster.run),
+                }
+                looks.append(look)
+        return {name: statistics.median(look[name] for look in looks) for name in looks[0]}
 
     def _is_over(self, fault: dict) -> bool:
         """A fault that lasts for good is over when no rank trains on its part."""
@@ -153,10 +229,14 @@ class Campaign:
         cluster.until(lambda: sum("as a spare" in node.stderr for node in fresh) >= min(needed, len(fresh)), "spares")
 
 
-def plan(count: int, dice: random.Random) -> list[list[str]]:
+def folder_bytes(folder: Path) -> int:
+    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+
+
+def plan(count: int, dice: random.Random, mix: dict) -> list[list[str]]:
     """Return at least `count` faults in groups that strike together. Each kind occurs at least once."""
-    total = sum(kind[0] for kind in KINDS.values())
-    kinds = [name for name, kind in KINDS.items() for _ in range(max(1, round(count * kind[0] / total)))]
+    total = sum(kind[0] for kind in mix.values())
+    kinds = [name for name, kind in mix.items() for _ in range(max(1, round(count * kind[0] / total)))]
     dice.shuffle(kinds)
     groups: list[list[str]] = []
     for kind in kinds:
@@ -168,22 +248,41 @@ def plan(count: int, dice: random.Random) -> list[list[str]]:
 
 
 def skipped_steps(cluster: FaultyCluster) -> list[int]:
-    return [int(path.name.partition("-")[0]) for path in cluster.folder.glob("run/runs/main/skipped/*-skip.json")]
+    return [int(path.name.partition("-")[0]) for path in cluster.run.glob("runs/main/skipped/*-skip.json")]
 
 
 def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
     lost_s = defaultdict(list)
     plain = with_deepspeed(folder)
     env = plain | {"PAUSE_S": str(PAUSE_S), "UNBROKEN_SKIP_BAD_STEPS": "10"}
-    script, size = [JOB, folder / "job", "zero3", FOREVER], f"{NODES}:{NODES}"
-    with FaultyCluster(folder / "job", script, size=size, workers=1, devices=DEVICES, attach=True, env=env) as cluster:
-        campaign, began_s = Campaign(cluster, seed), time.time()
+    spares = SPARES
+    devices = DEVICES
+    disk = memory = None
+    (folder / "job").mkdir()
+    script = [shutil.copy(JOB, folder / "job"), folder / "job", "zero3", FOREVER]
+    with contextlib.ExitStack() as stack:
+        if groups[0][0] in BYTEROBUST:
+            plain["SAVE_STEPS"] = "10"
+            env = plain | {"PAUSE_S": "0.6", "UNBROKEN_ON_SIGNAL": "leave"}
+            spares = 1
+            devices = ",".join(map(str, range(32)))  # few nodes are rebooted then, which would hide a leak
+            disk = stack.enter_context(SharedDisk(folder / "job" / "shared", 128))
+            memory = stack.enter_context(MemoryGroup())
+        shape = {"size": f"{NODES}:{NODES}", "workers": 1, "devices": devices}
+        cluster = stack.enter_context(FaultyCluster(folder / "job", script, **shape, attach=True, env=env, run="shared/run"))
+        campaign = Campaign(cluster, seed, spares, disk, memory)
+        began_s = time.time()
         for number, kinds in enumerate(groups, 1):
             campaign.repair(len(kinds))
             seconds = campaign.strike(kinds)
             lost_s[kinds[0] if len(kinds) == 1 else "Two at once"].append(round(seconds, 1))
             print(f"{number} of {len(groups)}, step {cluster.step}: {' and '.join(kinds)} cost {seconds:.1f} s", flush=True)
-        campaign.repair(SPARES)
+            if number == 1 + len(groups) // 20:  # the fork servers have learned their imports by now
+                campaign.repair(spares)
+                before = campaign.footprint()
+        campaign.repair(spares)
+        after = campaign.footprint()
+        print(f"footprint: {before} before, {after} after", flush=True)
         steps = cluster.step + 50
         (cluster.folder / "stop.new").write_text(str(steps))
         (cluster.folder / "stop.new").rename(cluster.folder / "stop")
@@ -191,8 +290,12 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
     expected = plain_weights(folder / "plain", [JOB, folder / "plain", "zero3", steps], NODES, plain)
     evicted = [part for part, kind in campaign.blamed.items() if kind == "evict"]
     same_bits = cluster.weights() == expected and len(expected) == NODES
+    grown = [name for name in before if name != "run_folder_bytes" and after[name] > MAX_GROWTH * before[name]]  # the journal must grow
+    strays = disk.strays if disk else []
     return {
-        "passed": code == 0 and same_bits and not skipped and not evicted,
+        "passed": code == 0 and same_bits and not (skipped or evicted or grown or strays),
+        "footprint": {"before": before, "after": after, "grown": grown},
+        "below_mount_point": strays,
         "seed": seed,
         "faults": sum(map(len, groups)),
         "steps": steps,
@@ -258,6 +361,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=("faults", "bugs", "model"))
     parser.add_argument("--count", type=int, default=100)
+    parser.add_argument("--mix", choices=MIXES, default="llama3")
     parser.add_argument("--only", nargs="+", default=[], metavar="KIND", help="Inject these faults instead. Join two with +.")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
@@ -266,7 +370,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = (args.dir or Path(scratch)).resolve()
         if args.part == "faults":
-            groups = [group.split("+") for group in args.only] or plan(args.count, random.Random(args.seed))
+            groups = [group.split("+") for group in args.only] or plan(args.count, random.Random(args.seed), MIXES[args.mix])
             result = faults(folder, groups, args.seed)
         else:
             result = bugs(folder) if args.part == "bugs" else model(folder, args.model)

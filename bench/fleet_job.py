@@ -1,7 +1,8 @@
 """An ordinary Trainer script on simulated hardware: FOLDER MODEL STEPS. It never imports unbroken.
 
 MODEL is "zero3" for a tiny GPT-2 under DeepSpeed, or the name of a pretrained model, which is fine-tuned on FOLDER/text. The job also
-stops at the step that FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step.
+stops at the step that FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step. With SAVE_STEPS, it evaluates and
+saves that often.
 """
 
 import hashlib
@@ -17,6 +18,7 @@ from tests.rigs.faulty_hardware import log_step, touch
 
 folder, name, steps = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 pause_s = float(os.environ.get("PAUSE_S", "0"))
+save_steps = int(os.environ.get("SAVE_STEPS", "0"))
 touch("start")
 
 
@@ -29,6 +31,15 @@ class Tokens(torch.utils.data.Dataset):
     def __getitem__(self, index):
         touch("data")
         return {"input_ids": self.ids[index], "labels": self.ids[index]}
+
+
+class HeldOut(Tokens):
+    def __len__(self):
+        return 6
+
+    def __getitem__(self, index):
+        touch("eval")
+        return super().__getitem__(index)
 
 
 class Text(torch.utils.data.Dataset):
@@ -63,6 +74,8 @@ def compute(seconds):
 
 
 def on_device(module, inputs, output):
+    if not module.training:
+        return output
     compute(pause_s / 6)
     output.register_hook(lambda gradient: compute(pause_s / 3))
     return output * touch("loss")
@@ -79,11 +92,16 @@ if name == "zero3":
     automatic = ["train_micro_batch_size_per_gpu", "train_batch_size", "gradient_accumulation_steps", "gradient_clipping"]
     config = dict.fromkeys(automatic, "auto") | {"zero_optimization": {"stage": 3, "reduce_bucket_size": 100_000}}
 args = hf.TrainingArguments(
-    folder / "out",
+    folder / "shared" / "out",
+    learning_rate=5e-5,
     per_device_train_batch_size=2,
     max_steps=steps,
     lr_scheduler_type="constant",
-    save_strategy="no",
+    save_strategy="steps" if save_steps else "no",
+    eval_strategy="steps" if save_steps else "no",
+    save_steps=save_steps,
+    eval_steps=save_steps,
+    save_total_limit=2,
     report_to="none",
     use_cpu=True,
     deepspeed=config,
@@ -100,7 +118,7 @@ else:
     data, layers = Text(), [model.get_input_embeddings()]
 for layer in layers:
     layer.register_forward_hook(on_device)
-hf.Trainer(model, args, train_dataset=data, callbacks=[Watch()]).train()
+hf.Trainer(model, args, train_dataset=data, eval_dataset=HeldOut(), callbacks=[Watch()]).train()
 
 weights = hashlib.sha256()
 for parameter in model.parameters():

@@ -32,10 +32,11 @@ class Step(NamedTuple):
 class FaultyCluster(contextlib.ExitStack):
     """`size` is the value of --nnodes. With `attach`, each node runs `unbroken run --attach` before an unchanged torchrun command."""
 
-    def __init__(self, folder, script, *, size="1", workers=2, devices="0,1,2", attach=False, env=None):
+    def __init__(self, folder, script, *, size="1", workers=2, devices="0,1,2", attach=False, env=None, run="run"):
         super().__init__()
         folder.mkdir(exist_ok=True)
         self.folder, self.nodes, self.faults = folder, {}, []
+        self.run = folder / run
         self._script, self._size, self._attach = [str(word) for word in script], size, attach
         self._flags = ["--nnodes", size, "--nproc-per-node", str(workers)]
         if size != "1":
@@ -50,7 +51,7 @@ class FaultyCluster(contextlib.ExitStack):
         env = self._env | {"UNBROKEN_HEALTH_NODE": name, "UNBROKEN_FAILURE_DOMAIN": name} | env
         args, command = [*self._flags, *self._script], None
         if self._attach:
-            args, command = ["--attach", str(self.folder / "run"), "--", "torchrun", *args], [sys.executable, "-m", "unbroken", "run"]
+            args, command = ["--attach", str(self.run), "--", "torchrun", *args], [sys.executable, "-m", "unbroken", "run"]
         node = self.nodes[name] = Node(self.folder / f"{name}-{self._count}", args, env, command)
         self.callback(node.close)
         return node
@@ -91,7 +92,7 @@ class FaultyCluster(contextlib.ExitStack):
 
     @property
     def board(self):
-        return read_board(DiskTier(str(self.folder / "run")), time.time())
+        return read_board(DiskTier(str(self.run)), time.time())
 
     @property
     def output(self):

@@ -31,7 +31,7 @@ def cuda(text):
 
 
 def set_faults(path, faults):
-    """Each fault has `where` ("start", "device", "data" or "loss") and `how`, and may have `node`, `device`, `text` and `until_s`."""
+    """Each fault has `where` (start, device, data, loss or eval) and `how`, and may have `node`, `device`, `text` and `until_s`."""
     Path(f"{path}.new").write_text(json.dumps(faults))
     os.replace(f"{path}.new", path)
 
@@ -64,6 +64,10 @@ def _suffer(how, text):
             time.sleep(SLOW_S)
         case "hang":
             time.sleep(86400)
+        case "leak":  # until the kernel's OOM killer ends it
+            Path("/proc/self/oom_score_adj").write_text("1000")
+            leaked = [b"x" * (16 << 20) for _ in range(128)]
+            raise MemoryError(f"no limit was reached after {len(leaked)} blocks")
         case "raise":
             raise RuntimeError(text)
         case "abort":

@@ -128,6 +128,7 @@ class Node(virtual_job.Launcher):
             self.env = dict(os.environ) | command.policy.environment() | {"UNBROKEN_KEEPER_PID": str(os.getpid())}
         self.links = WorkerLinks(str(folder / "launch"), keeps_survivors=command.survivors == "stay")
         self.links.send = lambda pid, notice: next(one for one in world.workers if one.pid == pid).notices.append(notice)
+        self.links.launch.replaces_signalled = command.replaces_signalled
         self.env["UNBROKEN_LAUNCH_FILE"] = self.links.path
         self.said, self.end = [], None
         endpoint = dataclasses.replace(command.endpoint, given_name=f"host-{name}")

@@ -14,6 +14,7 @@ from unbroken.agent.coordinator import Coordinator
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.service import say
+from unbroken.core.log import ignore_write_errors
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.paths import check_lineage
@@ -44,6 +45,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     listener = listen(path)
     os.chdir("/")
+    ignore_write_errors("stdout")
+    ignore_write_errors("stderr")
     say(f"process {os.getpid()} serves {directory}, lineage {lineage}")
     folder = RunFolder(directory, clock, SystemNonces(), lineage)
     gc.freeze()  # a checkpoint makes thousands of objects, and each full collection would walk all modules again

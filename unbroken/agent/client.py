@@ -25,6 +25,7 @@ from unbroken.core.messages import (
     Message,
     Note,
     Refuse,
+    Shortage,
     Status,
     StatusReply,
     Verdict,
@@ -378,6 +379,8 @@ class AgentClient:
             warn_of(str(message.facts["reason"]))
         elif isinstance(message, Note):
             self._wants_snapshot |= bool(message.facts.get("snapshot"))
+        elif isinstance(message, Shortage):
+            logger.warning(f"WARNING: {message.text}")
         elif isinstance(message, DamageFound):
             text = f"a stored checkpoint is damaged, training continues, and the next start skips it: {message.text}"
             warnings.warn(text, CheckpointWarning, stacklevel=4)

@@ -13,7 +13,7 @@ import socket
 from collections import deque
 from typing import Any
 
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from unbroken.agent.arbiter import RetryArbiter
 from unbroken.agent.background import BackgroundTasks
@@ -79,6 +79,7 @@ class Coordinator(NodeAgent):
         self._retained_by: Client | None = None
         self._clocks: dict[str, list[ClockEntry]] = {}
         self._clocks_due_s = 0.0
+        self._shortages: dict[str, str] = {}
         self._answers |= {
             m.Retain: self._retain,
             m.Begin: self._begin,
@@ -115,7 +116,43 @@ class Coordinator(NodeAgent):
         self._diagnosis.call(lambda: self._judge.look(facts["last_applied"] if facts["last_applied"] != facts["base"] else None))
         self._watchdog.obey(self._judge.alarm, is_default=True)
         self._followers.publish(self._judge)
-        self._folder.publish(facts | self._node_facts() | self._judge.facts())
+        self._review_shortages()
+        self._folder.publish(facts | self._node_facts() | self._judge.facts() | self._troubles())
+
+    def _review_shortages(self) -> None:
+        """Tell the user once that checkpoints were deleted early."""
+        kept = self._folder.num_kept
+        if kept is None:
+            self._shortages.pop("disk", None)
+            return
+        which = "the newest checkpoint is" if kept == 1 else f"the newest {kept} checkpoints are"
+        text = f"the disk is nearly full, so only {which} kept, besides milestones. Memory snapshots are not affected"
+        if "disk" not in self._shortages:
+            say(text)
+            self._server.tell(m.Shortage(text=text), rank=0)
+        self._shortages["disk"] = text
+
+    def _troubles(self) -> dict[str, Any]:
+        facts: dict[str, Any] = {}
+        if self._shortages:
+            facts["shortages"] = list(self._shortages.values())
+        if self._board.waiting is not None:
+            facts["board"] = to_builtins(self._board)
+        return facts
+
+    def _need_slots(self, client: Client, message: m.NeedSlots) -> None:
+        super()._need_slots(client, message)
+        if any(slot.is_on_disk for slot in self._table.slots_of(client.rank)):
+            self._shortages["memory"] = (
+                "host memory is short, so snapshots are staged on disk. A lost node goes back to the newest checkpoint"
+            )
+        else:
+            self._shortages.pop("memory", None)
+
+    def _vacate(self) -> None:
+        self._registry.is_vacating = True
+        self._registry.end_restart()
+        self._registry.settle()
 
     def _node_facts(self) -> dict[str, Any]:
         if (now_s := self._clock.monotonic()) >= self._clocks_due_s:  # this visits every rank, so not at every step
@@ -305,6 +342,7 @@ class Coordinator(NodeAgent):
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
         facts["members"] = heapq.nsmallest(MAX_MEMBERS_SHOWN, [*self._server.ranks, *self._followers.ranks])
         facts["workers"] = self._num_workers()
+        facts |= self._troubles() | {"is_busy": self._tasks.is_under_way or self._registry.persisting is not None}
         facts["rank_times"], facts["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
         client.send(
             m.StatusReply(

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from unbroken.agent.disk_space import DiskSpace
 from unbroken.agent.remover import Remover
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
@@ -89,6 +90,10 @@ class RunFolder:
         self._lacking = ""
         self.rules = Rules()
         self.remover = Remover()
+        self.space = DiskSpace(directory)
+        self.num_kept: int | None = None
+        """How many of the newest checkpoints are left, while that is fewer than the rules ask for."""
+        self.is_after_outage = False
         self._turn = threading.Lock()
         self._is_starting = False
 
@@ -224,6 +229,30 @@ class RunFolder:
             if not self._is_starting:
                 self.remover.expect(repository.withdraw(self._keep(repository), writer=self.writer, clock=self.clock))
 
+    def make_room(self) -> None:
+        """Delete recent checkpoints, oldest first, while the disk is short. Call in the persist thread, between two saves.
+
+        The newest stays, and so does each that another rule than `keep` retains. Raises OSError or UnbrokenError.
+        """
+        repository = self._repository
+        if repository is None or self._live_journal is None or (self.num_kept is None and not self.space.is_short()):
+            return
+        keep = self._keep(repository)
+        num_stored = min(keep.newest, len(repository.visible()))
+        if num_stored == keep.newest and not self.space.is_short():
+            self.num_kept = None
+        for newest in range(num_stored - 1, 0, -1):
+            self.remover.wait(REMOVAL_WAIT_S)
+            with self._turn:
+                if self._is_starting or not self.space.is_short():
+                    return
+                self.space.drop_ballast()
+                self.remover.expect(repository.withdraw(msgspec.structs.replace(keep, newest=newest), writer=self.writer, clock=self.clock))
+            self.remover.start(lambda error: None)  # the collection after the next commit tries again, and reports it
+            self.num_kept = newest
+        self.remover.wait(REMOVAL_WAIT_S)
+        self.space.is_over_quota = False
+
     def keep_stacks(self, step: int, generation: int, text: str) -> str:
         """Save a hang's stack dump, delete the oldest dumps, and return the path. The library never reads these files."""
         taken = self._tier.list(paths.HANGS)
@@ -240,6 +269,7 @@ class RunFolder:
             self._is_starting = True
         self.remover.wait(wait_s)
         self.remover.cancel()
+        self.space.drop_ballast()
         if self._lease is not None:
             self._lease.release()
             self._lease = None
@@ -330,6 +360,7 @@ class RunFolder:
                 witnessed=witnessed,
                 at_most=request.at_most,
                 last_step=last_step,
+                is_after_outage=self.is_after_outage,
             )
             if choice.source == "fresh" and self._repository is not None:
                 require_log(self._repository.log)

@@ -154,6 +154,9 @@ class Follower(NodeAgent):
     def _is_persisting(self) -> bool:
         return self._directive.phase != "idle" and bool(self._held)
 
+    def _vacate(self) -> None:
+        self._hold(self._directive.hold)
+
     def _retire(self) -> None:
         self._is_retired, self._has_resumed = True, False
 
@@ -204,5 +207,6 @@ class Follower(NodeAgent):
         shared = self._directive.facts if self._directive.facts.get("generation") == self.generation else {}
         own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts}
         own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
+        own["is_busy"] = bool(self._tasks)
         own["rank_times"], own["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))

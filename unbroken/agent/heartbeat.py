@@ -5,8 +5,8 @@ stopped, stuck in C code or holding the GIL, and no background thread can make a
 stacks after the page. The shared file offset gives their length.
 
 The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, the number
-of step times recorded, and 1 once a step has followed an evaluation or save. The last 64 step times, in seconds, start at index 16. They are
-followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
+of step times recorded, and 1 once a step has followed an evaluation or save. The last 64 step times, in seconds, start at index 16.
+They are followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
 """
 
 from __future__ import annotations

@@ -31,6 +31,7 @@ from unbroken.core.ownership import disagreements
 from unbroken.core.ports import failpoint
 from unbroken.snapshot.memory_source import Diverged, first_few
 from unbroken.snapshot.slot_table import SnapshotId
+from unbroken.store import paths
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.repository import Repository
 
@@ -40,8 +41,8 @@ MAX_WRITES = 3
 MAX_COMPARED = 4
 """At most this many diverged nodes are compared piece by piece."""
 
-IDLE_WAIT_S = 60.0
-"""The idle thread wakes this often, so that no wait is unbounded."""
+IDLE_WAIT_S = 2.0
+"""The idle thread looks at the free disk space this often."""
 
 
 @dataclass(frozen=True)
@@ -123,13 +124,20 @@ class Persister:
                 job, self._job = self._job, None
                 journals, self._unsynced = list(self._unsynced.values()), {}
                 is_ending = self._ending  # read with the journals, so that none is handed over in between
+            self._make_room()
             for journal in journals:
                 try_sync(journal)
             if job is not None:
-                self._done(self._persist(job))
-                self._folder.remover.start(partial(_collect_failed, job))
+                with job.memory.gate.using_space():
+                    self._done(self._persist(job))
+                    self._folder.remover.start(partial(_collect_failed, job))
+                    self._make_room()
             elif not journals and is_ending:
                 return
+
+    def _make_room(self) -> None:
+        with contextlib.suppress(OSError, UnbrokenError):  # the next turn tries again, and a save that fails is reported
+            self._folder.make_room()
 
     def _persist(self, job: PersistJob) -> Outcome:
         start_s = self._folder.clock.monotonic()
@@ -181,6 +189,9 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
             if attempt == MAX_WRITES:
                 raise
     failpoint("drain.committed")
+    origin = paths.origin(job.journal.generation.nonce)
+    packs = {path: size for receipt in _receipts(written) for path, size in receipt.packs.items() if paths.origin_of(path) == origin}
+    folder.space.committed(cut.step, packs)
     for text in (report.altered for report in written if report.altered):
         _note(job, MEMORY_ALTERED, text)
         print(f"memory altered: {text}", flush=True)

@@ -66,6 +66,8 @@ class SnapshotRegistry:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.witnessed = False
+        self.is_vacating = False
+        """The next start needs the slots' memory, so their snapshots are dropped once the newest is durable."""
         self.has_workers: Callable[[], bool] = bool
         self._tell = tell
         self._folder = folder
@@ -263,6 +265,9 @@ class SnapshotRegistry:
             # A rescue or a peer's copy has made up for the rank that left. The job may not restart, so commit it now.
             if self._fates.get(stamp) == "abandoned":
                 del self._fates[stamp]
+        if self.is_vacating and cuts and self._draining is None and self._fates.get(_stamp(cuts[0])) == "committed":
+            while cuts:
+                self.table.drop(cuts.pop())
         self._hold(cuts)
         self._tell_overtaken()
         waiting = self._next()

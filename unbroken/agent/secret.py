@@ -49,7 +49,7 @@ def read_secret(directory: str, name: str, clock: Clock) -> bytes:
         clock.sleep(0.2)
     raise Refused(
         f"cannot read {path}, which node 0 has written ({cause}). Put the run folder on a file system that all nodes share, and run "
-        "as the same user on each"
+        "as the same user on each. Without a shared file system, use a bucket, such as s3://bucket/run"
     )
 
 

@@ -63,6 +63,7 @@ class NodeAgent(ABC):
         self._lonely_since: float | None = self._clock.monotonic()
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
+        self._board = m.Posted(time_s=0.0, waiting=None)
         self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             m.NeedSlots: self._need_slots,
@@ -71,6 +72,8 @@ class NodeAgent(ABC):
             m.Watch: self._watch,
             m.Leaving: self._leaving,
             m.Dismiss: self._dismiss,
+            m.Retrying: self._retrying,
+            m.Posted: self._posted,
         }
 
     def _offer_rescue(self, journal: EventSink) -> None:
@@ -92,6 +95,10 @@ class NodeAgent(ABC):
         """Return True while a snapshot in this node's memory is on its way to disk."""
 
     @abstractmethod
+    def _vacate(self) -> None:
+        """Close the slots that the table has taken back, as soon as the restart can do without them."""
+
+    @abstractmethod
     def _close(self) -> int:
         """Shut down, and return the exit code."""
 
@@ -111,6 +118,7 @@ class NodeAgent(ABC):
     def serve(self) -> int:
         """Serve until the last client is gone and all READY snapshots are durable, or until `stop`. Returns the exit code."""
         self._memory.gate.path = lock_path(self._directory, self._folder.lineage, self._first_rank)
+        self._memory.gate.space = self._folder.space
         while not self._is_over():
             self._server.turn(self._patience_s())
             self._keep_place()
@@ -286,6 +294,17 @@ class NodeAgent(ABC):
             self._server.forget_keeper(message.keeper_pid)
         self._retire()
         client.send(message)
+
+    def _retrying(self, client: Client, message: m.Retrying) -> None:
+        self._folder.is_after_outage = message.is_after_outage
+        self._folder.space.is_over_quota = message.is_over_quota
+        if message.lacks_memory and not self._server.ranks:
+            say("the job has run out of memory, so the slots are given back")
+            self._table.take_back()
+            self._vacate()
+
+    def _posted(self, client: Client, message: m.Posted) -> None:
+        self._board = message
 
     def _retire(self) -> None:
         """Make way for the agent that serves this node under its new ranks."""

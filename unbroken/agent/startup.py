@@ -44,7 +44,7 @@ class StartHandler:
         if self._cuts()[:1] != self._registry.cuts()[:1]:  # this job can only get the newest step from the disk
             self._registry.end_restart()
         writing = self._registry.persisting
-        if writing is not None and (message.followers or len(writing.slots) < writing.world_size) and writing not in self._cuts():
+        if writing is not None and self._needs_on_disk(writing):
             self._tasks.ask(client, message, self._wait_for_commit, lambda client, message, _: self._plan(client, message))
             return
         if not self._folder.looks_at_copy(message):
@@ -70,6 +70,10 @@ class StartHandler:
         self._tried.add(choice.key)
         self._tasks.ask(client, message, lambda say: mend(self._folder, url, commit, say), self._mended)
 
+    def _needs_on_disk(self, cut: MemoryCut) -> bool:
+        has_several_nodes = bool(self._request.followers) or len(cut.slots) < cut.world_size
+        return self._registry.is_vacating or (has_several_nodes and cut not in self._cuts())
+
     def _cuts(self) -> list[MemoryCut]:
         """Return the memory snapshots that the starting job can restore."""
         return [cut for cut in self._registry.cuts() if self._request.from_peers or len(cut.slots) == cut.world_size]
@@ -83,6 +87,7 @@ class StartHandler:
             clock.sleep(0.01)
 
     def _plan(self, client: Client, message: Begin) -> None:
+        self._registry.is_vacating = False
         plan = self._folder.begin(message, self._cuts(), witnessed=self._registry.witnessed, last_applied=self._registry.last_applied)
         self._registry.witnessed |= message.restart_count == 0
         clock = self._registry.table.clock()

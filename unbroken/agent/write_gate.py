@@ -1,6 +1,7 @@
 """Let a checkpoint's write give way: it pauses while the script saves its own files, and ends when a newer snapshot replaces it.
 
 A script announces its save with a shared lock on a file next to the agent's socket. That needs no connection, and a kill releases it.
+If the disk has no room for both, the write ends instead. The script then waits on a second lock until the space is free again.
 """
 
 from __future__ import annotations
@@ -12,14 +13,19 @@ import threading
 from collections.abc import Iterator
 
 from unbroken.agent.channel import address
+from unbroken.agent.disk_space import DiskSpace
 from unbroken.core.errors import SaveFailed
-from unbroken.core.ports import Clock
+from unbroken.core.os import try_lock
+from unbroken.core.ports import Clock, SystemClock
 from unbroken.snapshot.slot_table import SnapshotId
 
 POLL_S = 0.05
 
 MAX_PAUSE_S = 600.0
 """A write gives way for this long after its first pause, so that a save that hangs cannot stop all checkpoints."""
+
+MAX_SPACE_WAIT_S = 20.0
+_SPACE_SUFFIX = "-space"
 
 _lock_paths: set[str] = set()
 
@@ -44,7 +50,16 @@ def own_save() -> Iterator[None]:
                 stack.callback(os.close, fd)
                 fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # a process that is forked meanwhile keeps the descriptor
+                _wait_for_space(path)
         yield
+
+
+def _wait_for_space(path: str) -> None:
+    clock = SystemClock()
+    deadline_s = clock.monotonic() + MAX_SPACE_WAIT_S
+    with open(path + _SPACE_SUFFIX, "rb") as file:  # it exists once the disk has been short
+        while not try_lock(file.fileno()) and clock.monotonic() < deadline_s:
+            clock.sleep(POLL_S)
 
 
 class WriteGate:
@@ -52,11 +67,14 @@ class WriteGate:
 
     Attributes:
         path: The agent's `lock_path`.
+        space: The disk that the packs go to.
         cancelled: The snapshot that must not be written any further.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.path = ""
+        self.space: DiskSpace | None = None
+        self._measure_at_s = 0.0
         self.cancelled: SnapshotId | None = None
         self._clock = clock
         self._paused: SnapshotId | None = None
@@ -65,15 +83,35 @@ class WriteGate:
 
     def wait(self, snapshot: SnapshotId) -> None:
         """Return when the write of `snapshot` may continue. Raises SaveFailed if it is cancelled."""
+        self._require_space()
         while snapshot != self.cancelled:
             if not self._is_script_saving():
                 return
+            if self.space is not None and self.space.is_short():  # a paused write would keep what it has written
+                raise SaveFailed("the disk is nearly full, so the write has given way to the script's own save")
             if snapshot != self._paused:
                 self._pause_until_s, self._paused = self._clock.monotonic() + MAX_PAUSE_S, snapshot
             if self._clock.monotonic() >= self._pause_until_s:
                 return
             self._clock.sleep(POLL_S)
         raise SaveFailed("the write was cancelled in favour of the run's last snapshot")
+
+    @contextlib.contextmanager
+    def using_space(self) -> Iterator[None]:
+        """If the disk is short, hold the script's saves back during a write and the deletions that follow it."""
+        with contextlib.ExitStack() as stack:
+            if self.space is not None and self.space.is_short():
+                with contextlib.suppress(OSError):
+                    try_lock(stack.enter_context(open(self.path + _SPACE_SUFFIX, "ab")).fileno())
+            yield
+
+    def _require_space(self) -> None:
+        now_s = self._clock.monotonic()
+        if self.space is None or now_s < self._measure_at_s:
+            return
+        if self.space.is_full():
+            raise SaveFailed("No space left on device, apart from a margin for the job's own files")
+        self._measure_at_s = now_s + POLL_S
 
     def _is_script_saving(self) -> bool:
         with self._probing, contextlib.suppress(OSError), open(self.path, "rb") as file:
@@ -84,6 +122,7 @@ class WriteGate:
         return False
 
     def close(self) -> None:
-        """Remove the lock file."""
-        with contextlib.suppress(OSError):
-            os.unlink(self.path)
+        """Remove the lock files."""
+        for path in (self.path, self.path + _SPACE_SUFFIX):
+            with contextlib.suppress(OSError):
+                os.unlink(path)

@@ -157,6 +157,7 @@ def choose(
     witnessed: bool = False,
     at_most: int | None = None,
     last_step: int = 0,
+    is_after_outage: bool = False,
 ) -> Choice:
     """Return the step that a run resumes from. The function is pure.
 
@@ -170,6 +171,7 @@ def choose(
         witnessed: The caller saw the job's earlier attempts, and none opened a generation.
         at_most: The newest acceptable step.
         last_step: The newest step in the journal of the newest generation.
+        is_after_outage: The last attempt has failed for a reason that has nothing to do with its snapshot.
 
     Raises:
         NoCheckpoint: A checkpoint is required and none is usable (I10).
@@ -185,7 +187,7 @@ def choose(
             passed.setdefault(cut.key, reason)
     if best := newest(memory, commits, passed, at_most):
         older = newest(_at_boundaries(memory), _at_boundaries(commits), passed, at_most)
-        if older is not None and _has_failed_early(best, state, last_step):
+        if older is not None and not is_after_outage and _has_failed_early(best, state, last_step):
             passed[best.key] = "the last restart from it did not get past that step's evaluation or save"
             best = older
         notes = tuple(f"passed over: {text}" for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections import Counter
 from pathlib import Path
 from statistics import median
@@ -72,7 +73,7 @@ def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
     from unbroken.store.tiers.choose import tier_at
 
     clock, tier = SystemClock(), tier_at(folder)
-    while (status := status_before_run(tier, unix_time(clock))) is not None:
+    while (status := status_before_run(tier, unix_time(clock)) or _ask_local_agent(folder, unix_time(clock))) is not None:
         if as_json:
             print_json(asdict(status) | {"health": None, "outlook": None, "cost": None})
         else:
@@ -81,6 +82,19 @@ def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
             return True
         clock.sleep(RENEW_S)
     return False
+
+
+def _ask_local_agent(folder: str, now_s: float) -> Status | None:
+    """If the folder's file system is gone, only the agent knows of the run."""
+    from unbroken.agent.client import ask_agent
+    from unbroken.planner.status import status_from_agent
+    from unbroken.store.paths import RUN
+    from unbroken.store.tiers.choose import absolute, is_object
+
+    if is_object(folder) or os.path.exists(os.path.join(absolute(folder), RUN)):
+        return None
+    reply = ask_agent((absolute(folder), MAIN_LINEAGE, 0))
+    return None if reply is None else status_from_agent(reply.facts, now_s)
 
 
 def _show_run(
@@ -167,6 +181,14 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
         out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
     if status.gave_up is not None:
         out.print(styled(status.gave_up.text, "bold red", f" {status.gave_up.remedy}"))
+        if status.gave_up.cause is not None and status.gave_up.cause.message:
+            out.print(styled("The whole error:", "bold", f" {status.gave_up.cause.message}"))
+    if status.state == "stopped" and not status.finished and 0 < status.step < (status.total_steps or 0):
+        out.print("Training is unfinished. Run the same command again to resume.")
+    if status.waiting is not None and status.waiting.remedy:
+        out.print(styled(status.waiting.remedy, "bold yellow"))
+    for shortage in status.shortages:
+        out.print(styled(shortage, "bold yellow"))
     if status.late is not None:
         out.print(styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow"))
     if status.unprotected is not None:

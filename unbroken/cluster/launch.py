@@ -40,11 +40,13 @@ from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
+from unbroken.compat.torchrun import quieten_native_log
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.failures import Failure, describe
 from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
+from unbroken.core.log import ignore_write_errors
 from unbroken.core.ports import SystemClock, environment
 from unbroken.core.trial import trial_in_force
 from unbroken.core.unprotected import Unprotected
@@ -88,6 +90,8 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
     """Run a command line to its end. Returns the outcome, and whether JSON was asked for. Takes over the process's signals."""
+    ignore_write_errors("stderr")
+    quieten_native_log()
     restore = process_state()
     try:
         outcome, wants_json = _launch(argv, say, is_one_job=False)
@@ -128,6 +132,7 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
             raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
         tasks.gather()
         links = WorkerLinks(os.path.join(scratch, "launch"), keeps_survivors=_keeps_survivors(command, say))
+        links.launch.replaces_signalled = command.replaces_signalled
         _report_to_supervisor(command, links)
         try:
             with contextlib.closing(links), voting(command.slurm_step, argv, links, command.endpoint.rules.timeouts, say) as vote:

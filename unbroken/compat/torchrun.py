@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import inspect
+import os
 from collections.abc import Callable
 from typing import Any, TextIO
 
@@ -38,3 +41,13 @@ def tail_log(role: str, sources: dict[int, str], target: TextIO, prefixes: dict[
     if "log_line_filter" in inspect.signature(TailLog).parameters:
         return TailLog(role, sources, target, prefixes, log_line_filter=keeps)
     return TailLog(role, sources, target, prefixes)
+
+
+def quieten_native_log() -> None:
+    """Show only errors of torch's C++ code, which prints a stack trace for each lost node.
+
+    TORCH_CPP_LOG_LEVEL is read when torch is imported, and an attached torchrun has done that already.
+    """
+    if "TORCH_CPP_LOG_LEVEL" not in os.environ:
+        with contextlib.suppress(OSError, ValueError):  # a build with glog
+            ctypes.c_int.in_dll(ctypes.CDLL("libc10.so"), "FLAGS_caffe2_log_level").value = 2

@@ -16,12 +16,14 @@ class Waiting(Struct, frozen=True, kw_only=True):
         subject: What it waits for, such as "storage".
         error: The failure that has made it wait.
         lasted_s, limit_s: How long it has waited, and how long it will at most.
+        remedy: What a person can do to end the wait.
     """
 
     subject: str
     error: str
     lasted_s: float
     limit_s: float
+    remedy: str = ""
 
     def __str__(self) -> str:
         return f"waiting for {self.subject}, for {self.lasted_s:.0f} s of at most {self.limit_s:.0f} s: {self.error}"

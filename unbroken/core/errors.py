@@ -191,7 +191,9 @@ class CheckpointWarning(UserWarning):
 
 def describe(error: BaseException) -> str:
     """Format an error and its cause, truncated to fit a message."""
-    text = f"{type(error).__name__}: {error}"[:MAX_DESCRIPTION_CHARS]
     cause = error.__cause__
+    may_pass = isinstance(error, Permanent) and isinstance(cause, OSError)  # a full disk is permanent only for that request
+    kind = StoreError if may_pass else type(error)
+    text = f"{kind.__name__}: {error}"[:MAX_DESCRIPTION_CHARS]
     known = cause is None or str(cause)[:MAX_DESCRIPTION_CHARS] in text
     return text if known else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"

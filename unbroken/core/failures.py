@@ -148,7 +148,8 @@ class Failure(Struct, frozen=True, kw_only=True):
     @property
     def is_from_outside(self) -> bool:
         """True for a kill or a lost node, which the script has probably not caused."""
-        return self.is_node_lost or (self.kind == "unknown" and (self.rank, -signal.SIGKILL) in self.codes)
+        is_killed = dict(self.codes).get(self.rank) in (-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGTERM)
+        return self.is_node_lost or (self.kind == "unknown" and is_killed)
 
     def is_like(self, other: Failure) -> bool:
         """Return True for the same symptom. The text of a hang varies with where the other ranks wait."""

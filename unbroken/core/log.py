@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import re
 import sys
 import threading
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 logger = logging.getLogger("unbroken")
 
@@ -27,6 +29,22 @@ def _above_progress_bars() -> AbstractContextManager[object]:
         return nullcontext()
     cleared: AbstractContextManager[object] = tqdm.external_write_mode(file=sys.stderr, nolock=True)
     return cleared
+
+
+class _LossyFile(io.FileIO):
+    def write(self, data: Any) -> int:
+        try:
+            return super().write(data)
+        except OSError:
+            return len(data)
+
+
+def ignore_write_errors(name: str) -> None:
+    """Make `sys.stdout` or `sys.stderr` drop what it cannot write. A full disk or a closed terminal must not end one of our processes."""
+    stream = getattr(sys, name)
+    if stream is not None and stream is getattr(sys, f"__{name}__"):
+        lossy = io.BufferedWriter(_LossyFile(stream.fileno(), "w", closefd=False))
+        setattr(sys, name, io.TextIOWrapper(lossy, stream.encoding, "backslashreplace", line_buffering=True))
 
 
 class _StandardError(logging.Handler):

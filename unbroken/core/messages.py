@@ -16,6 +16,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.board import Waiting
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.records import Generation, Keep, Record
 from unbroken.core.rescue_messages import RescueMessage
@@ -330,6 +331,27 @@ class Note(Struct, frozen=True, kw_only=True, tag="note"):
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
+class Retrying(Struct, frozen=True, kw_only=True, tag="retrying"):
+    """From the launcher, before it starts workers after a failure: what the job has run out of, which the agent then gives back."""
+
+    is_after_outage: bool = False
+    lacks_memory: bool = False
+    is_over_quota: bool = False
+
+
+class Shortage(Struct, frozen=True, kw_only=True, tag="shortage"):
+    """To rank 0, for the user: what the agent has given back to the job, and what protection remains."""
+
+    text: str
+
+
+class Posted(Struct, frozen=True, kw_only=True, tag="posted"):
+    """From the launcher: what the job has waited for at the Unix time `time_s`. The agent can show that while the disk takes no files."""
+
+    time_s: float
+    waiting: Waiting | None
+
+
 class Error(Struct, frozen=True, kw_only=True, tag="error"):
     """The agent refuses; `code` is an exit code, `kind` the error class's name."""
 
@@ -402,6 +424,9 @@ Message = (
     | Welcome
     | Begin
     | Retain
+    | Retrying
+    | Posted
+    | Shortage
     | Plan
     | Wait
     | Replan

@@ -17,7 +17,7 @@ Record = TypeVar("Record")
 REMEDIES: dict[CauseKind, str] = {
     "script": "Fix the error first. The same command would fail in the same way.",
     "data": "Repair or remove that sample, or handle the error in the data set.",
-    "host_memory": "Give the job more host memory, or use fewer DataLoader workers and less prefetching.",
+    "host_memory": "Give the job more host memory, or make it use less: DataLoader workers, prefetching and evaluation results add up.",
     "device_memory": "Use smaller micro-batches or shorter sequences, or activation checkpointing.",
     "network": "Check the connection that the error names. `unbroken preflight` tests those between the nodes.",
     "storage": "Check the file system or bucket that the error names: its server, its free space and your quota.",
@@ -56,6 +56,7 @@ class Cause(Struct, frozen=True, kw_only=True):
         line: The script's innermost line.
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
+        message: The whole error of a refusal, if `error` lacks its advice.
     """
 
     kind: CauseKind = "unknown"
@@ -66,6 +67,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     line: str = ""
     batch: str = ""
     part: str = ""
+    message: str = ""
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
@@ -80,6 +82,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             line=failure.line,
             batch=failure.batch,
             part=str(failure.culprit or ""),
+            message=failure.message if failure.kind == "refused" else "",
         )
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct
@@ -18,7 +18,7 @@ from unbroken.core.scheduler_job import stop_in_words
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
-from unbroken.planner.board import read_board
+from unbroken.planner.board import current, read_board
 from unbroken.planner.timeline import RECENT_STEPS, Attempt, entries_of, has_steps, journal_end_s, outline_of, to_unix
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
@@ -50,6 +50,7 @@ class Status(Struct, frozen=True, kw_only=True):
         stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
         waiting: What a job that is "recovering" waits for.
         excluded: The moves that have left a device or node out of the job.
+        shortages: What was given back to a job that is short of memory or disk space, and what protection remains.
     """
 
     state: State
@@ -73,6 +74,7 @@ class Status(Struct, frozen=True, kw_only=True):
     stop_cause: str = ""
     waiting: Waiting | None = None
     excluded: tuple[Move, ...] = ()
+    shortages: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
@@ -93,6 +95,7 @@ class _Progress(Struct):
     hosts: list[str] = []
     node_names: list[str] = []
     stepped_s: float | None = None
+    shortages: tuple[str, ...] = ()
     late: Late | None = None
 
 
@@ -108,7 +111,22 @@ def read_status(
         total_steps: Overrides the length that the run recorded.
         attempt: The newest generation's journal, if the caller has already read it.
     """
-    return with_board(_read_run(repository, lease, now_s, total_steps, attempt), read_board(repository.tier, now_s))
+    board = read_board(repository.tier, now_s)
+    if board.waiting is None and lease is not None and _is_live(lease, now_s):  # a full disk still lets the lease be overwritten
+        board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
+    return with_board(_read_run(repository, lease, now_s, total_steps, attempt), board)
+
+
+def status_from_agent(facts: dict[str, Any], now_s: float) -> Status | None:
+    """Return the status of a job that waits while its folder is gone, from the facts of its agent. None if it does not wait."""
+    board = _posted(facts, now_s)
+    if board.waiting is None:
+        return None
+    return with_board(Status(state="recovering", detail="", step=facts.get("last_applied") or 0), board)
+
+
+def _posted(facts: dict[str, Any], now_s: float) -> Board:
+    return current(parse(facts.get("board"), Board) or Board(), now_s)
 
 
 def status_before_run(tier: Tier, now_s: float) -> Status | None:
@@ -125,7 +143,7 @@ def with_board(status: Status, board: Board) -> Status:
     if board.waiting is None:
         return status
     return msgspec.structs.replace(
-        status, state="recovering", detail=str(board.waiting), waiting=board.waiting, gave_up=None, finished=False
+        status, state="recovering", detail=str(board.waiting), waiting=board.waiting, gave_up=None, finished=False, eta_s=None
     )
 
 
@@ -158,7 +176,9 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
     elif stopped and "paused_by" in stopped.facts:
         state, detail = "stopped", f"paused by {stopped.facts['paused_by']}"
     elif stopped:
-        state, detail = "stopped", f"stopped by {stopped.facts.get('signal')}"
+        state, detail = "stopped", f"stopped by {stopped.facts.get('signal') or 'a signal'}"
+        if "to" in stopped.facts:
+            detail += f" to {stopped.facts['to']}"
     elif CLOSED.name in attempt.events:
         state, detail = "stopped", "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
@@ -201,6 +221,7 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         step_age_s=None if stepped_s is None else max(0.0, now_s - stepped_s),
         late=progress.late if state in ("running", "recovering") else None,
         gave_up=gave_up,
+        shortages=progress.shortages,
         finished=state == "stopped" and has_finished,
         job=_job(events.get(START.name)),
         stop_cause=str(events[STOPPED.name].facts.get("cause", "")) if state == "stopped" and STOPPED.name in events else "",

@@ -55,8 +55,8 @@ def create_slot(
 
 
 def slot_directory(directory: str, size_bytes: int) -> str:
-    """Return `directory`, unless it is on a network file system and a local temporary directory has room for this much."""
-    if not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS):
+    """Return `directory`, unless it is remote or short of space, and a local temporary directory has room for this much."""
+    if not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS) and size_bytes <= LOCAL_DISK_SHARE * _disk_space(directory):
         return directory
     for local in (tempfile.gettempdir(), "/var/tmp"):
         is_usable = os.access(local, os.W_OK) and not _file_system(local).startswith(NETWORK_FILE_SYSTEMS)

@@ -96,6 +96,8 @@ class SlotTable:
             self._frozen[slot.frozen_id], self._newest_frozen[rank] = slot, slot.frozen_id
             return [slot]
         had = sorted(self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready)
+        if request.on_disk >= num:  # the job needs the memory
+            had = [number for number in had if self._entries[number].slot.is_on_disk]
         given = [number for number in had if size_bytes <= self._entries[number].slot.size_bytes <= (request.most_bytes or math.inf)][:num]
         while len(given) < num:
             self._entries[self._next] = _Entry(rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk))
@@ -104,6 +106,11 @@ class SlotTable:
         self._given[rank], self.num_slots = given, num
         self.charge(0.0)  # new slots start from the same count
         return [self._entries[number].slot for number in given]
+
+    def take_back(self) -> None:
+        """Let `sweep` close every slot that no cut needs. Call only while no rank is connected."""
+        self._given.clear()
+        self._newest_frozen.clear()
 
     def slots_of(self, rank: int) -> list[Slot]:
         """Return the slots that may hold a snapshot of this rank."""

@@ -117,6 +117,16 @@ def plan_memory(ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: i
     return next((plan for plan in plans if plan.fits), plans[-1])
 
 
+def on_disk(plan: MemoryPlan) -> MemoryPlan:
+    """Return the plan that leaves all host memory to the job."""
+    return structs.replace(plan, slots_on_disk=plan.num_slots, frozen_on_disk=True, keeps_copies=plan.peer_bytes <= _SMALL_COPY_BYTES)
+
+
+def must_give_back(plan: MemoryPlan, available_bytes: int) -> bool:
+    """Return True if the job has used up most of the headroom that the plan has left it, and the slots hold more than the rest."""
+    return available_bytes < min(plan.snapshot_bytes, plan.available_bytes * HEADROOM / 2)
+
+
 def with_third_slot(plan: MemoryPlan) -> MemoryPlan | None:
     """Return the plan with `MAX_SLOTS`, or None unless everything then fits in memory."""
     larger = structs.replace(plan, num_slots=MAX_SLOTS)

@@ -21,6 +21,7 @@ from unbroken.core.messages import Note
 from unbroken.core.os import short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
+from unbroken.diagnosis.evidence import Evidence
 from unbroken.health.records import Finding
 
 LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
@@ -31,6 +32,9 @@ REPLACED_VARIABLE = "UNBROKEN_REPLACED"
 
 ATTEMPT_VARIABLE = "TORCHELASTIC_RESTART_COUNT"
 TIMEOUT_S = 30.0
+
+Stage = Literal["start", "loop", "finish", "exit"]
+"""The script's set-up, its training loop, its code after that loop, and the interpreter's shutdown."""
 
 State = Literal["stays", "stalled", "joining", "leaves"]
 
@@ -73,6 +77,31 @@ class Skippable(Struct, frozen=True, tag=True):
     """A worker is about to exit with an error in a step that the script allows to leave out."""
 
     step: int
+
+
+class Blamed(Struct, frozen=True, tag=True):
+    """A worker has rolled the run back, and is about to exit with an error that belongs to this step."""
+
+    step: int
+
+
+class Staged(Struct, frozen=True, tag=True):
+    """A worker has reached another stage.
+
+    Attributes:
+        hang_timeout: The option of that name in seconds, 0 if it is learned, or None if hang detection is off.
+        exit_code: What it means to exit with.
+    """
+
+    stage: Stage
+    hang_timeout: float | None = 0.0
+    exit_code: int = 0
+
+
+class Sampled(Struct, frozen=True, tag=True):
+    """What a worker is doing outside its loop."""
+
+    evidence: Evidence
 
 
 class Stepped(Struct, frozen=True, tag=True):
@@ -140,7 +169,7 @@ class Report(Struct, frozen=True, tag=True):
 
 Request = (
     Ask | Subscribe | Opening | Opened | Closed | Fault | Skippable | Stepped | Paced | Parked | Report
-    | Joined | Trained | Launching | OpenedInside | Stopped | Ended
+    | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Blamed | Staged | Sampled
 )  # fmt: skip
 
 
@@ -160,6 +189,11 @@ class Launch(Struct, kw_only=True):
         has_spares: A slow part could be replaced.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but `bad_step` (I22).
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
+        stop_signal: The name of the signal that it has got itself.
+        replaces_signalled: A signal to some workers alone restarts the workers, and does not end the job.
+        lacks_memory: The job has run out of host memory, so snapshots are staged on disk.
+        lost_mounts: The mount points that have disappeared. The job is known to need `needed_mount`, if that is set.
+        directory: The working directory, if it was mounted again and must be entered anew.
     """
 
     id: str = ""
@@ -178,6 +212,12 @@ class Launch(Struct, kw_only=True):
     moves_ranks: bool = False
     bad_step: int = 0
     notes: list[Note] = []
+    stop_signal: str = ""
+    replaces_signalled: bool = False
+    lacks_memory: bool = False
+    lost_mounts: tuple[str, ...] = ()
+    needed_mount: str = ""
+    directory: str = ""
 
 
 class Notice(Struct, frozen=True, kw_only=True):

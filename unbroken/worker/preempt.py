@@ -12,12 +12,13 @@ import select
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import Clock, environment, stop_signals
+from unbroken.diagnosis.ranks import name_ranks
 from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, Launch, Stopped, tell
 from unbroken.worker.restarting import Restarting
 
@@ -33,6 +34,19 @@ POLL_S = 0.05
 
 FLUSH_S = 0.5
 """Timeout for flushing stdout, whose lock the main thread may hold forever."""
+
+
+class Signalled(NamedTuple):
+    """The signal that one rank has got, or "".
+
+    Attributes:
+        is_direct: It has not come from the rank's launcher.
+        is_replaced: That launcher then restarts the workers.
+    """
+
+    name: str = ""
+    is_direct: bool = False
+    is_replaced: bool = False
 
 
 class StopRequest:
@@ -54,6 +68,8 @@ class StopRequest:
         self._later: dict[int, Any] = {}
         self._evaluation: tuple[float, Callable[[], int]] | None = None
         self._wake = -1
+        self._cause = Signalled()
+        self._recipients = ""
 
     def install(self) -> None:
         """Install the signal handlers."""
@@ -94,12 +110,38 @@ class StopRequest:
                 signal.signal(number, signal.SIG_IGN)
             self._previous.clear()
 
+    def signalled(self) -> Signalled:
+        """Describe this rank's signal for `agree`."""
+        if not self.requested:
+            return Signalled()
+        launch = tell(Ask())
+        if launch is None:
+            return Signalled(self.name, is_direct=not self._is_orphan)
+        if launch.is_stopping or launch.restart:
+            return Signalled(launch.stop_signal or self.name)
+        return Signalled(self.name, is_direct=True, is_replaced=launch.replaces_signalled)
+
+    def agree(self, ranks: Sequence[Signalled]) -> None:
+        """Learn why the job stops, from `signalled` of all ranks. A launcher's signal counts before one that only workers have got."""
+        asked = {rank: one for rank, one in enumerate(ranks) if one.name}
+        self._cause = min(asked.values(), key=lambda one: one.is_direct, default=Signalled())
+        recipients = [rank for rank, one in asked.items() if one == self._cause]
+        if 0 < len(recipients) < len(ranks) or self._cause.is_replaced:
+            self._recipients = name_ranks(recipients) if self._cause.is_direct else f"the launcher of {name_ranks(recipients)}"
+
     @property
     def facts(self) -> dict[str, str]:
         """What the journal's `stopped` event records: the signal, and the reason if the launcher sent it to restart the workers."""
         if self._is_orphan:
             return {"signal": self.name, "restart": "the launcher has died", "failure": "launcher"}
-        return {"signal": self.name} | ({"restart": reason} if (reason := restart_reason()) else {})
+        facts = {"signal": self._cause.name or self.name}
+        if self._cause.is_replaced:
+            facts["restart"] = f"{self._recipients} got {self._cause.name}"
+        elif reason := restart_reason():
+            facts["restart"] = reason
+        elif self._recipients:
+            facts["to"] = self._recipients
+        return facts
 
     @property
     def _is_orphan(self) -> bool:
@@ -107,13 +149,17 @@ class StopRequest:
 
     def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
         """Raise SystemExit(0). `report`, if given, is told that `step` is committed and what follows."""
-        is_restart = bool(restart_reason()) or self._is_orphan
+        is_restart = bool(restart_reason()) or self._is_orphan or self._cause.is_replaced
+        if report is not None and self._cause.name and (self._cause.is_replaced or not is_restart):
+            report(f"{self._recipients or 'the job'} got {self._cause.name}, and training is unfinished")
         if not is_restart:
             tell(Stopped(self.name or "SIGTERM", int(environment(ATTEMPT_VARIABLE) or 0)))
         if report is not None and is_restart:
             report(f"step {step} is committed, and the workers restart from it")
         elif report is not None:
             report(f"asked to stop; step {step} is committed, start again to resume")
+        if self._cause.is_replaced and self.requested:  # the launcher restarts the workers as after any failure
+            raise SystemExit(128 + signal.Signals[self.name])
         raise (Restarting if is_restart else SystemExit)(0)
 
     def remove(self) -> None:

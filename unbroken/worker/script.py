@@ -24,7 +24,9 @@ from unbroken.core.errors import BelowFloor, HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
+from unbroken.worker import stages
 from unbroken.worker.last_words import has_own_hook, is_first_report, keep_stacks
+from unbroken.worker.link import Staged
 from unbroken.worker.restarting import Restarting, exit_process, exit_without_teardown
 from unbroken.worker.spawned import support_spawned_ranks
 
@@ -40,6 +42,11 @@ def main(argv: list[str]) -> NoReturn:
         how = "script"
     if not argv:
         sys.exit(USAGE)
+    try:
+        stages.begin()
+    except OSError as error:
+        _write_error_file(error, None)
+        sys.exit(1)
     if (attachment := attachment_in_force()) is not None:
         install_hooks()
         if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process
@@ -56,13 +63,13 @@ def main(argv: list[str]) -> NoReturn:
             begin_setup()
         _run_module(argv[0]) if how == "-m" else _run_script(argv[0])
     except Restarting:
-        exit_without_teardown()
+        exit_without_teardown(_exiting(0))
     except SystemExit as end:
-        exit_process(_hidden_code(end))
+        exit_process(_exiting(_hidden_code(end)))
     except BaseException as error:  # noqa: BLE001  (reported exactly as the interpreter would, then the process ends)
         _report(error)
-        exit_without_teardown(_exit_code(error))  # the other ranks wait for the restart meanwhile
-    exit_process(0)
+        exit_without_teardown(_exiting(_exit_code(error)))  # the other ranks wait for the restart meanwhile
+    exit_process(_exiting(0))
 
 
 # Since 3.11, Python keeps its frames in chunks of 16 KiB, and unmaps a chunk when its first frame returns. A loop at the end of a chunk
@@ -79,6 +86,13 @@ def install_hooks() -> None:
 
         install()
         watch_restart()
+
+
+def _exiting(code: Any) -> Any:
+    """Report and return the argument of `sys.exit`. A thread or an exit handler may still keep the process alive."""
+    number = int(code or 0) if isinstance(code, int | None) else 1
+    stages.enter(Staged("exit", exit_code=number & 0xFF))
+    return code
 
 
 def _exit_code(error: BaseException) -> int:

@@ -53,6 +53,7 @@ class Command(Struct, frozen=True, kw_only=True):
     attached_step: Step | None
     requeues: bool
     leaves_on_signal: bool
+    replaces_signalled: bool
     program: tuple[str, ...]
     options: Options
     end_signals: str
@@ -188,6 +189,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         named(newer_option(args, "signals_to_handle"))
         _require_event_handler(newer_option(args, "event_log_handler"))
         config, _, _ = config_from_args(args)
+        if on_signal := settings["on_signal"].value:
+            config.rdzv_configs.setdefault("on_signal", on_signal)
         name = settings["health_node"].value
         endpoint = endpoint_of(
             config,
@@ -212,6 +215,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         attached_step=None if is_one_job else attached_step,
         requeues=args.requeue,
         leaves_on_signal=leaves,
+        replaces_signalled=leaves and on_signal == "leave",
         program=program,
         options=options,
         end_signals=newer_option(args, "signals_to_handle"),

@@ -106,6 +106,12 @@ LAUNCH = Table(
             check=_seconds,
         ),
         Setting(
+            name="on_signal",
+            default=None,
+            help='After a stop signal to one worker or launcher, "stop" the job, or let that part "leave" and be replaced.',
+            check=choice("stop", "leave"),
+        ),
+        Setting(
             name="dashboard",
             default=None,
             help="Serve the dashboard and its /metrics on the node of rank 0.",

@@ -14,6 +14,7 @@ from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import Update
 from unbroken.core.errors import describe
 from unbroken.core.log import logger
+from unbroken.core.mounts import guard_folders
 from unbroken.core.ports import SystemClock, stop_signals
 
 FINISH_TIMEOUT_S = 1.5
@@ -29,7 +30,7 @@ def _work(updates: queue.SimpleQueue[Update | None]) -> None:
         except Exception as error:  # noqa: BLE001 - the next round may succeed
             if type(error) not in logged:
                 logged.add(type(error))
-                logger.warning("A health check failed, and training continues: %s", describe(error))
+                logger.warning("A health check failed, which does not affect the job: %s", describe(error))
         update = Update(update.options, update.placement)
         with contextlib.suppress(queue.Empty):
             update = updates.get(timeout=monitor.tick_s)
@@ -38,6 +39,7 @@ def _work(updates: queue.SimpleQueue[Update | None]) -> None:
 
 def main() -> None:
     """Pass the launcher's updates to the monitoring thread."""
+    guard_folders()
     for number in stop_signals():  # job-wide signals are meant for the workers; unlike SIG_IGN, a handler is not inherited by tools
         signal.signal(number, lambda *_: None)
     updates: queue.SimpleQueue[Update | None] = queue.SimpleQueue()

@@ -14,8 +14,10 @@ from unbroken.core.board import Board, Waiting
 from unbroken.core.events import RECOVERY
 from unbroken.core.failures import Failure, Move, describe
 from unbroken.core.isolation import excluded
+from unbroken.core.messages import Posted
 from unbroken.core.ports import Clock, unix_time
 from unbroken.diagnosis.causes import Cause
+from unbroken.planner.board import RENEW_S, advanced
 from unbroken.planner.launches import LaunchRecorder
 
 NO_RUN_WARNING = (
@@ -39,6 +41,7 @@ class Announcer:
         self._monitor, self._launches, self._bulletin, self._clock, self._say = monitor, launches, bulletin, clock, say
         self._said: set[str] = set()
         self._board = Board()
+        self._posted = Posted(time_s=0.0, waiting=None)
         self._over: Waiting | None = None  # the leader does not learn when an outage has ended
 
     def say_once(self, text: str) -> None:
@@ -60,13 +63,27 @@ class Announcer:
         if is_training:
             self._over = job.waiting
         waiting = None if job.waiting == self._over else job.waiting
+        if job.standstill is not None and job.phase == "running":
+            waiting = job.standstill.waiting
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
             self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
         self._launches.post(self._board)
+        self._post_to_agent()
         # An empty board removes the stored one. A launcher that supervises another would remove that one's.
         has_news = self._board != Board() or self._monitor.has_own_run
         if self._bulletin is not None:
             self._bulletin.post(self._board if node.holds_run and has_news else None)
+
+    def _post_to_agent(self) -> None:
+        """The board is a new file each time, which a full or missing disk refuses."""
+        is_waiting = self._board.waiting is not None
+        was_waiting = self._posted.waiting is not None
+        if not (is_waiting or was_waiting):
+            return
+        board = advanced(self._board, unix_time(self._clock))
+        if is_waiting != was_waiting or board.time_s - self._posted.time_s >= RENEW_S:
+            self._posted = Posted(time_s=board.time_s, waiting=board.waiting)
+            self._monitor.send(self._posted)
 
     def recovered(self, job: JobState, node: NodeState, detected_s: float | None, *, is_alone: bool, has_coordinator: bool) -> None:
         """Record that workers have started again. `has_coordinator`: this node had rank 0 in the last round too."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from unbroken.cluster.launcher.lost_paths import LostPaths
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
 from unbroken.cluster.launcher.root_cause import (
     EARLY_MISTAKES,
@@ -23,9 +25,13 @@ from unbroken.cluster.pool.links import Attempt
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.cgroups import oom_kills
-from unbroken.core.failures import FINAL_EXIT_CODES, Failure
+from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
+from unbroken.diagnosis.hangs import Late
+
+_STORE_ERROR = re.compile(r"(unbroken\.core\.errors\.)?(Permanent|Transient): ")
+"""These names say whether one request is worth repeating, which would mislead in an error that is being waited out."""
 
 WEDGED_S = 15.0
 """The watchdog needs a few seconds to write the stacks and to have the last step rescued."""
@@ -42,6 +48,7 @@ class Evidence:
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor) -> None:
         self._pool, self._monitor = pool, monitor
         self._before = self._latest = Progress()
+        self.paths = LostPaths()
         self._looked_s, self._is_hung = 0.0, False
         self._oom_kills = oom_kills()
 
@@ -86,10 +93,11 @@ class Evidence:
         """If a collective has timed out, get the stacks of the workers that still run."""
         hear_late_ranks(self._pool.logs.files.error_files.values(), [one.pid for one in self._pool.living.values()], clock)
 
-    def failure(self, causes: dict[int, int], detected_s: float) -> Failure:
+    def failure(self, causes: dict[int, int], detected_s: float, hang: Late | None = None) -> Failure:
         """Describe the failures in `causes`, by local rank. Without any, the result still has the step that the workers had reached.
 
         A worker that had reported its error but was still on its way out when we killed it counts as failed: often it is the cause.
+        `hang` is the diagnosis of workers that were ended outside their loop.
         """
         pool, progress = self._pool, self._monitor.progress()
         ranks, files, is_new = pool.assignment.ranks, pool.logs.files.error_files, self._is_new(progress)
@@ -110,8 +118,19 @@ class Evidence:
             message=whole_message(code, error_file),
         )
         by_rank = {ranks[local]: path for local, path in files.items()}
-        failure = explain(failure, by_rank, progress if is_new else Progress(), was_oom_kill=oom_kills() > self._oom_kills)
+        report = progress if is_new else Progress()
+        if hang is not None:
+            report = Progress(hang=f"hang: {hang.text}", hanging=hang.rank, late=hang)
+        failure = explain(failure, by_rank, report, was_oom_kill=oom_kills() > self._oom_kills)
         failure = self._with_early_exit(failure)
+        failure = self.paths.explain(
+            failure,
+            self._monitor.directory,
+            is_repeated_setup=not is_new and self._before.generation is not None,
+            lacks_file=code == 1 and is_mistake(code, error_file, frozenset({"FileNotFoundError"})),
+        )
+        if failure.kind in OUTAGES:
+            failure = replace(failure, error=_STORE_ERROR.sub("", failure.error), summary=_STORE_ERROR.sub("", failure.summary))
         if pool.has_unkillable and failure.kind != "storage":  # it keeps its device's memory until the node is rebooted
             failure = replace(failure, broken="node", summary=f"{failure.summary or failure.error} (a worker cannot be killed)")
         return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
@@ -136,6 +155,8 @@ class Evidence:
         if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):  # all ranks exit with the same error
             reason = attempt.corrupt[corrupt[0]]
             return replace(failure, rank=corrupt[0], kind="device", broken="device", summary=reason, is_shared=len(corrupt) > 1)
+        if attempt.blamed is not None:
+            return replace(failure, step=attempt.blamed)
         if attempt.skippable is not None and failure.kind in SKIPPABLE:
             return replace(failure, is_skippable=True, step=attempt.skippable)
         return failure

@@ -51,7 +51,9 @@ class LeaderContact:
         if job is not None:
             self.has_reached, self._reached_s = True, self._now()
             if job.leader.term and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id:
-                self._say_once(f"{self._meeting.node} now leads the job")
+                node = self._meeting.node
+                who = f"the spare {node.host}" if node.index is None else str(node)
+                self._say_once(f"{who} now leads the job")
         return job
 
     def gone_ranks(self) -> tuple[int, ...]:

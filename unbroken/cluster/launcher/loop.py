@@ -16,8 +16,10 @@ from msgspec import structs
 from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.evidence import Evidence
 from unbroken.cluster.launcher.idle import Idle, ended
+from unbroken.cluster.launcher.idle_workers import IdleWorkers
 from unbroken.cluster.launcher.leader_contact import LeaderContact
 from unbroken.cluster.launcher.rounds import Rounds
+from unbroken.cluster.launcher.shortages import Shortages
 from unbroken.cluster.launcher.stop_request import StopRequest
 from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.leader.job_state import JobState, action_for
@@ -58,6 +60,8 @@ class Launcher:
         self._rounds = Rounds(meeting, pool, self.announcer, around.clock)
         self._leader = LeaderContact(meeting, pool, self._rounds, self.announcer, around)
         self._idle = Idle(meeting, pool, around, rounds=self._rounds, leader=self._leader, stop=self._stop, announcer=self.announcer)
+        self._idle_workers = IdleWorkers(meeting, pool, around)
+        self._shortages = Shortages(pool, around)
         self._detected_s: float | None = None
         self._pause_until_s = math.inf
 
@@ -132,6 +136,8 @@ class Launcher:
         pool, standbys = self._pool, self._pool.setup.hot_standbys
         if standbys is None or not pool.is_forked or self.end_signal is not None or self._replacer.notice is not None:
             return
+        if pool.links.launch.lacks_memory:
+            return
         # The workers' first step is more urgent, and a script that opens no run would never park.
         if not standbys.is_short() or not self._evidence.has_stepped():
             return
@@ -190,6 +196,9 @@ class Launcher:
         if is_moved and before.members and not self._idle.spare.has_released:
             pool.clear_standbys()
         self._replacer.reset(notice)
+        self._idle_workers.reset()
+        self._shortages.give_back(job.failure)
+        self._evidence.paths.prepare(pool.links.launch, self._around.monitor.directory or job.run)
         with self._around.inbox.interrupting():
             pool.warm_up()
         pool.start(assignment)
@@ -211,6 +220,7 @@ class Launcher:
         pool.poll()
         if not pool.codes and not self._can_stay() and self._evidence.is_wedged(self._now()):
             pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
+        self._idle_workers.look(self.meeting.peek())
         self._around.launches.running()
         if pool.has_failed and self.end_signal is None and not self._is_pausing:
             self._stop.recognise()
@@ -354,7 +364,7 @@ class Launcher:
 
     def _failure(self) -> Failure:
         causes = {local: code for local, code in self._pool.codes.items() if code and local not in self._replacer.cancelled}
-        return self._evidence.failure(causes, self._detected_s or self._now())
+        return self._evidence.failure(causes, self._detected_s or self._now(), self._idle_workers.hang)
 
     def _recovered(self, *, has_coordinator: bool) -> None:
         self.announcer.recovered(

@@ -17,7 +17,7 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core import unprotected
 from unbroken.core.events import EventType, Open
 from unbroken.core.limits import REPLY_TIMEOUT_S, RESCUE_S
-from unbroken.core.messages import Dismiss, Hello, Note, Status, StatusReply
+from unbroken.core.messages import Dismiss, Hello, Note, Posted, Retrying, Status, StatusReply
 from unbroken.core.os import pidfd, wait_any
 from unbroken.core.ports import SystemClock
 from unbroken.core.rescue_messages import Rescue
@@ -44,6 +44,7 @@ class Progress(Struct, frozen=True, kw_only=True):
         hanging: The rank that the watchdog blames.
         late: The diagnosis of that hang, or else of a stall that has just ended.
         unprotected: Why the run's snapshots are being rejected, if they are.
+        is_busy: The agent writes or fetches a checkpoint, for which idle workers may be waiting.
     """
 
     run: str = ""
@@ -55,6 +56,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     hanging: int = -1
     late: Late | None = None
     unprotected: Unprotected | None = None
+    is_busy: bool = False
 
 
 class ProgressMonitor:
@@ -119,6 +121,10 @@ class ProgressMonitor:
         """Leave an event with the agent, which journals it with the next generation."""
         self._with_agent(lambda agent: agent.send(Note(name=kind.name, at=at, facts=facts)))
 
+    def send(self, message: Posted | Retrying) -> None:
+        """Send a message that has no answer."""
+        self._with_agent(lambda agent: agent.send(message))
+
     def note_for_next_agent(self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]) -> None:
         """Leave an event with rank 0, whose agent does not exist yet. A script that opens no run never fetches it."""
         notes = self._links.launch.notes
@@ -179,6 +185,7 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         base=number("base"),
         applied=number("last_applied"),
         committed=number("last_committed"),
+        is_busy=bool(facts.get("is_busy")),
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
         late=parse(hang.get("late") or facts.get("late") or facts.get("was_late"), Late),

@@ -41,6 +41,7 @@ class Rounds:
         assert index is not None, "only members start workers"
         name = meeting.node.host if self.job.members else meeting.endpoint.node_name(index)
         fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0, "is_prepared": False}
+        fresh |= {"has_looped": False, "idleness": None}
         meeting.publish(host=name, index=index, round=job.round, status="running", holds_run=index == 0, paces=(), start_s=0.0, **fresh)
         self.job, self.started_s = job, self._now()
         self._announcer.begin_round()

@@ -42,8 +42,10 @@ class SignalInbox:
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def install(self) -> None:
-        """Install the signal handlers."""
+        """Install the signal handlers. Under `nohup`, SIGHUP stays ignored, also in the processes that this one starts."""
         for sig in self._signals:
+            if sig == signal.SIGHUP and signal.getsignal(sig) == signal.SIG_IGN:
+                continue
             signal.signal(sig, self._arrive)
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
 

@@ -9,6 +9,8 @@ from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.ports import stop_signals
+from unbroken.diagnosis.ranks import name_ranks
+from unbroken.worker.link import Ask, tell
 
 
 class StopRequest:
@@ -41,9 +43,14 @@ class StopRequest:
 
     def recognise(self) -> None:
         """Treat a worker killed by a stop signal, before it had a step to finish, as a request to stop the whole job."""
+        if self._pool.links.launch.replaces_signalled:  # only a signal that this launcher has got too is meant for the job
+            self.obey()
+            return
         failed = set(self._pool.codes.values()) - {0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
         if asked and not any(code < 0 and -code not in asked for code in failed):
+            ranks = [self._pool.assignment.ranks[local] for local, code in self._pool.codes.items() if code in (-asked[0], 128 + asked[0])]
+            self._around.say(f"{name_ranks(ranks)} got {asked[0].name}, so the job stops before it has finished")
             self._begin(asked[0])
 
     def take_late(self) -> None:
@@ -52,4 +59,7 @@ class StopRequest:
 
     def _begin(self, sig: signal.Signals) -> None:
         self.end_signal = sig
+        links = self._pool.links
+        outer = tell(Ask(), links.supervisor)  # it passes on most signals as SIGTERM
+        links.launch.stop_signal = outer.stop_signal if outer is not None and outer.stop_signal else sig.name
         self.kill_at_s = self._now() + self._pool.ask_to_end(sig, self._around.grace_s)

@@ -12,6 +12,8 @@ from msgspec import Struct, field
 from unbroken.core.board import Waiting
 from unbroken.core.failures import Failure, Move
 from unbroken.core.pace import Pace
+from unbroken.diagnosis.hangs import Late
+from unbroken.worker.link import Stage
 
 NODE_TEST_S = 60.0
 """A launcher ends its part in a node test after this long."""
@@ -46,6 +48,40 @@ class TestResult(Struct, frozen=True):
     device: str = ""
 
 
+class Idleness(Struct, frozen=True, kw_only=True):
+    """A node's workers are outside their training loop, and none of them computes or transfers data.
+
+    Attributes:
+        stage: The earliest that one of them is in.
+        late: Where they are. It names no rank if all of them wait for others.
+        least_s: The user's `hang_timeout`, or 0.
+    """
+
+    stage: Stage
+    late: Late
+    least_s: float = 0.0
+
+
+class Standstill(Struct, frozen=True, kw_only=True):
+    """All nodes have been idle for `lasted_s`. `cause` is the report of the launcher `node`, which acts once the job `is_overdue`."""
+
+    node: str
+    cause: Idleness
+    lasted_s: float
+    limit_s: float
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.lasted_s >= self.limit_s
+
+    @property
+    def waiting(self) -> Waiting:
+        """What the job's views show."""
+        late = self.cause.late
+        who = f"rank {late.rank}" if late.rank >= 0 else "the workers"
+        return Waiting(subject=f"{who} to {self.cause.stage}", error=late.text, lasted_s=self.lasted_s, limit_s=self.limit_s)
+
+
 class NodeState(Struct, frozen=True, kw_only=True):
     """What one launcher publishes.
 
@@ -75,6 +111,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         holds_run: Its agent is the coordinator, and must exit before another node gets rank 0.
         tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
         paces, start_s: Those of its workers, if the job has spares, and how long they took to reach their first step.
+        has_looped: Its workers have entered their training loop in `round`.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -107,6 +144,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
     tested: TestResult = TestResult()
     paces: tuple[Pace, ...] = ()
     start_s: float = 0.0
+    has_looped: bool = False
+    idleness: Idleness | None = None
     beat: int = 0
 
     def __str__(self) -> str:
@@ -192,6 +231,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         moves: Where ranks were moved, and which parts are left out, oldest first.
         test: The test that the next round waits for.
         waiting: What else it waits for. After an outage, this stays set during the round that tries again.
+        start_s: The longest time from the start of a round to the training loop, or 0 before the first.
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
@@ -215,6 +255,8 @@ class JobState(Struct, frozen=True, kw_only=True):
     moves: tuple[Move, ...] = ()
     test: NodeTest | None = None
     waiting: Waiting | None = None
+    standstill: Standstill | None = None
+    start_s: float = 0.0
     absent: str = ""
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""

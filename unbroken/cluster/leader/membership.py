@@ -20,10 +20,12 @@ from unbroken.cluster.leader.resizing import Resizing
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
 from unbroken.cluster.leader.seating import assign, forget_old_moves, not_evicted, room_of, spares_for
+from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.board import Waiting, subject_of
 from unbroken.core.errors import GaveUp
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options, Verdict, decide, exit_code
+from unbroken.diagnosis.causes import Cause
 
 MAX_HISTORY = 1024
 """Failures kept for the restart policy; no rule looks further back."""
@@ -42,6 +44,7 @@ class Membership:
         self._roster = Roster(own, rules, now_s)
         self._options = options
         self._resizing = Resizing(self._roster)
+        self._standstills = Standstills()
         self._testing = NodeTesting(self._roster, options)
         self._history: list[Failure] = []
         self._since_s = self._started_s = self._paused_until_s = now_s
@@ -101,6 +104,7 @@ class Membership:
         busy = [node for node in members if roster.status(node) != "finished"]
         if roster.job.phase == "running":
             forget_old_moves(roster)
+            roster.job = self._standstills.update(roster.job, [node.state for node in busy], roster.now_s - self._started_s)
         if not roster.job.run:
             roster.job = replace(roster.job, run=members[0].state.run)
         if roster.job.phase == "running" and (reason := self._resizing.reason(waiting, is_training=len(busy) == len(members))):
@@ -240,6 +244,7 @@ class Membership:
             self._paused_until_s = failure.at_s + outage.pause_s
             error = failure.summary or failure.error
             awaited = Waiting(subject=subject_of(failure.kind), error=error, lasted_s=outage.lasted_s, limit_s=outage.limit_s)
+            awaited = replace(awaited, remedy=Cause.of(failure, "").remedy)
         self._history = remembered(self._history, failure)
         self._roster.job = replace(
             moved(self._roster.job, verdict.move, verdict.undone), reason=verdict.reason, failure=failure, waiting=awaited
@@ -300,6 +305,7 @@ class Membership:
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),
             gone=(),
+            standstill=None,
         )
         forget_old_moves(roster)
 

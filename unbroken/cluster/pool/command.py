@@ -13,6 +13,7 @@ import shutil
 import signal
 from collections.abc import Callable, Sequence
 
+import msgspec
 import torch
 
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
@@ -135,10 +136,11 @@ class CommandPool(WorkerPool):
         if not self._has_delegated or 0 not in self.codes:
             return
         has_died = len(self.links.outcomes) < sum(role == "launcher" for _, role in self.links.members)
-        if not has_died or self._is_asked_to_end:
+        has_left = not has_died and self.links.launch.replaces_signalled and msgspec.json.decode(self.links.outcomes[-1])["end_signal"]
+        if self._is_asked_to_end or not (has_died or has_left):
             raise Delegated(self.codes[0])
         self.codes[0] = self.codes[0] or 1
-        self._say("the launcher inside the command has died")
+        self._say("the launcher inside the command has " + ("died" if has_died else "left after a signal"))
 
     def end_strays(self) -> None:
         """Let the workers of a dead launcher commit their step, and then remove what it has left."""

@@ -12,6 +12,8 @@ import msgspec
 
 from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
+from unbroken.core.ports import environment
+from unbroken.diagnosis.evidence import Evidence
 from unbroken.worker import link
 
 SEND_TIMEOUT_S = 1.0
@@ -23,11 +25,13 @@ class Attempt:
 
     Attributes:
         skippable: The step in which one has failed, if it may be left out.
+        blamed: The step in which one has failed, if the run was rolled back since.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces: By rank.
     """
 
     skippable: int | None = None
+    blamed: int | None = None
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
@@ -40,6 +44,8 @@ class WorkerLinks:
         launch: The answer to every request.
         fd: Readable from a worker's report until `poll`.
         reports: The newest report of each process, by pid.
+        stages, samples: The newest of each process, by pid.
+        has_looped: A worker has entered its training loop since all were started.
         parked: The pids of the hot standbys that have begun to wait.
         wanted: The runs that workers have asked for while the launch was undecided.
         members: The pids and roles of an attached command's launchers and trainers.
@@ -54,6 +60,11 @@ class WorkerLinks:
         self.path, self.launch = path, link.Launch(keeps_survivors=keeps_survivors)
         self.reports: dict[int, link.Report] = {}
         self.attempt = Attempt()
+        self.stages: dict[int, link.Staged] = {}
+        self.samples: dict[int, Evidence] = {}
+        self.has_looped = False
+        self.detects_hangs = environment("UNBROKEN_HANG_TIMEOUT") != "off"
+        self.hang_timeout_s = 0.0
         self.parked: set[int] = set()
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
@@ -130,6 +141,15 @@ class WorkerLinks:
                     self.attempt.corrupt[rank] = finding.reason
             case link.Skippable(step):
                 self.attempt.skippable = step
+            case link.Blamed(step):
+                self.attempt.blamed = step
+            case link.Staged(stage):
+                self.stages[pid] = request
+                self.has_looped |= stage == "loop"
+                self.detects_hangs &= request.hang_timeout is not None
+                self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
+            case link.Sampled(evidence):
+                self.samples[pid] = evidence
             case link.Stepped():
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):

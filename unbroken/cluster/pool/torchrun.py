@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import sys
 import tempfile
 import uuid
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from string import Template
 from typing import TextIO
 
 from msgspec import Struct
+from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, LogsDest, LogsSpecs
 from torch.distributed.elastic.timer.file_based_local_timer import FileTimerServer
 from torch.distributed.elastic.utils.api import macros
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.compat.torchrun import newer_option, tail_log
+from unbroken.core.log import logger
+from unbroken.core.mounts import mounts
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """`Logs` sets this variable for each worker. A launcher that runs under `--attach` has it too."""
+
+
+MEMORY_FOLDER = "/dev/shm"
+MIN_LOG_BYTES = 1 << 20
+"""With less free space, a worker may be unable to leave its error, and a full disk would look like a bug."""
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
@@ -86,6 +96,13 @@ def _own_device(local: int, visible: str | None) -> str:
     return names[local].strip()
 
 
+def _is_full(folder: str) -> bool:
+    if not os.path.isdir(folder):  # such as /dev/null
+        return False
+    disk = shutil.disk_usage(folder)
+    return disk.total > 0 and disk.free < MIN_LOG_BYTES
+
+
 class Logs(contextlib.ExitStack):
     """The log folder of one start of the workers, and the threads that serve them until `close`. Adds their variables to `envs`."""
 
@@ -93,7 +110,7 @@ class Logs(contextlib.ExitStack):
         super().__init__()
         assert config.logs_specs is not None, "torchrun's config always has them"
         self._config, self._ranks = config, ranks
-        self.files = config.logs_specs.reify(envs)
+        self.files = self._create_files(config.logs_specs, envs)
         if environment("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
             path = environment("TORCHELASTIC_TIMER_FILE") or os.path.join(tempfile.gettempdir(), f"watchdog_timer_{uuid.uuid4()}")
             timers = FileTimerServer(path, config.run_id, max_interval=0.1, log_event=on_timer)
@@ -102,13 +119,32 @@ class Logs(contextlib.ExitStack):
             for env in envs.values():
                 env["TORCHELASTIC_TIMER_FILE"] = path
 
+    def _create_files(self, specs: LogsSpecs, envs: dict[int, dict[str, str]]) -> LogsDest:
+        """Create the log folder. If its disk is full or gone, keep only the error files, in memory, or else no files."""
+        try:
+            mounts.require(mounts.point_of(specs.root_log_dir))
+            files = specs.reify(envs)
+            if not _is_full(specs.root_log_dir):
+                return files
+        except OSError:
+            pass
+        logger.warning(f"{specs.root_log_dir} is full or cannot be written, so these workers start without log files")
+        try:
+            folder = tempfile.mkdtemp(prefix="unbroken-errors-", dir=MEMORY_FOLDER)
+            weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)  # the errors are read after `close`
+            return DefaultLogsSpecs(folder).reify(envs)
+        except OSError:
+            for env in envs.values():
+                env[ERROR_FILE] = ""
+            return LogsDest(stdouts=dict.fromkeys(envs, ""), stderrs=dict.fromkeys(envs, ""), error_files=dict.fromkeys(envs, os.devnull))
+
     def follow(self) -> None:
         """Copy the workers' output to where `--tee` and the filters ask for it."""
         config, files = self._config, self.files
         for name, sources, console in (("stdout", files.tee_stdouts, sys.stdout), ("stderr", files.tee_stderrs, sys.stderr)):
             self._copy(sources, console, [""])
             if words := newer_option(config, f"duplicate_{name}_filters"):
-                filtered = newer_option(files, f"filtered_{name}")
+                filtered = newer_option(files, f"filtered_{name}") or os.devnull
                 self._copy(sources, self.enter_context(open(filtered, "w", errors="replace", buffering=1)), words)  # noqa: SIM115
 
     def _copy(self, sources: dict[int, str], target: TextIO, words: list[str]) -> None:

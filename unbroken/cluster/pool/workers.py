@@ -176,12 +176,15 @@ class WorkerPool:
         self._no_run.look()
         for local, process in self.living.items():
             code = process.exit_code()
-            if code is None:
-                continue
-            if code == 0:
-                code = self._judge_success(local)
-            self.codes[local] = code
-            self._output.ended(local, code)
+            if code is not None:
+                self.exited(local, code)
+
+    def exited(self, local: int, code: int) -> None:
+        """Record a worker's exit code."""
+        if code == 0:
+            code = self._judge_success(local)
+        self.codes[local] = code
+        self._output.ended(local, code)
 
     def _judge_success(self, local: int) -> int:
         """Return the code that an exit with 0 counts as. A restart that has not reopened its unfinished run has failed (I25)."""

@@ -23,6 +23,7 @@ import msgspec
 from unbroken.core.errors import Fenced, Refused, StoreError
 from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
 from unbroken.core.log import logger
+from unbroken.core.mounts import mounts
 from unbroken.core.os import boot_id, hostname, is_alive, process_facts, try_lock, unlock
 from unbroken.core.ports import Clock, SystemClock, Tier, environment
 from unbroken.core.records import Writer
@@ -109,6 +110,7 @@ class WriterLease:
             Refused: `writer.json` is not a regular file.
         """
         path = _path(root, lineage)
+        mounts.require(mounts.point_of(root))
         with suppress(FileExistsError):  # a file in the folder's place fails below
             os.makedirs(os.path.dirname(path), exist_ok=True)
         earlier = _held.pop(path, None)

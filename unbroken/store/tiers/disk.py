@@ -16,10 +16,12 @@ import stat
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import TypeVar
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import ForeignFolder, Permanent, StoreError, Transient
+from unbroken.core.mounts import mounts
 from unbroken.core.os import boot_id, forget_pages, hostname, is_alive, publish, sync_directory
 from unbroken.core.ports import Buffer, Nonces, SystemNonces, failpoint
 from unbroken.store.paths import is_inside
@@ -68,6 +70,10 @@ class DiskTier:
         self._durable: set[str] = set()
         self._host = text_digest(hostname())[:8]
         self._boot = text_digest(boot_id())[:8]
+
+    @cached_property
+    def _mount_point(self) -> str:
+        return mounts.point_of(self.root)
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
         with _explained(path, missing_is_passing=True):
@@ -149,6 +155,7 @@ class DiskTier:
         if not prefix and os.path.lexists(self.root) and not os.path.isdir(self.root):
             raise ForeignFolder("is a file: choose the folder of a run, or a new one")
         with _explained(prefix or self.root):
+            mounts.require(self._mount_point)
             start = self._locate(prefix) if prefix else self.root
             skip = len(self.root.rstrip(os.sep)) + 1  # relpath would take 25 us for each
             return sorted(path[skip:].replace(os.sep, "/") for path in _files(start) if not _is_temporary(path))
@@ -189,6 +196,7 @@ class DiskTier:
         """Absolute path of an object; a name that leaves the root, by its text or through a symbolic link, is refused."""
         if not is_inside(path) or _TEMPORARY.fullmatch(path.rsplit("/", 1)[-1]):
             raise Permanent(f"{path[:200]!r}: not a path inside the store")
+        mounts.require(self._mount_point)
         absolute, has_link = self.root, False
         for name in path.split("/"):
             absolute = os.path.join(absolute, name)

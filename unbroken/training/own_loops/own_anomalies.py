@@ -2,7 +2,8 @@
 
 Such a loop has applied its update before the loss is known, and only a restart can rewind it. So the ranks record what to leave out, roll
 the run back, and exit. A non-finite loss may come from the gradient of an earlier step. Unless the state before the step is known to be
-finite, the next start therefore repeats the steps with a scan after each, and the first bad one is skipped.
+finite, the next start therefore repeats the steps with a scan after each, and finds the first bad one. Without permission to skip it,
+that step fails like any other: the launcher repeats it, then moves its rank, and only then stops.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
 from unbroken.core.events import ROLLBACK, SPIKE
 from unbroken.core.log import logger
+from unbroken.diagnosis.ranks import name_ranks
 from unbroken.state.finite import first_poison
 from unbroken.training.recovery.collective import as_step_lost, on_rank_0, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
 from unbroken.training.step.anomalies import judge, window_of
-from unbroken.worker.link import Skippable, tell
+from unbroken.worker.link import Ask, Blamed, Skippable, tell
 
 MAX_DROPPED = 8
 """After this many dropped updates in a row with a non-finite loss on the same few ranks, their devices are suspected."""
@@ -49,7 +51,7 @@ class OwnAnomalies:
             if loss is not None and not math.isfinite(loss):
                 if self._context.state.parts.scaler is not None:  # it leaves out such an update by itself
                     self.dropped(loss, own_loss)
-                elif self._skips_nan:
+                elif self._skips_nan or (self._rules.nan == "skip" and self._poison()):  # a batch without labels leaves the state finite
                     self._leave_out(step, f"the loss is {loss}", is_proven=is_careful, is_suspect=not math.isfinite(own_loss()))
             elif loss is not None and self._rules.spike is not None:
                 self._judge_spike(step, loss)
@@ -88,8 +90,8 @@ class OwnAnomalies:
 
     def poisoned(self, step: int, why: str) -> NoReturn:
         """Handle the agent's report that the state after `step` was not finite."""
-        if not self._skips_nan:
-            self._give_up(why, self._bad_steps.refusal(step))
+        if self._rules.nan != "skip":
+            self._give_up(why + self._saved_since(step), self._bad_steps.refusal(step))
         with as_step_lost(f"the run could not go back from step {step}"):
             self._leave_out(step, why, is_proven=False)
 
@@ -97,7 +99,8 @@ class OwnAnomalies:
         """Handle a non-finite state at a boundary, which other ranks may not have seen."""
         step = self._session.counters.step
         refusal = self._bad_steps.refusal(step)
-        if refusal or not self._skips_nan or step <= self._bad_steps.check_until:
+        why += self._saved_since(step)
+        if (refusal and not _can_repeat()) or self._rules.nan != "skip" or step <= self._bad_steps.check_until:
             self._give_up(why, refusal)
         self._abandon()
         self._bad_steps.check(step)
@@ -129,10 +132,10 @@ class OwnAnomalies:
 
     def _leave_out(self, step: int, reason: str, *, is_proven: bool, is_suspect: bool = True) -> NoReturn:
         """Skip the step if the state before it `is_proven` to be finite, or turns out to be. Otherwise look for an earlier cause."""
-        if refusal := self._bad_steps.refusal(step):
-            self._give_up(reason, refusal)
         exchange = self._context.exchange
         ranks = [rank for rank, suspects in enumerate(exchange.share(is_suspect, bool)) if suspects]
+        if refusal := self._bad_steps.refusal(step):
+            self._repeat(step, reason, ranks, refusal, is_proven=is_proven)
         if self._go_back(step, step - 1, reason) == step - 1 or is_proven:
             if self._may_be_hardware(step):
                 is_suspect = is_suspect or not ranks
@@ -140,8 +143,36 @@ class OwnAnomalies:
                     self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
                 self._try_elsewhere(step, reason, is_suspect=is_suspect)
             self._restart_without(Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS])))
-        on_rank_0(exchange, lambda: self._bad_steps.check(step))
+        self._look_for_cause(step, reason)
+
+    def _repeat(self, step: int, reason: str, ranks: list[int], refusal: str, *, is_proven: bool) -> NoReturn:
+        """Go back and fail, because the step may not be skipped. `ranks` are the suspects."""
+        exchange = self._context.exchange
+        is_singled_out = 0 < len(ranks) < exchange.world_size
+        if is_singled_out:
+            reason += f" on {name_ranks(ranks)}"
+        if not all(exchange.share(_can_repeat(), bool)):
+            self._give_up(f"NaN or infinity in step {step}: {reason}{self._saved_since(step)}", refusal)
+        base = self._go_back(step, step - 1, reason)
+        is_cause = base == step - 1 or is_proven or is_singled_out
+        if exchange.rank == 0:
+            saved = self._saved_since(step if is_cause else base + 1)
+            logger.warning(f"step {step}: {reason}. The run goes back to step {base} and tries again{saved}.")
+        if not is_cause:
+            self._look_for_cause(step, reason)
+        tell(Blamed(step))
+        self._try_elsewhere(step, reason, is_suspect=exchange.rank in ranks or not ranks)
+
+    def _look_for_cause(self, step: int, reason: str) -> NoReturn:
+        on_rank_0(self._context.exchange, lambda: self._bad_steps.check(step))
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
+
+    def _saved_since(self, first: int) -> str:
+        """Return a further sentence that names the trainer's checkpoints from this step on, or ""."""
+        steps = sorted({step for step in self._session.checkpointer.trainer_saves if step >= first})
+        if not steps:
+            return ""
+        return f". What the trainer has saved at step {', '.join(map(str, steps))} may not be finite"
 
     def _may_be_hardware(self, step: int) -> bool:
         exchange = self._context.exchange
@@ -182,6 +213,11 @@ class OwnAnomalies:
         self._abandon()
         advice = f'{refusal}, and anomalies="ignore" would continue' if refusal else 'anomalies="ignore" would continue'
         raise GaveUp(f"after step {self._session.counters.step}: {why}. The newest checkpoint is from before it; {advice}")
+
+
+def _can_repeat() -> bool:
+    """Return True under our launcher, which bounds the repeats."""
+    return tell(Ask()) is not None
 
 
 class Overflows:

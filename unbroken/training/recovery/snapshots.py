@@ -17,6 +17,7 @@ from unbroken.core.errors import SaveWarning, UnbrokenError
 from unbroken.core.limits import DRAIN_TIMEOUT_S, MILESTONE_WAIT_S, NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import NeedSlots, Ready, Slots
+from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock, failpoint
 from unbroken.core.records import Piece, SlotIndex
 from unbroken.snapshot.capture.copying import Capture, Replicas, SlotLayout, begin_slot, seal_slot
@@ -25,13 +26,15 @@ from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background, pin_in_background
 from unbroken.snapshot.slots import Hashes, Slot, pick
 from unbroken.state.tree import Item
-from unbroken.training.memory_plan import MemoryPlan, spare_bytes
+from unbroken.training.memory_plan import MemoryPlan, must_give_back, spare_bytes
+from unbroken.training.memory_plan import on_disk as plan_on_disk
 from unbroken.training.recovery.trailing import Recorded, TrailingSnapshot
 
 if TYPE_CHECKING:
     import torch
 
 _MAX_UNUSED_BYTES = 1 << 20
+_MEMORY_CHECK_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -93,6 +96,7 @@ class Snapshots:
         self._newest: Ready | None = None
         self.incomplete_step = -1
         self.slot_bytes = 0
+        self._memory_check_s = 0.0
 
     def move(self, link: AgentClient, generation: int) -> None:
         """Switch to a new agent, which supplies new slots at the next `take`."""
@@ -126,6 +130,26 @@ class Snapshots:
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
         self._prepare_pages()
+
+    def give_back_memory(self) -> None:
+        """Move the slots to disk if the job is about to run out of host memory (I23). The newest snapshot stays until the next one."""
+        now_s = self._clock.monotonic()
+        if now_s < self._memory_check_s or not self._slots:
+            return
+        self._memory_check_s = now_s + _MEMORY_CHECK_S
+        if not must_give_back(self.memory, available_memory_bytes()):
+            return
+        if self._background is not None or any(map(self._is_outstanding, self._slots)):
+            self._memory_check_s = now_s
+            return
+        self.settle()
+        logger.warning(f"rank {self._rank}: host memory is running out, so snapshots are now staged on disk, which is slower")
+        self.memory = plan_on_disk(self.memory)
+        self._close_slots()
+        try:
+            self.reserve(self.slot_bytes)
+        except (UnbrokenError, OSError) as error:  # the next snapshot tries again, and reports it
+            self.error = str(error)
 
     def has_room(self) -> bool:
         """Return True if a snapshot could start now, without claiming a slot."""

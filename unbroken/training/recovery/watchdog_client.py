@@ -8,6 +8,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -21,6 +22,8 @@ from unbroken.core.os import heed_watchdog, ignore_watchdog
 from unbroken.core.ports import Clock, environment
 from unbroken.diagnosis.evidence import take_sample
 from unbroken.diagnosis.gloo_abort import hold_aborts, release_aborts
+from unbroken.worker import stages
+from unbroken.worker.link import Staged
 
 
 class WatchdogClient:
@@ -35,6 +38,7 @@ class WatchdogClient:
         self._probe = probe
         self._fd = -1
         self._sampler: _Sampler | None = None
+        self.heartbeat.on_loop = partial(_report_stage, 0.0 if isinstance(hang_timeout, str) else hang_timeout)
 
     @property
     def is_on(self) -> bool:
@@ -71,6 +75,10 @@ class WatchdogClient:
         self.heartbeat.detach()
         os.close(self._fd)
         self._fd, self._sampler = -1, None
+
+
+def _report_stage(hang_timeout: float | None, is_inside: bool) -> None:
+    stages.enter(Staged("loop" if is_inside else "finish", hang_timeout))
 
 
 class _Sampler:

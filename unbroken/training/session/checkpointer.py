@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -70,6 +71,8 @@ class Checkpointer:
         self.protection = saver.protection
 
         self.evaluations = LongEvaluations()
+        self.trainer_saves: deque[int] = deque(maxlen=16)
+        """The last steps after which the trainer has saved a checkpoint of its own."""
         self._milestone_step = -1
         self._repeated_step = generation.plan.step if generation.plan.early else -1
         self._wanted: SaveRequest | None = None
@@ -257,6 +260,7 @@ class Checkpointer:
         """Take in what has become of the earlier snapshots."""
         self._context.link.poll()
         self._saver.settle(wait=False)
+        self._context.saving.call(self._snapshots.give_back_memory)
         self._context.recording.call(self._report)
         self._pace()
 
@@ -287,6 +291,8 @@ class Checkpointer:
 
     def want(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
         """Request a save at the next boundary. See `save` for the arguments."""
+        if not explicit:
+            self.trainer_saves.append(self._counters.step)
         before = self._wanted or SaveRequest(False, False, False)
         self._wanted = SaveRequest(milestone or before.milestone, wait or before.wait, explicit or before.explicit)
 

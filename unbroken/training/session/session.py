@@ -11,7 +11,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
@@ -43,10 +43,10 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.session.last_write import wait_now
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags
 from unbroken.training.timing import total_steps
-from unbroken.worker.preempt import StopRequest
+from unbroken.worker.preempt import Signalled, StopRequest
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
@@ -249,6 +249,8 @@ class Session:
 
     def stop_and_exit(self) -> NoReturn:
         """Commit the current boundary and exit with code 0."""
+        with suppress(ExchangeFailed):
+            self.stop.agree(self.exchange.share(self.stop.signalled(), Signalled))
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
         self.checkpointer.note(STOPPED.record(self.counters.step, facts), is_last=True)
         self.stop.obeyed()

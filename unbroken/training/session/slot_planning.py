@@ -7,8 +7,9 @@ from unbroken.core.os import available_memory_bytes
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.training.context import RunContext
-from unbroken.training.memory_plan import RankMemory, plan_memory, rank_memory, remote_replicas, with_third_slot
+from unbroken.training.memory_plan import RankMemory, on_disk, plan_memory, rank_memory, remote_replicas, with_third_slot
 from unbroken.training.recovery.snapshots import Snapshots
+from unbroken.worker.link import Ask, tell
 
 
 def plan_slots(context: RunContext, snapshots: Snapshots, items: list[Item], future: list[Item], *, rank: int, gradient_bytes: int) -> int:
@@ -45,6 +46,9 @@ def plan_slots(context: RunContext, snapshots: Snapshots, items: list[Item], fut
     node_needs = [needs[other] for other in node_ranks]
     node_free_bytes = min(free[other] for other in node_ranks)
     snapshots.memory = plan_memory(node_needs, node_free_bytes, peer_bytes)
+    launch = tell(Ask())
+    if launch is not None and launch.lacks_memory:  # the free memory at a start says nothing about the job's peak
+        snapshots.memory = on_disk(snapshots.memory)
 
     # The coordinator assumes that all ranks have as many slots, so all get a third one or none does.
     if context.config.snapshot_every != "off":

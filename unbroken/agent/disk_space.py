@@ -1,0 +1,72 @@
+"""Judge whether the run's checkpoints leave enough of their disk to the job (I23)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import deque
+from collections.abc import Mapping
+
+RESERVED_CHECKPOINTS = 2
+"""Room for the script's next checkpoint and for ours."""
+
+MAX_MARGIN_BYTES = 64 << 20
+MARGIN_SHARE = 0.01
+"""No checkpoint is written into the last part of a disk, which the job needs for its logs."""
+
+BALLAST_BYTES = 64 << 10
+"""Deleting a checkpoint begins with a log entry, which needs space."""
+
+
+def usable_bytes(directory: str) -> float:
+    """Return the free space beyond the margin. It is infinite in a bucket, and on a file system that reports no size."""
+    try:
+        disk = os.statvfs(directory)
+    except OSError:
+        return float("inf")
+    if not disk.f_blocks:
+        return float("inf")
+    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    return free_blocks * disk.f_frsize - min(MAX_MARGIN_BYTES, MARGIN_SHARE * disk.f_blocks * disk.f_frsize)
+
+
+class DiskSpace:
+    """The disk of one run folder.
+
+    Attributes:
+        is_over_quota: A write has hit a quota, which the free space does not show.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self.is_over_quota = False
+        self._directory = directory
+        self._packs: Mapping[str, int] = {}
+        self._written_bytes: deque[int] = deque([0], maxlen=8)
+        self._ballast: int | None = None
+
+    def committed(self, step: int, packs: Mapping[str, int]) -> None:
+        """Learn what a checkpoint takes, from the sizes of the packs that its generation has written for it."""
+        if step:  # step 0 also has the frozen weights, which are written once
+            self._written_bytes.append(sum(size for path, size in packs.items() if path not in self._packs))
+        self._packs = packs
+        self._take_ballast()
+
+    def is_short(self) -> bool:
+        """Return True if the next checkpoints may not fit."""
+        return self.is_over_quota or usable_bytes(self._directory) < RESERVED_CHECKPOINTS * max(self._written_bytes)
+
+    def is_full(self) -> bool:
+        """Return True if only the margin is left."""
+        return usable_bytes(self._directory) < 0
+
+    def drop_ballast(self) -> None:
+        """Free a few blocks."""
+        ballast, self._ballast = self._ballast, None
+        if ballast is not None:
+            os.close(ballast)
+
+    def _take_ballast(self) -> None:
+        if self._ballast is None:
+            with contextlib.suppress(OSError, AttributeError):  # NFS and buckets have no files without a name
+                self._ballast = os.open(self._directory, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+                os.posix_fallocate(self._ballast, 0, BALLAST_BYTES)

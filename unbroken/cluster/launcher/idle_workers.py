@@ -1,0 +1,142 @@
+"""Watch this node's workers outside their training loop, and end them when the leader finds that the whole job stands still."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+from msgspec.structs import replace
+
+from unbroken.cluster.launcher.surroundings import Surroundings
+from unbroken.cluster.leader.job_state import Idleness, JobState
+from unbroken.cluster.leader.meeting import Meeting
+from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.attachment import attachment_in_force
+from unbroken.core.os import HANG_EXIT_CODE, descendants, process_facts
+from unbroken.core.usage import TransferMeter, cpu_seconds, waits_for_file_server
+from unbroken.diagnosis.evidence import Evidence
+from unbroken.diagnosis.hangs import Late, diagnose
+from unbroken.diagnosis.ranks import subject
+from unbroken.worker.link import Stage, Staged
+from unbroken.worker.stages import SAMPLE_S
+
+LOOK_S = 1.5 * SAMPLE_S
+"""Long enough for each worker to send a sample."""
+
+BUSY_SHARE = 0.03
+"""A worker and its children work if they use this share of a core. Threads that poll use less."""
+
+
+class IdleWorkers:
+    """Publishes the node's `idleness`. It costs nothing while the workers train.
+
+    Attributes:
+        hang: The diagnosis with which it has ended the present workers.
+    """
+
+    def __init__(self, meeting: Meeting, pool: WorkerPool, around: Surroundings) -> None:
+        self._meeting = meeting
+        self._pool = pool
+        self._around = around
+        self._knows_all_nodes = meeting.endpoint.rules.max_nodes == pool.setup.config.max_nodes
+        self._is_attached = attachment_in_force() is not None
+        self.reset()
+
+    def reset(self) -> None:
+        """Call before all workers start."""
+        self.hang: Late | None = None
+        self._looked_s = self._around.clock.monotonic()
+        self._cpu_s: dict[int, float] = {}
+        self._transfers = TransferMeter()
+        self._pool.links.stages = {}
+        self._pool.links.has_looped = False
+
+    def look(self, job: JobState | None) -> None:
+        """Obey the leader, and sample the workers if that is due."""
+        node = self._meeting.node
+        if job is None or job.round != node.round:
+            return
+        if self._pool.links.has_looped and not node.has_looped:
+            self._meeting.publish(has_looped=True, idleness=None)
+            return
+        standstill = job.standstill
+        if standstill is not None and standstill.is_overdue and standstill.node == node.id and node.idleness is not None:
+            self._end(node.idleness, standstill.lasted_s)
+            return
+        now_s = self._around.clock.monotonic()
+        if now_s - self._looked_s < LOOK_S:
+            return
+        samples, self._pool.links.samples = self._pool.links.samples, {}
+        idleness = self._examine(samples, now_s) if self._is_watching(job) else None
+        self._looked_s = now_s
+        if idleness != node.idleness:
+            self._meeting.publish(idleness=idleness)
+
+    def _is_watching(self, job: JobState) -> bool:
+        """A script that only uses the launcher has no known stages. A launcher inside the command watches its workers itself."""
+        links = self._pool.links
+        if not self._knows_all_nodes or not links.detects_hangs or links.inner_paths or not self._pool.living:
+            return False
+        if any(self._staged([process.pid]).stage == "loop" for process in self._pool.living.values()):
+            return False
+        return self._is_attached or job.start_s > 0
+
+    def _staged(self, pids: Sequence[int]) -> Staged:
+        """Return the stage of a worker, which may be a wrapper around the processes that train."""
+        links = self._pool.links
+        known = [links.stages[pid] for pid in pids if pid in links.stages]
+        return min(known, key=lambda one: _order(one.stage), default=Staged("finish" if links.has_looped else "start"))
+
+    def _examine(self, samples: dict[int, Evidence], now_s: float) -> Idleness | None:
+        pool = self._pool
+        trees = {pool.assignment.ranks[local]: [one.pid, *descendants(one.pid)] for local, one in pool.living.items()}
+        stages = {rank: self._staged(pids).stage for rank, pids in trees.items()}
+        if "loop" in stages.values():
+            return None
+        has_moved = self._transfers.has_moved([pid for pids in trees.values() for pid in pids], now_s)
+        ranks = {rank: self._evidence(pids, samples.get(pids[0]), now_s - self._looked_s) for rank, pids in trees.items()}
+        states = {evidence.state for evidence in ranks.values()}
+        if has_moved or states & {"working", "debugged"} or states == {"frozen"} or self._around.monitor.progress().is_busy:
+            return None
+        stage = min(stages.values(), key=_order)
+        late = _diagnose(ranks, stage, pool.assignment.world_size)
+        return Idleness(stage=stage, late=late, least_s=pool.links.hang_timeout_s)
+
+    def _evidence(self, pids: Sequence[int], sample: Evidence | None, since_s: float) -> Evidence:
+        worker = pids[0]
+        before_s = self._cpu_s.get(worker, 0.0)
+        self._cpu_s[worker] = sum(map(cpu_seconds, pids))
+        process = process_facts(worker)
+        if process.tracer:
+            return Evidence("debugged")
+        if process.state == "T":
+            return Evidence("frozen")
+        if sample is not None and sample.state in ("waiting", "debugged") and sample.waits_in != "backward":  # a wait for peers may spin
+            return sample
+        if abs(self._cpu_s[worker] - before_s) > BUSY_SHARE * since_s:
+            return Evidence("working")
+        return Evidence("stuck", sample.place if sample else "", is_on_storage=any(map(waits_for_file_server, pids)))
+
+    def _end(self, idleness: Idleness, lasted_s: float) -> None:
+        """Count the workers as exited, so that the launcher kills them."""
+        pool = self._pool
+        text = f"{idleness.late.text} All ranks have been idle for {lasted_s:.0f} s"
+        if idleness.stage == "exit":
+            self._around.say(f"WARNING: {text}, so the remaining processes are killed")
+            for local, process in pool.living.items():
+                pool.exited(local, self._staged([process.pid]).exit_code)
+            return
+        when = "before" if idleness.stage == "start" else "after"
+        self.hang = replace(idleness.late, text=f"{text} {when} the training loop.", seconds=lasted_s)
+        pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
+
+
+def _order(stage: Stage) -> int:
+    return get_args(Stage).index(stage)
+
+
+def _diagnose(ranks: dict[int, Evidence], stage: Stage, world_size: int) -> Late:
+    if stage != "exit":
+        return Late.of(diagnose(ranks, world_size), 0.0)
+    text = f"{subject(sorted(ranks), 'has', 'have')} reached the end of the script, but a thread or an exit handler does not return."
+    return Late(kind="stuck", rank=min(ranks), text=text)

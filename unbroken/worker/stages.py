@@ -1,0 +1,56 @@
+"""Tell the launcher where a worker is while it is outside its training loop. Inside the loop, the agent's watchdog takes over."""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import os
+import threading
+
+from unbroken.core.mounts import guard_folders, mounts
+from unbroken.core.ports import SystemClock
+from unbroken.diagnosis.evidence import Sample, examine, take_sample
+from unbroken.diagnosis.stacks import current_stack
+from unbroken.worker.link import Ask, Sampled, Stage, Staged, tell
+
+SAMPLE_S = 5.0
+
+_stage: Stage = "start"
+
+
+def begin() -> None:
+    """Call in the main thread before the script runs. Raises OSError while a file system that the job needs is not mounted."""
+    launch = tell(Ask())
+    if launch is None:
+        return
+    mounts.expect(launch.lost_mounts)
+    mounts.require(launch.needed_mount)
+    if launch.directory:
+        os.chdir(launch.directory)
+    guard_folders()
+    with contextlib.suppress(RuntimeError):  # the job has used up its limit on threads
+        _thread.start_new_thread(_keep_sampling, (threading.get_ident(),))  # a script that joins all threads does not see this one
+
+
+def enter(staged: Staged) -> None:
+    """Report the next stage."""
+    global _stage
+    _stage = staged.stage
+    tell(staged)
+
+
+def _keep_sampling(main_thread: int) -> None:
+    """Send samples, because only its stack tells a rank that spins in a collective from one that computes."""
+    before = Sample()
+    while True:
+        SystemClock().sleep(SAMPLE_S)
+        if _stage == "exit":
+            return
+        if _stage == "loop":
+            continue
+        with contextlib.suppress(Exception):  # without samples, any use of the CPU counts as work
+            now = Sample(current_stack(main_thread))
+            if now.stack == before.stack:  # the flight recorder takes longer to read
+                now = take_sample(main_thread, has_accelerator=False)
+            tell(Sampled(examine(before, now)))
+            before = now
