@@ -28,8 +28,8 @@ class Progress(transformers.TrainerCallback):
             mark(self._folder, "engine and restore")
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        with (self._folder / f"steps-{os.environ['RANK']}").open("a") as file:
-            file.write(f"{state.global_step} {time.time()} {os.getpid()}\n")
+        with (self._folder / f"steps-{os.environ['RANK']}").open("ab") as file:  # a restart would cut the repeated steps from a text log
+            file.write(f"{state.global_step} {time.time()} {os.getpid()}\n".encode())
         if state.is_world_process_zero and (self._folder / "turn").exists():
             (self._folder / "turn").read_bytes()  # a named pipe
         is_due = state.global_step == 1 or time.time() - self._saved_s > self._save_s
@@ -71,8 +71,8 @@ def sharding(layout: str) -> dict[str, Any]:
 
 def mark(folder: Path, phase: str) -> None:
     """Record that a phase of the start has ended."""
-    with (folder / f"phases-{os.environ['RANK']}").open("a") as file:
-        file.write(f"{phase} {time.time()} {os.getpid()}\n")
+    with (folder / f"phases-{os.environ['RANK']}").open("ab") as file:
+        file.write(f"{phase} {time.time()} {os.getpid()}\n".encode())
 
 
 def with_cpu_location(load: Any) -> Any:

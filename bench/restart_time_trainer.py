@@ -33,8 +33,8 @@ def train(arm: str, folder: Path, name: str) -> None:
 
     def mark(phase: str, **more: Any) -> None:
         if os.environ["RANK"] == "0":
-            with open(folder / "marks", "a") as file:
-                print(json.dumps({"phase": phase, "at": time.monotonic(), **more}), file=file)
+            with open(folder / "marks", "ab") as file:
+                file.write(json.dumps({"phase": phase, "at": time.monotonic(), **more}).encode() + b"\n")
 
     mark("respawn")
     import torch

@@ -86,5 +86,5 @@ def _suffer(how, text):
 def log_step(folder, step):
     """Tell the outside who has finished a step, and where."""
     line = json.dumps([step, time.time(), int(os.environ["RANK"]), *own_place(), os.getpid()])
-    with open(Path(folder, "steps"), "a") as file:
-        file.write(line + "\n")
+    with open(Path(folder, "steps"), "ab") as file:  # a restart would cut the repeated steps from a text log
+        file.write(f"{line}\n".encode())

@@ -6,6 +6,7 @@ holds the parsed values can declare its settings itself, with `option` and `sett
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import os
 import re
@@ -207,6 +208,16 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
             value = None if setting.default is None else setting.check(setting.default)
             found[setting.name] = Found(setting=setting, given=setting.default, value=value, origin="default")
     return found
+
+
+def early_run_option(name: str) -> Any:
+    """Return a run option as the environment or the file gives it, or None, before a script can. Opening the run checks the value."""
+    if text := environment(PREFIX + name.upper()):
+        return text
+    with contextlib.suppress(ValueError, AttributeError):
+        file = read_file(find_file())
+        return None if file is None else file.content.get("run", {}).get(name)
+    return None
 
 
 def strange_variables(names: Mapping[str, str], *tables: Table) -> dict[str, str]:

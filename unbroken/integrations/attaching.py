@@ -12,17 +12,14 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
-from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
 from unbroken.integrations.without_trainer import skip_training
-from unbroken.worker.attach.outputs import forget_later_steps, give_way_to
-from unbroken.worker.attach.trainings import is_continued, training
+from unbroken.worker.attach.outputs import give_way_to
+from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank, trainer_name
 
 _TRAIN_PARAMETERS = ("resume_from_checkpoint", "trial", "ignore_keys_for_eval")
 _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
-
-_cutting = OptionalPart("the removal of repeated steps from the logs")
 
 
 def patch_transformers(module: ModuleType) -> None:
@@ -50,26 +47,13 @@ def patch_transformers(module: ModuleType) -> None:
             callback._must_resume = True
 
         callback = UnbrokenCallback(directory)
-        ours = [callback, LogCutter()] if is_continued(directory) else [callback]
-        for one in ours:
-            trainer.add_callback(one)
+        trainer.add_callback(callback)
         try:
             checkpoint = callback.checkpoint_to_load(trainer, given.get("resume_from_checkpoint"))
             with skipping_weight_sync(trainer, directory, require_restore):
                 return train(trainer, **given | {"resume_from_checkpoint": checkpoint})
         finally:
-            for one in ours:
-                trainer.remove_callback(one)
-
-    class LogCutter(module.TrainerCallback):  # type: ignore[misc,name-defined]
-        """Before the first step of a restart, removes what the stack has logged about the steps that are repeated."""
-
-        is_done = False
-
-        def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-            if args.should_save and not self.is_done:
-                _cutting.call(lambda: forget_later_steps(args.output_dir, state.global_step))
-            self.is_done = True
+            trainer.remove_callback(callback)
 
     module.Trainer.train = attached_train
     give_way_to(module.Trainer, "_save_checkpoint", "save_model")

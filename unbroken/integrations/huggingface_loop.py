@@ -24,7 +24,6 @@ from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_lon
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded
-from unbroken.worker.attach.outputs import forget_later_steps
 
 _START_HOOKS = ("on_train_begin", "on_epoch_begin")
 
@@ -345,8 +344,6 @@ class TrainerLoop(Adapter):
         pending = self.resume_step()
         if pending is None:
             return
-        if self.trainer.args.should_save:  # this step is logged again
-            forget_later_steps(self.trainer.args.output_dir, self.trainer.state.global_step - 1)
         self._repeated = StepEnd(**pending)
         if self._repeated.requests["should_training_stop"] and self.continues_pause():
             self._repeated.requests["should_training_stop"] = False

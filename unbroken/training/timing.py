@@ -17,6 +17,7 @@ from unbroken.planner.tuning import Observed
 from unbroken.training.context import RunContext
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt
+from unbroken.training.recovery.recorded_launch import has_compared_inputs
 
 MIN_PAUSE_S = 0.05
 _MIN_STALLS = 3
@@ -30,6 +31,8 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
         origin: The checkpoint that the run was created from, if any.
     """
     facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
+    if has_compared_inputs():
+        facts["inputs_compared"] = True
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, ExternalSource) and context.source.max_steps and not is_imported:

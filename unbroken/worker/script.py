@@ -24,7 +24,7 @@ from unbroken.core.errors import BelowFloor, HeldByTask, StepLost, UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
-from unbroken.worker import stages
+from unbroken.worker import recording, stages
 from unbroken.worker.last_words import has_own_hook, is_first_report, keep_stacks
 from unbroken.worker.link import Staged
 from unbroken.worker.restarting import Restarting, exit_process, exit_without_teardown
@@ -52,11 +52,12 @@ def main(argv: list[str]) -> NoReturn:
         if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process
             add_bootstrap()
     if how == "--exec":
-        os.execvp(argv[0], argv)
+        _execute(argv)
     sys.argv = argv
     support_spawned_ranks()
     keep_stacks()
     try:
+        recording.begin(argv)
         if environment("UNBROKEN_POLICY", "barrier") != "barrier":
             from unbroken.worker.replacement_setup import begin_setup  # other workers need not import it
 
@@ -93,6 +94,15 @@ def _exiting(code: Any) -> Any:
     number = int(code or 0) if isinstance(code, int | None) else 1
     stages.enter(Staged("exit", exit_code=number & 0xFF))
     return code
+
+
+def _execute(argv: list[str]) -> NoReturn:
+    try:
+        argv = recording.recorded_command(argv)
+    except UnbrokenError as error:
+        _report(error)
+        sys.exit(error.exit_code)
+    os.execvp(argv[0], argv)
 
 
 def _exit_code(error: BaseException) -> int:

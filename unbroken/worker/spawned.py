@@ -22,6 +22,7 @@ from typing import Any, cast
 
 from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.ports import stop_signals, temporary_environment
+from unbroken.worker import recording
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
@@ -41,7 +42,7 @@ def support_spawned_ranks() -> None:
         target = process._target
         is_rank = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
         if target is not None and (is_rank or not process.daemon):  # loader workers and pools are daemons
-            process._target = _Child(target, launchers_port)
+            process._target = _Child(target, launchers_port, is_rank)
         start(process)
         if is_rank:
             ranks.append(process)
@@ -56,6 +57,7 @@ class _Child:
 
     target: Callable[..., Any]
     launchers_port: str
+    is_rank: bool = False
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         for number in stop_signals():  # a forked child has inherited its parent's handlers
@@ -64,6 +66,8 @@ class _Child:
         rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
         if rendezvous is not None:
             rendezvous._create_c10d_store = partial(self._create_store, rendezvous._create_c10d_store)
+        if self.is_rank:
+            recording.begin(sys.argv, spawned_rank=args[1])
         return self.target(*args, **kwargs)
 
     def _create_store(self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any) -> Any:

@@ -122,8 +122,8 @@ def train(case):
         broadcasts.clear()
         gathers.clear()
         model = Extended.from_pretrained("base")
-        with open(f"transfers-{RANK}", "a") as file:
-            print((broadcasts + gathers).count(4 * PROBE), end="", file=file)
+        with open(f"transfers-{RANK}", "ab") as file:  # a restart would cut a text log
+            file.write(b"%d" % (broadcasts + gathers).count(4 * PROBE))
         reference = transformers.GPT2LMHeadModel.from_pretrained("other")
         seen["sum"] = sum_of(model.transformer.h[0].mlp.c_fc.weight)
     model.register_buffer("offset", torch.rand(3), persistent=False)
@@ -138,8 +138,8 @@ def train(case):
     digest = hashlib.sha256(b"".join(map(values_of, model.parameters()))).hexdigest()
     if variant == "pretrained":
         digest += str(sum_of(reference.transformer.wte.weight))
-    with open(f"results-{RANK}", "a") as file:
-        print(json.dumps([case, digest, 4 * PROBE in broadcasts]), file=file)
+    with open(f"results-{RANK}", "ab") as file:
+        file.write(json.dumps([case, digest, 4 * PROBE in broadcasts]).encode() + b"\n")
 
 
 dist.init_process_group("gloo")

@@ -4,7 +4,7 @@ from importlib.util import spec_from_file_location
 
 import pytest
 
-from unbroken.worker.forkserver.imports import _is_installed
+from unbroken.worker.modules import is_installed
 
 
 @pytest.mark.parametrize(
@@ -14,4 +14,4 @@ from unbroken.worker.forkserver.imports import _is_installed
 def test_a_library_that_pip_put_in_a_target_folder_is_installed_but_a_file_beside_it_is_not(tmp_path, name, path, expected):
     (tmp_path / "lib-1.0.dist-info").mkdir()
     (tmp_path / "lib-1.0.dist-info/RECORD").write_text("lib/__init__.py,sha256=x,1\nsingle.py,,\n")
-    assert _is_installed(spec_from_file_location(name, tmp_path / path)) == expected
+    assert is_installed(spec_from_file_location(name, tmp_path / path)) == expected

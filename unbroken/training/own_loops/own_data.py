@@ -82,6 +82,7 @@ class OwnLoopData(ExternalSource):
     job: JobCheck | None = None
     pause: dict[str, str] = dataclasses.field(default_factory=dict)
     """What has paused the training, and in which launch."""
+    log_lengths: Callable[[], bytes] = bytes
 
     @property
     def grade(self) -> Grade:
@@ -130,6 +131,8 @@ class OwnLoopData(ExternalSource):
                 state["held"] = record
         if self.job is not None and self.job.stored:
             state["job"] = self.job.stored
+        if lengths := self.log_lengths():
+            state["log_lengths"] = lengths
         if self.pause:
             state["pause"] = self.pause
         return state

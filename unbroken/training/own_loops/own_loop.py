@@ -62,6 +62,7 @@ from unbroken.training.own_loops.uneven_steps import UnevenSteps
 from unbroken.training.recovery.attempts import attempt, launch_id
 from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
+from unbroken.training.recovery.recorded_launch import JobLogs
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.safeguard import Safeguard, guarded
@@ -174,6 +175,7 @@ class OwnLoop:
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
         self._resume_ddp()
+        self._track_logs()
         if self._session.exchange.world_size > 1:
             self._joins.start()
         self._session.heartbeat.mark(Phase.OUTSIDE)
@@ -226,6 +228,11 @@ class OwnLoop:
         # The release that began to save held state also began to store the job's identity, which the first rank keeps.
         is_from_older = self._session.exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
         held.resume(self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older)
+
+    def _track_logs(self) -> None:
+        session = self._session
+        self._logs = JobLogs(self.rank_state.get("log_lengths", b""), session.generation.plan, session.exchange, lambda: self.completed)
+        self._data.log_lengths = self._logs.state
 
     def _resume_ddp(self) -> None:
         """Give DDP its earlier buckets, which decide the order of additions, and its next broadcast of buffers."""
@@ -329,6 +336,7 @@ class OwnLoop:
 
     def settle(self) -> None:
         """Restore what the trainer holds. Call once the start-up hooks have created it, unless `enter` comes next."""
+        self._logs.resume()
         if self._held is not None:
             self._held.settle()
 
@@ -337,6 +345,7 @@ class OwnLoop:
         self._require_open()
         if self._held is not None:
             self._held.begin()
+        self._logs.resume()
         self._session.stop.underway()
         self._session.heartbeat.mark(Phase.BODY)
         self._boundary_open |= self.resumes_early
@@ -689,6 +698,7 @@ class OwnLoop:
 
     def close(self) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
+        self._logs.close()
         has_not_trained = self._unchecked is not None and self.completed > 0 and not (self._is_inside or self.resumes_early)
         has_trainer = self._data.job is not None
         if has_not_trained and has_trainer and not self._data.pause and self._session.is_active and self._session.exchange.rank == 0:

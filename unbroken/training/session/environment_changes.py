@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from unbroken.core.records import Piece
@@ -18,9 +19,9 @@ MAX_DIFFERENCE_CHARS = 300
 _CONTAINER = object()
 
 
-def environment_changes(exchange: Exchange, stored: Pieces, items: list[Item]) -> tuple[str, ...]:
+def environment_changes(exchange: Exchange, stored: Pieces, items: list[Item], of_files: Sequence[str] = ()) -> tuple[str, ...]:
     """Return which compared values differ from the stored ones on any rank, naming the first few. Call on all ranks."""
-    own = _own_changes(stored, items)
+    own = [*_own_changes(stored, items), *of_files[:MAX_DIFFERENCES]]
     merged = sorted({text for of_rank in exchange.share(own, list[str]) for text in of_rank})
     if len(merged) <= MAX_DIFFERENCES:
         return tuple(merged)

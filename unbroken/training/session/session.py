@@ -33,6 +33,7 @@ from unbroken.training.context import RunContext
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
+from unbroken.training.recovery import recorded_launch
 from unbroken.training.recovery.attempts import tell_launcher_of_end
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Rescuer
@@ -144,6 +145,7 @@ class Session:
                 if cause.keeps_state:
                     generation = stages.keep(cause, plan, generation)
                 else:
+                    recorded_launch.end_set_up()
                     plan, restorer = stages.load(plan)
                     generation = stages.verify(plan, restorer, generation)
                 stages.open(cause, generation)
@@ -188,10 +190,12 @@ class Session:
                 raise Refused(f"--policy {policy.name} moves micro-batches between ranks, which needs unbroken.Run: use --policy barrier")
             if join is None:
                 self.recover(Start())
+                recorded_launch.run_opened(self.context.directory, self.generation.plan, is_own_loop=self.context.is_followed)
                 self.stop.install()
                 self.enter()
             else:
                 join()
+                recorded_launch.run_opened(self.context.directory, self.generation.plan, is_own_loop=False)
                 self.stop.install()
         except UnbrokenError as error:
             self._release()
@@ -199,6 +203,7 @@ class Session:
         except BaseException:  # the agent and the other ranks must not wait for this one
             self._release()
             raise
+        recorded_launch.all_ranks_opened()
         atexit.register(self._at_exit)
         if earlier is not None and earlier.is_active:
             earlier._supersede()
@@ -323,6 +328,7 @@ class Session:
             if is_whole and not self._is_cut_short:
                 tell_launcher_of_end()
         finally:
+            recorded_launch.run_closed()
             self._release()
 
     def _journal_pause(self) -> None:

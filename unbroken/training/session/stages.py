@@ -29,6 +29,7 @@ from unbroken.training.context import Counters, RunContext
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt, launchers_notes, must_find, opened_so_far, tell_launcher
 from unbroken.training.recovery.collective import on_rank_0, together
+from unbroken.training.recovery.recorded_launch import changed_inputs
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
@@ -168,7 +169,7 @@ class Stages:
         if plan.source != "fresh":
             # Settings that an older version did not store are not differences.
             known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
-            differences = environment_changes(context.exchange, restorer.stored, known)
+            differences = environment_changes(context.exchange, restorer.stored, known, changed_inputs(context.directory))
             if isinstance(source, ExternalSource):
                 differences += source.compare_job(plan, loader_state, context.exchange)
                 loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)

@@ -24,20 +24,12 @@ PATCHES = {
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
     "torch.utils.data.dataloader": "unbroken.integrations.loops.hooks:patch_data_loader",
     "torch.autograd": "unbroken.integrations.without_trainer:patch_autograd",
-    "llamafactory.train.callbacks": ".outputs:patch_llamafactory",
-    "swift.utils.utils": ".outputs:patch_swift",
     "keras.src.optimizers.base_optimizer": "unbroken.integrations.without_trainer:patch_keras",
     "torch.serialization": ".own_checkpoints:patch_torch_save",
     "safetensors.torch": ".own_checkpoints:patch_safetensors",
     "transformers.modeling_utils": "unbroken.integrations.attaching:patch_pretrained",
-    "transformers.integrations.integration_utils": ".log_files:patch_trainer_folder",
-    "transformers.training_args": ".log_files:patch_trainer_folder",
-    "lightning.fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",
-    "lightning.fabric.loggers.tensorboard": ".log_files:patch_lightning_logger",
-    "lightning.pytorch.loggers.tensorboard": ".log_files:patch_lightning_logger",
-    "lightning_fabric.loggers.csv_logs": ".log_files:patch_lightning_logger",
-    "lightning_fabric.loggers.tensorboard": ".log_files:patch_lightning_logger",
-    "pytorch_lightning.loggers.tensorboard": ".log_files:patch_lightning_logger",
+    "lightning.fabric.loggers.csv_logs": ".log_files:patch_csv_logger",
+    "lightning_fabric.loggers.csv_logs": ".log_files:patch_csv_logger",
     "torch.utils.tensorboard.writer": ".log_files:patch_tensorboard",
     "tensorboardX.writer": ".log_files:patch_tensorboard",
     "wandb": ".trackers:patch_wandb",
@@ -88,6 +80,15 @@ def install() -> None:
     loaded = [name for name in {**PATCHES, **_plugins} if name in sys.modules]
     for name in loaded:
         _patch(name, sys.modules[name])
+
+
+def begin_launch_record() -> None:
+    """Call while an interpreter starts. A script or a module may turn out to train, and so may a child of `multiprocessing`."""
+    words = getattr(sys, "orig_argv", [])
+    is_program = sys.argv[0] not in ("", "-", "-c") or "--multiprocessing-fork" in words
+    is_ours = sys.argv[0] == "-m" and any(word.partition(".")[0] == "unbroken" for word in words)
+    if is_program and not is_ours and "UNBROKEN_ATTACHMENT" in os.environ:
+        _apply("unbroken.worker.recording:begin_in_interpreter", "the launch record", sys, is_needed=False)
 
 
 def _patch_on_load(name: str, loader: SourceFileLoader) -> None:

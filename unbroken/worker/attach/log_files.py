@@ -1,4 +1,4 @@
-"""Keep a run's CSV and TensorBoard logs in one folder, with each step once.
+"""Keep each step once in the logs that cannot be cut like text: Lightning's CSV files and TensorBoard's events.
 
 A restart keeps what the earlier starts have logged, and leaves out the values that are there already. A repeated step has the same values.
 """
@@ -9,14 +9,16 @@ import csv
 import functools
 import io
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
+from unbroken.worker.record.current import show_output
 
 _logs = OptionalPart("the continuation of log files")
 
@@ -24,43 +26,15 @@ _LOGGED = "_unbroken_logged"
 """The attribute of a writer that has the keys of what earlier starts have logged."""
 
 
-def patch_lightning_logger(module: ModuleType) -> None:
-    """Make the module's `CSVLogger` or `TensorBoardLogger` stay in its first `version_N`."""
-    kind = getattr(module, "CSVLogger", None) or module.TensorBoardLogger
-    new_version = kind._get_next_version
-
-    @functools.wraps(new_version)
-    def _get_next_version(logger: Any) -> Any:
-        return _first_value(new_version(logger), "version", kind.__name__)
-
-    kind._get_next_version = _get_next_version
-    if kind.__name__ == "CSVLogger":
-        _patch_csv_writer(module._ExperimentWriter)
-
-
-def patch_trainer_folder(module: ModuleType) -> None:
-    """Make the Trainer's TensorBoard callback stay in its first `runs/<time>_<host>`."""
-    new_folder: Callable[[], str] | None = vars(module).get("default_logdir")
-    if new_folder is None:  # this version has it in the other module
-        return
-    vars(module)["default_logdir"] = lambda: _first_value(new_folder(), "folder")
-
-
-def _first_value(new: Any, *names: str) -> Any:
-    def decide() -> Any:
-        if (made := choice(*names)) is None:
-            return None
-        if made.earlier is None and own_rank() == 0:
-            made.keep(new)
-        return made.earlier
-
-    earlier = _logs.call(decide)
-    return new if earlier is None else earlier
+def patch_csv_logger(module: ModuleType) -> None:
+    """Patch Lightning's CSV logger. It writes its whole file again for each new column, so the launch record cannot cut it by length."""
+    _patch_csv_writer(module._ExperimentWriter)
 
 
 def _patch_csv_writer(writer_class: Any) -> None:
     delete_file = writer_class._check_log_dir_exists
     log_metrics = writer_class.log_metrics
+    save = writer_class.save
 
     def _check_log_dir_exists(writer: Any) -> None:
         if not _logs.call(lambda: _continue_csv(writer)):
@@ -71,9 +45,10 @@ def _patch_csv_writer(writer_class: Any) -> None:
         logged = getattr(writer, _LOGGED, None)
         if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
             log_metrics(writer, metrics_dict, step)
+            if logged is not None:  # a kill would lose the rows in memory, and their steps are not repeated
+                save(writer)
 
-    writer_class._check_log_dir_exists = _check_log_dir_exists
-    writer_class.log_metrics = log_new_metrics
+    Patch(writer_class, _check_log_dir_exists=_check_log_dir_exists, log_metrics=log_new_metrics)
 
 
 def _continue_csv(writer: Any) -> bool:
@@ -83,6 +58,7 @@ def _continue_csv(writer: Any) -> bool:
     if (made := choice("csv", path)) is None:
         return False
     made.keep(True)
+    setattr(writer, _LOGGED, set())
     if made.earlier is None or not files.isfile(path):
         return False
     content = files.cat_file(path)
@@ -93,6 +69,7 @@ def _continue_csv(writer: Any) -> bool:
         files.pipe_file(path, whole)
     rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
     setattr(writer, _LOGGED, {_row_key({name: value for name, value in row.items() if value != ""}) for row in rows})
+    show_output(path)
     writer.metrics_keys = list(rows.fieldnames or ())
     return True
 
@@ -104,26 +81,13 @@ def _row_key(row: Mapping[str, Any]) -> tuple[str, frozenset[str]]:
 def patch_tensorboard(module: ModuleType) -> None:
     """Patch the writers of `torch.utils.tensorboard` or tensorboardX."""
     add_summary = module.FileWriter.add_summary
-    create = module.SummaryWriter.__init__
 
     @functools.wraps(add_summary)
     def add_new_summary(writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any) -> None:
         if not _logs.call(lambda: _is_logged(writer, module.event_pb2.Event, summary, global_step)):
             add_summary(writer, summary, global_step, *args, **kwargs)
 
-    @functools.wraps(create)
-    def create_in_first_folder(writer: Any, *args: Any, **kwargs: Any) -> None:
-        has_folder = any(args[:1]) or kwargs.get("log_dir") or kwargs.get("logdir")
-        made = None if has_folder else _logs.call(lambda: choice("default folder", own_rank()))
-        if made is not None and made.earlier is not None:
-            args = (made.earlier, *args[1:])
-            kwargs = {name: value for name, value in kwargs.items() if name not in ("log_dir", "logdir")}
-        create(writer, *args, **kwargs)
-        if made is not None:
-            _logs.call(lambda: made.keep(writer.file_writer.get_logdir()))
-
-    module.FileWriter.add_summary = add_new_summary
-    module.SummaryWriter.__init__ = create_in_first_folder
+    Patch(module.FileWriter, add_summary=add_new_summary)
 
 
 def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:

@@ -20,6 +20,7 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
+from unbroken.worker.record.current import before_native_write
 
 SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack", ".tar")
 """The files that count as checkpoints, besides whatever `torch.save` and safetensors write."""
@@ -149,6 +150,8 @@ def _report_calls(module: ModuleType, name: str, method: Callable[..., None], po
     @functools.wraps(theirs, updated=())
     def reporting(*args: Any, **kwargs: Any) -> Any:
         target = args[position] if len(args) > position else kwargs.get("filename")
+        if method is SavedFiles.saving:
+            before_native_write(target)
         _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
         return theirs(*args, **kwargs)
 

@@ -50,13 +50,8 @@ def next_directory(attachment: Attachment) -> str:
     return attachment.directory_of(_next_number(attachment)) if trial is None else trial.directory
 
 
-def is_continued(directory: str) -> bool:
-    """Return True if this start continues an earlier one with the same run folder, in this launch or another."""
-    return _is_restart() or has_run(directory)
-
-
 def is_resumed(directory: str) -> bool:
-    """Like `is_continued`, but False for the restart of a job that has opened no run, here or in a folder of its own."""
+    """Return True if an earlier start, in this launch or another, has opened a run here or in a folder of the script's own."""
     launch = tell(Ask()) if _is_restart() else None
     return (launch is not None and bool(launch.runs)) or has_run(directory)
 

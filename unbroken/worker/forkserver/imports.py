@@ -7,30 +7,22 @@ modules are never logged. The log says enough about each module to check that it
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
-import random
 import sys
-import sysconfig
 import threading
 import zlib
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
-from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
-_LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(__file__).parents[2], ""))
+from unbroken.worker.modules import around_each_load, is_installed, namespace_of, next_keys, twister_keys
 
 _UNSET = -1
 """In place of the checksum of a variable that the script has deleted. A module that reads it is not preloaded."""
-
-_TWISTER_WORDS = 624
-_MAX_BLOCKS = 16
-"""A generator that has produced more blocks of `_TWISTER_WORDS` numbers than this cannot be told from a seeded one."""
 
 
 class Loaded(Struct, kw_only=True):
@@ -74,14 +66,6 @@ class Import(Struct, kw_only=True):
     def applied_to(self, inherited: dict[str, int]) -> Import:
         """Undo `relative_to`, for a worker that inherits other variables."""
         return Import(modules=self.modules, environments=[inherited | changes for changes in self.environments])
-
-
-def around_each_load(wrapper: Callable[[Callable[[ModuleSpec], Any], ModuleSpec], Any]) -> Callable[[], None]:
-    """Call `wrapper(load, spec)` to load each module from now on. Returns a function that ends this."""
-    bootstrap: Any = sys.modules["importlib._bootstrap"]  # the public hooks see neither the end of an import nor all lazy imports
-    load = bootstrap._load_unlocked
-    bootstrap._load_unlocked = functools.partial(wrapper, load)
-    return lambda: setattr(bootstrap, "_load_unlocked", load)
 
 
 def record(path: str, argv: Sequence[str]) -> None:
@@ -128,7 +112,7 @@ class _Recorder:
 
     def _begin(self, spec: ModuleSpec) -> Loaded | None:
         """Start a library module's record. For a module of the script, give up the lock and return None."""
-        if spec.name.partition(".")[0] == self._own_package or not _is_installed(spec) or _gets_loop_hooks(spec):
+        if spec.name.partition(".")[0] == self._own_package or not is_installed(spec) or _gets_loop_hooks(spec):
             if self._stack:
                 self._stack[-1].own_module = spec.name
             self._lock.release()
@@ -155,29 +139,10 @@ class _Recorder:
 
     def _unseeded_now(self) -> tuple[str, ...]:
         """Name the generators whose state follows, by draws alone, from the entropy that they had when first seen."""
-        keys = {name: state[:_TWISTER_WORDS] for name, state in twister_states().items()}
+        keys = twister_keys()
         for name in keys.keys() - self._unseeded.keys():
-            self._unseeded[name] = _next_keys(keys[name])
+            self._unseeded[name] = next_keys(keys[name])
         return tuple(name for name, key in keys.items() if hash(key) in self._unseeded[name])
-
-
-def twister_states() -> dict[str, tuple[int, ...]]:
-    """Return the global generators of Python and NumPy. Each is a Mersenne Twister: a key, followed by a position in it."""
-    states = {"python": random.getstate()[1]}
-    if get_state := _namespace("numpy.random").get("get_state"):
-        state = get_state(legacy=False)["state"]
-        states["numpy"] = (*state["key"].tolist(), state["pos"]) if "key" in state else (hash(repr(state)),)
-    return states
-
-
-def _next_keys(key: tuple[int, ...]) -> set[int]:
-    """Return the hashes of a twister's key and of those that follow. The key changes only when a block of numbers is used up."""
-    generator, hashes = random.Random(), set()
-    generator.setstate((3, (*key, _TWISTER_WORDS), None))
-    for _ in range(_MAX_BLOCKS):
-        hashes.add(hash(generator.getstate()[1][:_TWISTER_WORDS]))
-        generator.getrandbits(32 * _TWISTER_WORDS)
-    return hashes
 
 
 def read(path: str, offset: int) -> tuple[list[Import], int]:
@@ -200,35 +165,9 @@ def _gets_loop_hooks(spec: ModuleSpec) -> bool:
     return importer is not None and bool(importer.is_added(spec.name))
 
 
-def _is_installed(spec: ModuleSpec) -> bool:
-    origin = spec.origin if spec.has_location else None
-    if origin is None or origin.startswith(_LIBRARY_FOLDERS) or "/site-packages/" in origin or "/dist-packages/" in origin:
-        return True
-    depth = spec.name.count(".") + (spec.submodule_search_locations is not None)
-    *folder, top = origin.split("/")[: len(origin.split("/")) - depth] or [""]
-    return top in _installed_in("/".join(folder))
-
-
-@functools.cache
-def _installed_in(folder: str) -> frozenset[str]:
-    """Return the top-level files and folders that `pip install --target` has put there."""
-    found: set[str] = set()
-    with contextlib.suppress(OSError):
-        for record in Path(folder).glob("*.dist-info/RECORD"):
-            found.update(line.partition(",")[0].partition("/")[0] for line in record.read_text(errors="replace").splitlines())
-    return frozenset(found)
-
-
-def _namespace(name: str) -> dict[str, Any]:
-    """Return a module's globals without triggering a lazy module."""
-    module = sys.modules.get(name)
-    namespace: dict[str, Any] = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-    return namespace
-
-
 def fingerprint(name: str) -> int:
     """Return a checksum of a module's file, and of where each of its functions and classes was defined."""
-    namespace = dict(_namespace(name))
+    namespace = dict(namespace_of(name))
     origins = [str(namespace.get("__file__"))]
     for key, value in namespace.items():
         if type(value) is FunctionType:

@@ -28,7 +28,8 @@ from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.os import die_with_parent, num_threads
 from unbroken.core.preload import ONE_THREAD
 from unbroken.worker.forkserver.early_environment import variables_read
-from unbroken.worker.forkserver.imports import Import, Loaded, around_each_load, fingerprint, twister_states, variables
+from unbroken.worker.forkserver.imports import Import, Loaded, fingerprint, variables
+from unbroken.worker.modules import around_each_load, twister_states
 
 SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Variables that keep a server safe to fork. With the last, `torch.cuda.is_available()` does not initialise the driver."""

@@ -32,10 +32,11 @@ import msgspec
 from msgspec import Struct
 from setproctitle import setproctitle
 
+from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import SystemClock
 from unbroken.core.preload import Warmed
-from unbroken.worker import script
+from unbroken.worker import recording, script
 from unbroken.worker.forkserver import early_environment, imports, preloading
 from unbroken.worker.forkserver.preloading import unsafe
 from unbroken.worker.forkserver.standby import hold, place_of, say
@@ -284,6 +285,7 @@ def _park(leave: Callable[[], None], request: Park, orders: Connection, on_inter
     def promote(order: Order) -> None:
         _take_streams(order)
         keep_stacks()
+        recording.promote()
 
     def begin() -> None:
         Parking(request.unknown, request.log).begin(orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), promote)
@@ -358,7 +360,7 @@ def _take_streams(order: Order) -> None:
     setproctitle(" ".join([sys.executable, *order.argv, *rank]))  # so that ps and pgrep find the script
 
 
-def _become_worker(order: Order, on_interrupt: Any, before_script: Callable[[], object] = bool) -> None:
+def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | None = None) -> None:
     """Run the order as a newly started `python -m unbroken.worker` would."""
     signal.signal(signal.SIGINT, on_interrupt)
     os.environ.clear()
@@ -370,9 +372,13 @@ def _become_worker(order: Order, on_interrupt: Any, before_script: Callable[[], 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
     if "UNBROKEN_LAUNCHER_PID" in order.env:
         early_environment.watch(order.argv)
+    # Before the import log, which must take the seeded generators for unseeded ones. `script.main` tries again, and reports an error.
+    with contextlib.suppress(UnbrokenError):
+        recording.begin(order.argv[1:] if order.argv[0] == "-m" else order.argv, is_standby=park is not None)
     if order.import_log:
         imports.record(order.import_log, order.argv)
-    before_script()
+    if park is not None:
+        park()
     script.main(list(order.argv))
 
 

@@ -21,9 +21,14 @@ import time
 builtins.SABOTEUR = True
 
 
+def append(name, line):
+    """Write bytes, because a restart would cut the repeated steps from a text log."""
+    with open(os.path.join(os.environ["SABOTAGE_DIR"], name), "ab") as file:
+        file.write(f"{line}\n".encode())
+
+
 def record(what, step):
-    with open(os.path.join(os.environ["SABOTAGE_DIR"], "events"), "a") as file:
-        file.write(f"{what} {step} {time.monotonic()} {os.getpid()}\n")
+    append("events", f"{what} {step} {time.monotonic()} {os.getpid()}")
 
 
 def reach(moment, step):
@@ -51,8 +56,7 @@ def reach(moment, step):
 
 def show_worker(step):
     """Tell a killer outside the job who this rank is, and where."""
-    with open(os.path.join(os.environ["SABOTAGE_DIR"], f"worker-{os.environ['RANK']}"), "a") as file:
-        file.write(f"{os.getpid()} {step}\n")
+    append(f"worker-{os.environ['RANK']}", f"{os.getpid()} {step}")
 
 
 def hold():

@@ -65,17 +65,6 @@ def test_wandb_gets_no_row_again_that_its_server_has(start):
     assert (run.id, server) == ("first", rows + rows[:1])
 
 
-def test_a_folder_is_kept_only_while_the_run_exists(start):
-    names = iter("abcdef")
-    module = SimpleNamespace(default_logdir=lambda: next(names))
-    log_files.patch_trainer_folder(module)
-    chosen = []
-    for has_run in (False, True, False):
-        start(has_run=has_run)
-        chosen.append(module.default_logdir() + module.default_logdir())
-    assert chosen == ["ab", "ab", "ef"]
-
-
 @pytest.fixture
 def restarted(tmp_path):
     """The second attempt of a loop that has saved `checkpoint-8` through a temporary folder."""

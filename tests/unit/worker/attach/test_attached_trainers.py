@@ -1,6 +1,5 @@
 """The run folders of attached trainings, and the files that the stacks write themselves."""
 
-import json
 import os
 from types import SimpleNamespace
 
@@ -10,7 +9,7 @@ import torch
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused
 from unbroken.integrations import attaching
-from unbroken.worker.attach import outputs, trainings
+from unbroken.worker.attach import trainings
 
 
 @pytest.fixture
@@ -68,25 +67,3 @@ def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(atta
     trainer = Trainer()
     assert (trainer.train(), trainer.train()) == (["run"], ["run-2"])
     assert Trainer(UnbrokenCallback(tmp_path / "own")).train() == ["own"]
-
-
-def test_a_restart_stays_in_its_own_version_folder(tmp_path, monkeypatch):
-    def folder(new, run):
-        return os.path.basename(outputs.version_folder(str(tmp_path), str(tmp_path / new), str(tmp_path / run)))
-
-    assert [folder("v0", "mine"), folder("v1", "other")] == ["v0", "v1"]
-    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
-    assert folder("v2", "mine") == "v0"
-    monkeypatch.delenv("TORCHELASTIC_RESTART_COUNT")
-    assert folder("v2", "mine") == "v2", "there is no run, so this is a new job"
-    (tmp_path / "other").mkdir()
-    (tmp_path / "other" / "run.json").write_text("{}")
-    assert folder("v3", "other") == "v1", "a job that is submitted again"
-
-
-def test_the_logs_lose_the_steps_that_are_repeated_and_a_torn_line(tmp_path):
-    lines = [json.dumps({"global_step/max_steps": f"{step}/12"}) + "\n" for step in (1, 2, 2, 3, 10)]
-    (tmp_path / "logging.jsonl").write_text("".join(lines) + '{"glo')
-    outputs.forget_later_steps(str(tmp_path), 2)
-    assert (tmp_path / "logging.jsonl").read_text() == "".join(lines[:3])
-    assert os.listdir(tmp_path) == ["logging.jsonl"]

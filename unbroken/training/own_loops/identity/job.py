@@ -17,10 +17,10 @@ import torch.distributed as dist
 from unbroken.core.errors import Damaged, Refused, describe
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, environment
+from unbroken.core.timestamps import without_time
 from unbroken.state.flatten import Item
 from unbroken.training.own_loops.identity import data, weights
 from unbroken.training.recovery.attempts import opened_so_far
-from unbroken.training.recovery.moved_folder import without_time
 from unbroken.training.step.exchange import Exchange
 
 WAYS_ON = "To train anew, use a new run folder. To continue from step {step} on purpose, set UNBROKEN_IF_CHANGED=continue"

@@ -15,6 +15,7 @@ if sys.version_info >= (3, 8):  # noqa: UP036  (a tool of the command may use th
     _hooks = type(sys)("unbroken_import_hooks")
     SourceFileLoader(_hooks.__name__, os.path.join(os.path.dirname(_here), "import_hooks.py")).exec_module(_hooks)
     _hooks.install()
+    _hooks.begin_launch_record()
 
 # If there is no other, the import fails in the way that Python ignores. The reference keeps this module alive meanwhile.
 _this = sys.modules.pop("sitecustomize")

@@ -1,0 +1,13 @@
+import pytest
+
+from tests.rigs.recorded import RecordedJob
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.syspath_prepend(tmp_path / "project")
+    job = RecordedJob(tmp_path)
+    yield job
+    assert not job.record._part.is_off

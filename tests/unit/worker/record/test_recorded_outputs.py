@@ -1,0 +1,234 @@
+"""A restart's set-up decides as the first one did, and leaves the files of an uninterrupted job."""
+
+import glob
+import itertools
+import os
+import shutil
+import threading
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+SECONDS = itertools.count(1_700_000_000)
+
+
+def files():
+    return {str(path): path.read_text() for path in Path().rglob("*") if path.is_file()}
+
+
+def append(path, text):
+    with open(path, "a") as file:
+        print(text, file=file)
+
+
+def refuses():
+    assert not os.path.exists("out") and not Path("out").is_dir() and not os.access("out", os.F_OK)
+    os.mkdir("out")
+    with open("out/args.json", "x") as file:
+        file.write("{}")
+    return "out"
+
+
+def wants_it_empty():
+    os.makedirs("out", exist_ok=True)
+    assert not os.listdir("out") and not glob.glob("out/*")
+    return "out"
+
+
+def numbers():
+    Path("out").mkdir(exist_ok=True)
+    folder = f"out/version_{len(list(Path('out').iterdir()))}"
+    os.mkdir(folder)
+    return folder
+
+
+def clears():
+    shutil.rmtree("out", ignore_errors=True)
+    os.makedirs("out")
+    return "out"
+
+
+def formats_the_time():
+    folder = f"out/{datetime.fromtimestamp(next(SECONDS)):%d.%m. %M %S}"
+    os.makedirs(folder)
+    return folder
+
+
+def takes_unix_time():
+    folder = f"out/{next(SECONDS)}"
+    os.makedirs(folder)
+    return folder
+
+
+@pytest.mark.parametrize("how", [{}, {"node": "spare"}, {"launch": "second"}], ids=["restart", "spare", "by hand"])
+@pytest.mark.parametrize("choose", [refuses, wants_it_empty, numbers, clears, formats_the_time, takes_unix_time])
+def test_a_set_up_chooses_its_first_folder_and_finds_no_checkpoint(job, choose, how):
+    folders = set()
+    for first, last, options in ((0, 3, {}), (2, 4, how), (4, 5, how)):
+        with job.start(**options):
+            folder = choose()
+            with pytest.raises(FileNotFoundError):
+                Path(folder, "step-1/weights").read_text()
+            job.train(first)
+            for step in job.steps(last):
+                os.mkdir(f"{folder}/step-{step}")
+                Path(folder, f"step-{step}/weights").write_text(str(step))
+        folders.add(os.path.realpath(folder))
+    assert len(folders) == 1
+    assert sorted(text for name, text in files().items() if name.endswith("weights")) == list("12345")
+
+
+def emptied_then_appended(steps):
+    Path("rows").write_text("header\n")
+    for step in steps():
+        append("rows", step)
+
+
+def kept_open(steps):
+    with open("rows", "w") as file:
+        print("header", file=file)
+        for step in steps():
+            print(step, file=file)
+
+
+def header_if_new(steps):
+    for step in steps():
+        if not os.path.exists("rows"):
+            append("rows", "header")
+        append("rows", step)
+
+
+def opened_at_first_row(steps):
+    file = None
+    for step in steps():
+        file = file or open("rows", "w")  # noqa: SIM115
+        print(f"header\n{step}" if step == 1 else step, file=file)
+    file.close()
+
+
+def named_after_the_time(steps):
+    name = f"log_{next(SECONDS)}.txt"
+    append(name, "header")
+    for step in steps():
+        append(name, step)
+
+
+def written_whole(steps):
+    for step in steps():
+        Path("rows").write_text("\n".join(["header", *map(str, range(1, step + 1))]))
+
+
+@pytest.mark.parametrize(
+    "script", [emptied_then_appended, kept_open, header_if_new, opened_at_first_row, named_after_the_time, written_whole]
+)
+def test_a_log_has_each_step_once(job, script):
+    for first, last in ((0, 2), (0, 4), (2, 5), (5, 7)):
+
+        def steps(first=first, last=last):
+            job.train(first)
+            return job.steps(last)
+
+        with job.start():
+            script(steps)
+    assert [text.split() for text in files().values()] == [["header", *"1234567"]]
+
+
+def test_a_row_that_a_thread_writes_after_its_boundary_is_kept(job):
+    for first, last in ((0, 4), (2, 3), (3, 5)):
+        with job.start():
+            job.train(first)
+            for step in range(first + 1, last + 1):
+                list(job.steps(step))
+                thread = threading.Thread(target=append, args=("rows", step))
+                thread.start()
+                thread.join()
+    assert files()["rows"].split() == list("12345")
+    assert "3\n4\n" in (job.run / ".launch/cut-0.log").read_text()
+
+
+def test_the_log_of_two_trainings_is_cut_only_in_the_second(job):
+    for firsts, last in (((0, 0), 2), ((3, 1), 3)):
+        with job.start(), open("rows", "w") as file:
+            for name, first in zip("ab", firsts, strict=True):
+                print(name, file=file)
+                job.train(first, run=None if name == "a" else "second")
+                for step in job.steps(3 if name == "a" else last):
+                    print(step, file=file)
+                job.record.closed()
+    assert files()["rows"].split() == list("a123b123")
+
+
+def test_the_best_model_survives_a_set_up_that_saves_the_initial_one_and_is_killed(job):
+    with job.start():
+        Path("best").write_text("initial")
+        job.train()
+        for _ in job.steps(1):
+            Path("best").write_text("trained")
+    with job.start():
+        Path("best").write_text("initial")
+        job.record.after_replay.pop_all()
+    assert "trained" in files().values()
+    with job.start():
+        Path("best").write_text("initial")
+        assert Path("best").read_text() == "initial"
+        job.train(1)
+    assert files() == {"best": "trained"}
+
+
+@pytest.mark.parametrize(("probe", "cache"), [("tokens.json",) * 2, ("data", "data/train/tokens.bin"), ("out/tokens.bin",) * 2])
+def test_a_cache_and_a_stop_file_stay_visible(job, probe, cache):
+    with job.start():
+        os.mkdir("out")
+        Path(cache).parent.mkdir(parents=True, exist_ok=True)
+        Path(cache).write_text("built")
+        job.train()
+        append("out/rows", 1)
+    Path("out/STOP").touch()
+    with job.start():
+        assert os.path.exists(probe) and os.path.exists("out/STOP") and not os.path.exists("out/rows")
+        assert Path(cache).read_text() == "built"
+
+
+def test_a_second_job_in_the_folder_keeps_its_rows_and_its_number(job):
+    with job.start():
+        first = numbers()
+        job.train()
+        for step in job.steps(4):
+            with open("results", "ab") if step > 1 else open(os.devnull, "ab") as of_other_job:
+                of_other_job.write(b"theirs\n")
+            append("results", step)
+    assert numbers() == "out/version_1"
+    with job.start():
+        assert numbers() == first
+        job.train(2)
+    assert files()["results"].count("theirs") == 3
+
+
+def test_a_rank_sees_the_folder_once_another_node_has_created_it_again(job):
+    with job.start():
+        refuses()
+        job.train()
+    for node, rank, exists in (("b", 1, False), ("a", 0, True), ("b", 1, True)):
+        with job.start(round_="restart", node=node, rank=rank, has_other_nodes=True):
+            if rank == 0:
+                refuses()
+            assert os.path.isdir("out") == exists
+
+
+def test_another_command_sees_the_checkpoints_that_were_there_at_its_launch(job):
+    with job.start():
+        job.train()
+        Path("one.pt").write_text("1")
+    for _ in range(2):
+        with job.start("--resume", launch="second"):
+            assert os.listdir() == ["one.pt"]
+            job.train()
+            Path("two.pt").write_text("2")
+
+
+def test_a_job_without_a_run_sees_its_own_checkpoints(job):
+    with job.start():
+        Path(refuses(), "last.pt").write_text("1")
+    with job.start():
+        assert sorted(os.listdir("out")) == ["args.json", "last.pt"]

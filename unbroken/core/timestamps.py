@@ -1,0 +1,29 @@
+"""Recognise the time of a start in a path."""
+
+from __future__ import annotations
+
+import re
+
+_MONTH = r"(?:0[1-9]|1[0-2]|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)"
+_DAY = r"(?:0[1-9]|[12]\d|3[01])"
+_CLOCK = r"(?:[01]\d|2[0-3])[-_:.]?[0-5]\d"
+_SECONDS = r"[-_:.]?[0-5]\d(?:[-_.]\d{6}|\.\d{3})?"
+_TIME = re.compile(
+    rf"""
+    (?:v\d+-)?                                                                # ms-swift counts its starts too
+    (?<![\d.])
+    (?: 20\d\d[-_./]?{_MONTH}[-_./]?{_DAY}[-_T/\ ]?{_CLOCK}(?:{_SECONDS})?    # 2026-03-01/14-05-09, 20260301_1405
+      | (?:\d\d[-_.]?)?{_MONTH}[-_.]?{_DAY}[-_T/\ ]{_CLOCK}{_SECONDS}         # Mar01_14-05-09, 260301-140509
+      | (?<=/)\d\d[-:]\d\d(?=[-:]){_SECONDS}(?=/|$)                           # a folder named 14-05-09
+      | 1[6-9]\d{{8}}(?:\d{{3}}){{0,3}}(?:\.\d+)?                             # Unix time
+    )
+    (?!\d)
+    | (?<=lightning_logs/version_)\d+
+    """,
+    re.VERBOSE,
+)
+
+
+def without_time(path: str) -> str:
+    """Return the path with a placeholder for each part that tells when the job started."""
+    return _TIME.sub("\0", path)

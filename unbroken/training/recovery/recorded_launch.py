@@ -1,0 +1,97 @@
+"""Connect a run to the launch record of its process (`worker/record`). Without a record, nothing happens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from unbroken.core.messages import Plan
+from unbroken.training.step.exchange import Exchange
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.record.current import launch_record
+from unbroken.worker.record.logs import Length, merged
+
+
+def end_set_up() -> None:
+    """Call before the state is restored, which may need the job's own files."""
+    if record := launch_record():
+        record.call(record.end_set_up)
+
+
+def changed_inputs(directory: str) -> list[str]:
+    """Describe the files and packages that differ from those that the run was last trained with."""
+    record = launch_record()
+    return [] if record is None else record.call(record.changes, directory) or []
+
+
+def has_compared_inputs() -> bool:
+    """Return True if `changed_inputs` had an earlier start to compare with."""
+    record = launch_record()
+    return record is not None and record.has_compared
+
+
+def run_opened(directory: str, plan: Plan, *, is_own_loop: bool) -> None:
+    """Call once the run exists, and before a collective. A script that uses `Run` looks after its own files."""
+    if record := launch_record():
+        training = nearest_training()
+        root = training.directory if training is not None and directory.startswith(f"{training.directory}/") else directory
+        record.call(record.opened, root, is_new=plan.source == "fresh", has_outputs=is_own_loop, is_branch=root != directory)
+
+
+def all_ranks_opened() -> None:
+    """Call after that collective. The other ranks now add what the first one has not recorded."""
+    if record := launch_record():
+        record.storage.share_later()
+
+
+def run_closed() -> None:
+    if record := launch_record():
+        record.call(record.closed)
+
+
+class JobLogs:
+    """The lengths of the job's own logs, as part of a rank's state. Create it on all ranks, after the restore.
+
+    Args:
+        saved: What `state` returned for the snapshot.
+        completed: Returns the number of finished steps.
+    """
+
+    def __init__(self, saved: bytes, plan: Plan, exchange: Exchange, completed: Callable[[], int]) -> None:
+        self._saved = saved
+        self._plan = plan
+        self._exchange = exchange
+        self._record = launch_record()
+        self._lengths: list[Length] = []
+        if self._record is not None:
+            self._record.completed = completed
+        if plan.source != "fresh":
+            own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
+            self._lengths = merged(exchange.share(own, list[Length]))
+
+    def state(self) -> bytes:
+        record = self._record
+        if record is None:
+            return b""
+        if record.is_replaying:
+            return self._saved
+        lengths = record.call(record.logs.lengths, record.phase, record.completed())
+        return msgspec.msgpack.encode(lengths) if lengths else b""
+
+    def resume(self) -> None:
+        """Cut the logs, after the last code that a restart repeats. Call on all ranks. Only the first call has an effect."""
+        is_shared = any(length.num_ranks > 1 for length in self._lengths)
+        self._cut(self._lengths)
+        if is_shared:  # no rank may write before all have cut
+            self._exchange.share(True, bool)
+
+    def close(self) -> None:
+        """Like `resume`, for a run that was finished already. It uses no collective, so a log of several ranks stays as it is."""
+        self._cut([msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one for one in self._lengths])
+
+    def _cut(self, lengths: list[Length]) -> None:
+        self._lengths = []
+        record = self._record
+        if record is not None and record.resumes_outputs:
+            record.call(record.resume_outputs, lengths, is_early=self._plan.early, has_lost_steps=self._plan.last_step > self._plan.step)

@@ -1,0 +1,55 @@
+"""The launch record of this process."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from typing import Any
+
+from unbroken.worker.record.draws import Draws
+from unbroken.worker.record.file_hooks import FileHooks
+from unbroken.worker.record.launch_record import LaunchRecord, Process
+
+_record: LaunchRecord | None = None
+_files: FileHooks | None = None
+_hooks = ExitStack()
+
+
+def launch_record() -> LaunchRecord | None:
+    """Return this process's record, or None if it keeps none."""
+    return _record if _record is not None and _record.pid == os.getpid() else None
+
+
+def is_inherited() -> bool:
+    """Return True in a fork of a process with a record."""
+    return _record is not None and _record.pid != os.getpid()
+
+
+def install(process: Process, *, seeds: bool = True) -> LaunchRecord:
+    """Create the record and its hooks."""
+    global _record, _files
+    _record = LaunchRecord(process)
+    _files = _hooks.enter_context(FileHooks(_record))
+    if seeds:
+        _hooks.enter_context(Draws(_record.seed, process.rank, _record.is_set_up))
+    return _record
+
+
+def end() -> None:
+    """Remove the record and its hooks."""
+    global _record, _files
+    _hooks.close()
+    _record = None
+    _files = None
+
+
+def before_native_write(file: Any) -> None:
+    """Record a file that a library is about to write outside Python."""
+    if _files is not None:
+        _files.writes.prepare(file, replaces=True)
+
+
+def show_output(path: str) -> None:
+    """Let the set-up see a file that is continued in another way."""
+    if _record is not None:
+        _record.outputs.hidden.discard(os.path.abspath(path))

@@ -1,0 +1,124 @@
+"""Give the generators that a script never seeds the same draws at each start, and different ones on each rank.
+
+Only the seeds of pseudo-random generators are replaced. `os.urandom`, and with it `secrets`, `uuid` and `SystemRandom`, is left alone.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from importlib.machinery import ModuleSpec
+from typing import Any
+
+from xxhash import xxh3_128_intdigest
+
+from unbroken.core.patches import Patch
+from unbroken.worker import modules
+from unbroken.worker.record.callers import call_site, job_caller
+from unbroken.worker.record.hook import Hook
+
+
+class Draws(ExitStack):
+    """Seeds the global generators of Python, NumPy and torch, and each new unseeded one, until it is closed.
+
+    Args:
+        is_set_up: Tells whether the caller is the set-up. A generator that a step or a loader's worker creates gets real entropy, because
+            a restart would otherwise repeat the draws of the first steps.
+    """
+
+    def __init__(self, seed: str, rank: int, is_set_up: Callable[[], bool]) -> None:
+        super().__init__()
+        self._name = f"{seed} {rank}"
+        self._is_set_up = is_set_up
+        self._num_calls: Counter[str] = Counter()
+        self._is_importing = False
+        self._own_keys: dict[str, set[int]] = {}
+        self._waiting = {"random": self._seed_python, "numpy.random": self._seed_numpy, "torch": self._seed_torch}
+        for name in [name for name in self._waiting if name in sys.modules]:
+            self._waiting.pop(name)(sys.modules[name])
+        self.callback(modules.around_each_load(self._load))
+
+    def _derived(self, name: str, bits: int) -> int:
+        return xxh3_128_intdigest(f"{self._name} {name}".encode()) % (1 << bits)
+
+    def _next_seed(self, bits: int) -> int | None:
+        """Each call site counts its own calls, so a branch that a restart skips, as for a cache, shifts no other seed."""
+        caller = job_caller() if self._is_set_up() and not self._is_importing else None
+        if caller is None:
+            return None
+        site = call_site(caller)
+        self._num_calls[site] += 1
+        return self._derived(f"{site} {self._num_calls[site]}", bits)
+
+    def _seed_python(self, module: Any) -> None:
+        original = module.Random.seed
+
+        @functools.wraps(original)
+        def seed(generator: Any, a: Any = None, version: int = 2) -> None:
+            original(generator, self._next_seed(128) if a is None else a, version)
+
+        module.seed(self._derived("python", 128))
+        self._remember_keys("python")
+        self.enter_context(Patch(module.Random, seed=seed))
+        self.enter_context(Patch(module, seed=module._inst.seed))
+
+    def _seed_numpy(self, module: Any) -> None:
+        def randbits(original: Callable[[int], int], bits: int) -> int:
+            return self._next_seed(bits) or original(bits)
+
+        module.seed(self._derived("numpy", 32))
+        self._remember_keys("numpy")
+        if hasattr(module.bit_generator, "randbits"):  # the entropy of every `SeedSequence`
+            self.enter_context(Patch(module.bit_generator, randbits=Hook(module.bit_generator.randbits, randbits)))
+
+    def _seed_torch(self, module: Any) -> None:
+        def seed(original: Callable[[], int]) -> int:
+            value = self._next_seed(63)
+            return original() if value is None else int(module.manual_seed(value).initial_seed())
+
+        module.manual_seed(self._derived("torch", 63))
+        self.enter_context(Patch(module, seed=Hook(module.seed, seed)))
+
+    def _remember_keys(self, name: str) -> None:
+        self._own_keys[name] = modules.next_keys(modules.twister_keys()[name])
+
+    def _load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
+        """Undo the draws of a library's import, because a restart may get that library from the fork server and skip them."""
+        is_outermost = not self._is_importing and threading.current_thread() is threading.main_thread()
+        is_outermost = is_outermost and self._is_set_up() and modules.is_installed(spec)
+        before = _states() if is_outermost else {}
+        self._is_importing |= is_outermost
+        try:
+            module = load(spec)
+            if spec.name in self._waiting:
+                self._waiting.pop(spec.name)(module)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # hide this frame
+            raise
+        finally:
+            if is_outermost:
+                self._is_importing = False
+                self._undo_draws(before)
+        return module
+
+    def _undo_draws(self, before: dict[str, Any]) -> None:
+        """A generator that the script has seeded keeps them, as under the plain command. Such an import is not preloaded."""
+        unseeded = {name for name, key in modules.twister_keys().items() if hash(key) in self._own_keys.get(name, ())}
+        if "python" in unseeded:
+            random.setstate(before["python"])
+        if "numpy" in unseeded and "numpy" in before:
+            sys.modules["numpy.random"].set_state(before["numpy"])
+        elif "numpy" in unseeded:
+            sys.modules["numpy.random"].seed(self._derived("numpy", 32))
+
+
+def _states() -> dict[str, Any]:
+    states: dict[str, Any] = {"python": random.getstate()}
+    if hasattr(sys.modules.get("numpy.random"), "get_state"):
+        states["numpy"] = sys.modules["numpy.random"].get_state(legacy=False)
+    return states

@@ -1,0 +1,109 @@
+"""The entries of a launch record. They are stored: see docs/format.md.
+
+A *phase* counts where a process is: 0 in its first set-up, 1 in its first training, 2 after that, 3 in its second training, and so on.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class _Entry(Struct, frozen=True, tag=True, omit_defaults=True):
+    pass
+
+
+class Started(_Entry, frozen=True):
+    """A process has started. `arguments` has a short digest of each, because one may be a secret."""
+
+    launch: str
+    time_s: float
+    arguments: list[str]
+    slurm_job: str = ""
+
+
+class Opened(_Entry, frozen=True):
+    """A process has opened a run.
+
+    Attributes:
+        seed: What the unseeded generators were derived from.
+        is_new: The run had no snapshot.
+        is_branch: It is a branch of the run in `directory`, and counts its own steps.
+        is_changed: The launch has other arguments or files than the one before.
+        has_outputs: The job's outputs are recorded.
+        packages: The installed distributions, as "name-version".
+    """
+
+    directory: str
+    phase: int
+    seed: str
+    is_new: bool = False
+    is_branch: bool = False
+    is_changed: bool = False
+    has_outputs: bool = False
+    packages: list[str] = []
+
+
+class Input(_Entry, frozen=True):
+    """A file that the job has read.
+
+    Attributes:
+        version: The digest of its content, or of its size and three samples if it is not held.
+        is_held: A restart gets the recorded content.
+        module: The name under which it was imported.
+    """
+
+    path: str
+    version: str
+    is_held: bool = False
+    module: str = ""
+
+
+class Polled(_Entry, frozen=True):
+    """The job has read a settings file again: in its loop, or in its set-up and with a new content."""
+
+    path: str
+    phase: int
+
+
+class Output(_Entry, frozen=True):
+    """The job has created a path, or has replaced the content of one that `existed`."""
+
+    path: str
+    phase: int
+    is_folder: bool = False
+    existed: bool = False
+
+
+class Appended(_Entry, frozen=True):
+    """The job has added text to one of its outputs at `offset`, after `step` finished steps.
+
+    This is recorded once in each phase, but at each write of a background thread.
+    """
+
+    path: str
+    phase: int
+    step: int
+    offset: int
+    in_background: bool = False
+
+
+class Timestamp(_Entry, frozen=True):
+    """The time as `call` has formatted it has become part of an output's name."""
+
+    call: str
+    text: str
+
+
+Entry = Started | Opened | Input | Polled | Output | Appended | Timestamp
+
+
+class Line(Struct, frozen=True, array_like=True):
+    """An entry, with the start of the workers and the rank that it belongs to."""
+
+    round: str
+    rank: int
+    entry: Entry
+
+
+def is_training(phase: int) -> bool:
+    return phase % 2 == 1

@@ -1,0 +1,171 @@
+"""Route a process's reads and writes of files through its launch record.
+
+An audit hook would need no patch, but it cannot change a call, and it slows every `id()` of the process.
+"""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import io
+import os
+import pathlib
+import sys
+import sysconfig
+import time
+import tokenize
+from collections.abc import Callable
+from contextlib import ExitStack
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
+from typing import Any
+
+from unbroken.core.os import memory_file
+from unbroken.core.patches import Patch
+from unbroken.worker.modules import is_installed
+from unbroken.worker.record.callers import job_caller
+from unbroken.worker.record.hook import Hook
+from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.record.view import View, absent, hook_os
+from unbroken.worker.record.writes import Writes
+
+_NOT_INPUTS = ("/site-packages/", "/dist-packages/", "/.cache/", "/torchinductor_")
+_SYSTEM = ("/etc/", "/usr/share/", "/usr/lib/", os.path.join(sysconfig.get_path("stdlib"), ""))
+_OPENER_POSITION = 5
+
+
+class FileHooks(ExitStack):
+    """The hooks that stay for the life of the process. `View` has those that only a restart needs."""
+
+    def __init__(self, record: LaunchRecord) -> None:
+        super().__init__()
+        self._record = record
+        self.view = self.enter_context(View(record))
+        self.writes = Writes(record, self.view)
+
+        opening = Hook(io.open, self._open)
+        self.enter_context(Patch(builtins, open=opening))
+        self.enter_context(Patch(io, open=opening, open_code=Hook(io.open_code, self._open_code)))
+        self._hook_imports()
+        if record.has_outputs:
+            hook_os(self, open=self._open_descriptor, mkdir=self._mkdir, rename=self._rename, replace=self._rename, symlink=self._symlink)
+            self.enter_context(Patch(time, strftime=Hook(time.strftime, self._strftime)))
+        if accessor := getattr(pathlib, "_NormalAccessor", None):  # Python 3.10
+            self.enter_context(Patch(accessor, open=opening))
+
+    # Code
+
+    def _hook_imports(self) -> None:
+        path_stats = SourceFileLoader.path_stats
+        get_data = SourceFileLoader.get_data
+        replayed: dict[str, bytes] = {}
+
+        def stats_unless_edited(loader: SourceFileLoader, path: str) -> Any:
+            content = self._record.call(self._read_module, loader.name, path) if "-packages/" not in path else None
+            if content is None:
+                return path_stats(loader, path)
+            replayed[path] = content
+            raise absent(path)  # Python then neither reads nor writes cached bytecode
+
+        def recorded_data(loader: SourceFileLoader, path: str) -> bytes:
+            return replayed[path] if path in replayed else get_data(loader, path)
+
+        self.enter_context(Patch(SourceFileLoader, path_stats=stats_unless_edited))
+        if self._record.inputs.is_restart:
+            self.enter_context(Patch(SourceFileLoader, get_data=recorded_data))
+            # Triton and TorchScript compile the text that `inspect` reads.
+            self.enter_context(Patch(tokenize, _builtin_open=builtins.open))
+            sys.meta_path.append(self)
+            self.callback(sys.meta_path.remove, self)
+
+    def _read_module(self, name: str, file: str) -> bytes | None:
+        spec = spec_from_file_location(name, file)
+        path = self.view.path_of(file)
+        if spec is None or is_installed(spec) or not self._may_be_input(path):
+            return None
+        return self._record.inputs.read_code(path, name)
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """As the last finder, find a module whose file has been removed, as by a checkout of another branch."""
+        file = self._record.inputs.modules.get(name)
+        if file is None or self._record.process.takes_edits or self._record.call(os.path.exists, file):
+            return None
+        return spec_from_file_location(name, file)
+
+    def _open_code(self, original: Callable[..., Any], path: str) -> Any:
+        content = None
+        if self._may_be_input(absolute := self.view.path_of(path)):
+            content = self._record.call(self._record.inputs.read_code, absolute)
+        return original(path) if content is None else io.BytesIO(content)
+
+    def _may_be_input(self, path: str) -> bool:
+        if not path or path.startswith(_SYSTEM) or any(part in path for part in _NOT_INPUTS):
+            return False
+        return not self._record.outputs.is_own(path)
+
+    # Files
+
+    def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        record = self._record
+        has_opener = len(args) > _OPENER_POSITION or kwargs.get("opener") is not None
+        if has_opener or not isinstance(file, str | os.PathLike) or record.is_inside:
+            return original(file, mode, *args, **kwargs)
+        if "r" not in mode:
+            return self.writes.open(functools.partial(original, file, mode, *args, **kwargs), file, mode)
+        if record.is_set_up() or os.path.basename(file) in record.inputs.names:
+            file = self.view.find(file, for_reading=True)
+            content = None if "+" in mode else record.call(self._read, file)
+            if content is not None:
+                kwargs["opener"] = lambda *_: _in_memory(content)
+        return original(file, mode, *args, **kwargs)
+
+    def _read(self, file: Any) -> bytes | None:
+        record = self._record
+        path = self.view.path_of(file)
+        if not self._may_be_input(path):
+            return None
+        if path.endswith(".py") and record.inputs.is_held(path):
+            return record.inputs.read_code(path)
+        if os.getpid() != record.pid or job_caller() is None:
+            return None
+        return record.inputs.read_file(path, record.phase)
+
+    def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
+        if flags & os.O_CREAT and kwargs.get("dir_fd") is None:
+            target = self.writes.prepare(path, replaces=bool(flags & os.O_TRUNC))
+            if target is not None:
+                path = target.name
+                if target.was_hidden:
+                    flags &= ~os.O_EXCL
+        return original(path, flags, *args, **kwargs)
+
+    def _mkdir(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        if kwargs.get("dir_fd") is None and self._record.call(self.writes.reuse_folder, path):
+            return
+        original(path, *args, **kwargs)
+        if kwargs.get("dir_fd") is None:
+            self._record.call(self.writes.made_folder, path)
+
+    def _rename(self, original: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
+        if not kwargs and os.path.lexists(src):
+            if self.view.pretends_to_remove(src):
+                return
+            self.writes.prepare(dst, replaces=True)
+        original(src, dst, **kwargs)
+
+    def _symlink(self, original: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+        target = self.writes.prepare(dst, replaces=False) if kwargs.get("dir_fd") is None else None
+        if target is None or not target.was_hidden:
+            original(src, dst, *args, **kwargs)
+
+    def _strftime(self, original: Callable[..., str], pattern: str, *moment: Any) -> str:
+        text = original(pattern, *moment)
+        if self._record.is_set_up():
+            return self._record.call(self._record.timestamps.formatted, pattern, text) or text
+        return text
+
+
+def _in_memory(content: bytes) -> int:
+    descriptor = memory_file("unbroken-recorded", len(content), fill=False)
+    os.pwrite(descriptor, content, 0)
+    return descriptor

@@ -1,0 +1,40 @@
+"""A replacement for a built-in function that other code cannot tell from it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from unbroken.core.errors import UnbrokenError
+
+
+class Hook:
+    """Calls `handler(original, ...)`.
+
+    Unlike a Python function, it does not become a method when a class stores it, and it is found in sets such as `os.supports_fd`.
+    """
+
+    def __init__(self, original: Callable[..., Any], handler: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original, updated=())
+        self._original = original
+        self._handler = handler
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return self._handler(self._original, *args, **kwargs)
+        except (OSError, ValueError, TypeError, UnbrokenError) as error:
+            error.__traceback__ = None  # it is the caller's error, and must not be diagnosed as ours
+            raise
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other == self._original
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
+    def __reduce__(self) -> str:
+        """Be copied and serialised by name. `datasets` hashes the functions that a `map` uses."""
+        module = self._original.__module__
+        self.__module__ = {"posix": "os", "_io": "io", "torch.random": "torch"}.get(module, module)
+        return self._original.__name__

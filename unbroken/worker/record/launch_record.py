@@ -1,0 +1,249 @@
+"""The launch record of one process: what it replays from earlier starts, and what it adds."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+from xxhash import xxh32_hexdigest
+
+from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.ports import SystemClock, unix_time
+from unbroken.worker.record.entries import Line, Opened, Started, is_training
+from unbroken.worker.record.history import History
+from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
+from unbroken.worker.record.logs import Length, Logs
+from unbroken.worker.record.outputs import Outputs
+from unbroken.worker.record.storage import Storage
+from unbroken.worker.record.timestamps import Timestamps
+
+T = TypeVar("T")
+
+_RESUME_VARIABLE = re.compile(rb"RESUME|CKPT|CHECKPOINT|LOAD|MODEL")
+
+
+@dataclass(kw_only=True)
+class Process:
+    """Who keeps the record.
+
+    Attributes:
+        private: This command's folder inside the launcher's private one.
+        program: Names the script or module. A shell script may run several.
+        seed: For the unseeded generators, unless the run has one already.
+        directory: The folder of an existing run that the process is expected to open, or "".
+        must_find: An earlier attempt has opened that run, so its record must be readable.
+        is_attached: The program knows nothing of restarts, so its outputs are recorded too.
+        takes_edits: `if_changed` is "continue".
+        launched_s: When this node's launcher began.
+        slurm_job, is_requeued: A job that Slurm has requeued continues its launch, because no person has started it.
+        has_delegated: Returns True once a child of this process has finished the training, whose results it may then read.
+    """
+
+    private: Path
+    program: str
+    arguments: Sequence[str]
+    launch: str
+    round: str
+    rank: int
+    seed: str
+    directory: str = ""
+    must_find: bool = False
+    is_attached: bool = False
+    is_standby: bool = False
+    takes_edits: bool = False
+    has_other_nodes: bool = False
+    launched_s: float = math.inf
+    slurm_job: str = ""
+    is_requeued: bool = False
+    has_delegated: Callable[[], bool] = bool
+
+
+class LaunchRecord:
+    """The hooks feed it, and the session tells it when a run is opened and closed. All of them go through `call`.
+
+    Attributes:
+        phase: See `entries`.
+        is_replaying: The process is repeating code whose outputs exist already. That ends once the last training's state is restored.
+        completed: Returns the number of finished steps.
+        on_phase: Called after the hidden paths have changed.
+        after_replay: Is closed when the replay ends.
+    """
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.pid = os.getpid()
+        self.phase = 0
+        self.has_compared = False
+        self.completed: Callable[[], int] = int
+        self.on_phase: Callable[[], None] = lambda: None
+        self.after_replay = ExitStack()
+        self._part = OptionalPart("the launch record", is_own=lambda error: not isinstance(error, Refused))
+        self._inside = threading.local()
+        self._directory = ""
+        self._is_new = False
+        self._opened: list[str] = []
+
+        now_s = unix_time(SystemClock())
+        self.storage = Storage(process.private, process.program, process.round, process.rank)
+        self.storage.is_paused = process.is_standby
+        self._load()
+        self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
+        self.inputs = Inputs(self.storage, self.history, takes_edits=process.takes_edits, started_s=process.launched_s)
+        self.timestamps = Timestamps(self.storage, self.history)
+        self.storage.add(Started(process.launch, now_s, [short_digest(word) for word in process.arguments], process.slurm_job))
+
+    def call(self, action: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
+        """Run our own code, which sees the real files. Returns None if it is running already, or if an error has turned it off."""
+        if self._part.is_off or self.is_inside:
+            return None
+        self._inside.is_set = True
+        try:
+            return self._part.call(lambda: action(*args, **kwargs))
+        finally:
+            self._inside.is_set = False
+
+    @property
+    def is_inside(self) -> bool:
+        return bool(getattr(self._inside, "is_set", False))
+
+    def is_set_up(self) -> bool:
+        """Return False during a training, and in a forked child."""
+        return not is_training(self.phase) and os.getpid() == self.pid
+
+    def _load(self) -> None:
+        process = self.process
+        lines = self.storage.read_private()
+        opened_here = [line.entry.directory for line in lines if isinstance(line.entry, Opened)]
+        self._read_history(next(iter(opened_here), process.directory), lines)
+        history = self.history
+
+        self.has_outputs = process.is_attached and all(opened.has_outputs for opened in history.entries(Opened))
+        self.is_replaying = self.has_outputs and bool(history.last_phase)
+        self._is_changed = history.is_new_launch and self._differs_from_last_launch()
+        self.outputs = Outputs(self.storage, history, is_changed=self._is_changed, named=self._named_paths())
+        self.logs = Logs(self.storage, history)
+        if self.has_outputs:
+            self.outputs.hide(self.phase)
+
+    def _read_history(self, directory: str, private: list[Line]) -> None:
+        shared = []
+        if directory:
+            self.storage.use_run(directory)
+            self._directory = directory
+            with contextlib.nullcontext() if self.process.must_find and not private else contextlib.suppress(UnbrokenError, OSError):
+                shared = self.storage.read_shared()
+        in_private = {(line.round, line.rank) for line in private}
+        lines = private + [line for line in shared if (line.round, line.rank) not in in_private]
+        if self.process.is_requeued and self.process.is_attached:
+            starts = [line.entry for line in lines if isinstance(line.entry, Started) and line.entry.slurm_job == self.process.slurm_job]
+            self.process.launch = starts[0].launch if starts else self.process.launch
+        self.history = History(lines, self.process.launch, "" if self.storage.is_paused else self.storage.round)
+
+    def _differs_from_last_launch(self) -> bool:
+        history = self.history
+        started = next(history.entries(Started, launch=history.last_launch))
+        if started.arguments != [short_digest(word) for word in self.process.arguments]:
+            return True
+        inputs = recorded_inputs(history, history.last_launch, 0)
+        return any(entry.is_held and has_changed(entry) for entry in inputs.values())
+
+    def _named_paths(self) -> set[str]:
+        """Return the paths in the environment, and in the arguments that the run's first launch did not have."""
+        first = next(self.history.entries(Started), None)
+        if first is None or first.launch == self.process.launch:
+            return set()
+        unused = Counter(first.arguments)
+        words = [os.fsdecode(value) for name, value in os.environb.items() if _RESUME_VARIABLE.search(name)]
+        for word in self.process.arguments:
+            unused[short_digest(word)] -= 1
+            if unused[short_digest(word)] < 0:
+                words += [word, word.partition("=")[2]]
+        return {os.path.abspath(word) for word in words if word}
+
+    def promoted(self, round_: str, rank: int) -> None:
+        """Make a hot standby's record that of a worker. The job has written more since the standby began."""
+        shown = self.outputs.earlier.keys() - self.outputs.hidden
+        self.storage.round = round_
+        self.storage.rank = rank
+        self.storage.is_paused = False
+        self.storage.add()
+        self._load()
+        self.outputs.hidden -= shown
+        self.on_phase()
+
+    # The run
+
+    def end_set_up(self) -> None:
+        """Show the real files, because the run is about to be restored."""
+        self.outputs.hidden = set()
+        self.on_phase()
+
+    def changes(self, directory: str) -> list[str]:
+        """Describe the inputs that differ from those that the run was last trained with."""
+        if self._opened:
+            return []
+        if not self._directory:  # only the script knew its run folder
+            self._read_history(directory, self.storage.read_private())
+        self.has_compared = bool(self.history.last_launch)
+        return self.inputs.changes(self.history)
+
+    def opened(self, directory: str, *, is_new: bool, has_outputs: bool, is_branch: bool = False) -> None:
+        """Begin a training. The first rank waits until other nodes can read its record."""
+        if not self._opened:
+            self.storage.use_run(directory)
+        if directory not in self._opened:
+            self._opened.append(directory)
+        self.phase = 2 * len(self._opened) - 1
+        self.has_outputs &= has_outputs
+        is_first_rank = self.storage.rank == 0
+        packages = installed_packages() if is_first_rank else []
+        self.storage.add(Opened(directory, self.phase, self.seed, is_new, is_branch, self._is_changed, self.has_outputs, packages))
+        self._is_changed = False
+        self._is_new = is_new
+        self.on_phase()
+        if is_first_rank:
+            self.storage.share()
+
+    @property
+    def resumes_outputs(self) -> bool:
+        """Whether this is the training that was interrupted. The earlier ones of a script are only restored."""
+        return self.is_replaying and self.phase >= self.history.last_phase
+
+    def resume_outputs(self, lengths: list[Length], *, is_early: bool, has_lost_steps: bool) -> None:
+        """End the replay, and put the outputs as they were at the restored step."""
+        self.is_replaying = False
+        self.after_replay.close()
+        repeats_steps = has_lost_steps or is_early or not self.history.is_new_launch
+        self.logs.resume(lengths, self.phase, self.completed(), is_early=is_early, repeats_steps=repeats_steps and not self._is_new)
+        self.on_phase()
+
+    def abandon_replay(self) -> None:
+        """Call if the process exits in its set-up."""
+        if os.getpid() == self.pid:
+            self.after_replay.close()
+
+    def closed(self) -> None:
+        """End a training. What follows is the set-up of the next one."""
+        if not is_training(self.phase):
+            return
+        last_step = self.completed()
+        self.completed = lambda: last_step  # lets go of the run
+        self.phase += 1
+        if self.has_outputs:
+            self.outputs.hide(self.phase)
+        self.on_phase()
+
+
+def short_digest(text: str) -> str:
+    """Return a digest that is too short to confirm a guess of a long secret."""
+    return xxh32_hexdigest(os.fsencode(text))

@@ -1,0 +1,178 @@
+"""Record the paths that the job creates, and decide which of them a restart's set-up must not see.
+
+A program that refuses an existing folder, numbers a new one or resumes by itself then does what it did at first. The files stay where they
+are, so a kill loses none. Moving them away would need fewer hooks, but a hot standby runs its set-up while the job still uses them.
+
+What training has written is hidden. What only the set-up has written stays visible, because it may be a cache, unless it describes the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+
+from unbroken.core.log import logger
+from unbroken.core.timestamps import without_time
+from unbroken.worker.record.entries import Appended, Opened, Output, is_training
+from unbroken.worker.record.history import History
+from unbroken.worker.record.storage import Storage
+
+MAX_OUTPUTS = 10_000
+"""Of one rank in one start. A folder that training creates counts once, whatever it holds."""
+
+_DESCRIBES_RUN = re.compile(
+    r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
+)
+_NUMBER = re.compile(r"\d+")
+
+
+class Outputs:
+    """The outputs of one process, and of the starts before it.
+
+    Args:
+        is_changed: This launch has other arguments or files than the last. It may ask for one of the earlier checkpoints.
+        named: The paths that its new arguments name.
+
+    Attributes:
+        earlier: The first entry of each path that an earlier start has written.
+        hidden: The paths that appear absent.
+        listed_folders: The folders that contain them.
+    """
+
+    def __init__(self, storage: Storage, history: History, *, is_changed: bool, named: set[str]) -> None:
+        self._storage = storage
+        self._has_trained = bool(history.last_phase)
+        self._named = named
+        self.earlier: dict[str, Output] = {}
+        self.hidden: set[str] = set()
+        self.listed_folders: set[str] = set()
+        self._last_phase: dict[str, int] = {}
+        self._inherited: set[str] = set()
+        """What the trainings of a different command have written."""
+        self._own: dict[str, Output] = {}
+        self._recorded: set[tuple[str, int]] = set()
+        self._lowest_hidden: dict[str, list[int]] = {}
+        self._read(history, is_changed=is_changed)
+
+    def _read(self, history: History, *, is_changed: bool) -> None:
+        for line in history.lines:
+            entry = line.entry
+            if isinstance(entry, Output):
+                self.earlier.setdefault(entry.path, entry)
+            if isinstance(entry, Output | Appended):
+                self._last_phase[entry.path] = max(entry.phase, self._last_phase.get(entry.path, 0))
+            if isinstance(entry, Opened) and entry.is_changed:
+                self._inherit()
+        if is_changed:
+            self._inherit()
+
+    def _inherit(self) -> None:
+        self._inherited = {path for path, output in self.earlier.items() if output.phase}
+
+    # Recording
+
+    def written(self, path: str, phase: int, *, existed: bool, is_folder: bool = False) -> None:
+        """Record that the job creates or replaces a path."""
+        self.hidden.discard(path)
+        if (path, phase) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
+            return
+        if is_training(phase) and any((parent, phase) in self._recorded for parent in _parents(path)):
+            return
+        self._recorded.add((path, phase))
+        self._own[path] = Output(path, phase, is_folder, existed)
+        self._storage.add(self._own[path])
+        if len(self._recorded) == MAX_OUTPUTS:
+            logger.warning(f"WARNING: the job has created {MAX_OUTPUTS:,} files and folders. A restart's set-up will see any further ones")
+
+    def is_own(self, path: str) -> bool:
+        """Return True if the job has written all of this file."""
+        if path in self._own or path in self.earlier:
+            return True
+        folders = (self._own.get(parent) or self.earlier.get(parent) for parent in _parents(path))
+        return any(folder is not None and is_training(folder.phase) for folder in folders)
+
+    def is_new_to_process(self, path: str) -> bool:
+        """Return True if only earlier starts have written this path."""
+        return path in self.earlier and path not in self._own
+
+    def is_from_later(self, path: str, phase: int) -> bool:
+        """Return True if an earlier start has written this path after `phase`. The restart may skip that, so the content must stay."""
+        if self._last_phase.get(path, 0) > phase:
+            return True
+        return any(parent in self.earlier and self.earlier[parent].phase > phase for parent in _parents(path))
+
+    def holds_later(self, folder: str, phase: int) -> bool:
+        """Like `is_from_later`, for a path and all below it."""
+        inside = folder + os.sep
+        return self.is_from_later(folder, phase) or any(last > phase and path.startswith(inside) for path, last in self._last_phase.items())
+
+    # Hiding
+
+    def hide(self, phase: int) -> None:
+        """Hide what did not exist yet when the first start began this set-up."""
+        created = {path: output for path, output in self.earlier.items() if not output.existed and output.phase >= phase}
+        self.hidden = {path for path in created if self._last_phase[path] > phase}
+        with_results = {parent for path in self.hidden for parent in _parents(path)}
+        of_set_up = {path: output for path, output in created.items() if path not in self.hidden}
+        descriptions = {path for path, output in of_set_up.items() if not output.is_folder and _describes_run(path)}
+
+        # Inner folders come first, because an outer one is a cache if it holds one.
+        for path in sorted(of_set_up, key=len, reverse=True):
+            if of_set_up[path].is_folder and (path in with_results or not self._holds_cache(path)):
+                self.hidden.add(path)
+        for path in descriptions:
+            folder = os.path.dirname(path)
+            if folder in self.hidden or (self._has_trained and folder not in created):
+                self.hidden.add(path)
+
+        self.hidden -= self._inherited | self._named
+        self.listed_folders = {os.path.dirname(path) for path in self.hidden}
+        self._lowest_hidden = {}
+        for path in self.hidden:
+            family, numbers = _numbered(path)
+            self._lowest_hidden[family] = min(numbers, self._lowest_hidden.get(family, numbers))
+
+    def _holds_cache(self, folder: str) -> bool:
+        with contextlib.suppress(OSError), os.scandir(folder) as entries:
+            return any(entry.path not in self.hidden and (entry.is_dir() or not _describes_run(entry.path)) for entry in entries)
+        return False
+
+    def is_hidden(self, path: str, phase: int) -> bool:
+        """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
+        if path in self.hidden:
+            return True
+        return any(parent in self.hidden and self.earlier[parent].phase > phase for parent in _parents(path))
+
+    def is_left_out_of_listing(self, path: str) -> bool:
+        """Higher numbers than a hidden one are newer too: another job's `version_3`, or the checkpoint of a rank that is not read."""
+        if path in self.hidden:
+            return True
+        if path in self.earlier or path in self._own:
+            return False
+        family, numbers = _numbered(path)
+        return family in self._lowest_hidden and numbers > self._lowest_hidden[family]
+
+    def named_after_other_time(self, path: str) -> str:
+        """Return the hidden path that differs from a new one only in a time, or "" unless exactly one does."""
+        folder, name = os.path.split(path)
+        if without_time(name) == name:
+            return ""
+        beside = [old for old in self.hidden if os.path.dirname(old) == folder and not is_training(self.earlier[old].phase)]
+        alike = [old for old in beside if without_time(old) == without_time(path) and os.path.exists(old) and not os.path.islink(old)]
+        return alike[0] if len(alike) == 1 else ""
+
+
+def _describes_run(path: str) -> bool:
+    return _DESCRIBES_RUN.search(os.path.basename(path)) is not None
+
+
+def _numbered(path: str) -> tuple[str, list[int]]:
+    folder, name = os.path.split(path)
+    return os.path.join(folder, _NUMBER.sub("0", name)), [int(number) for number in _NUMBER.findall(name)]
+
+
+def _parents(path: str) -> Iterator[str]:
+    while path := path.rpartition(os.sep)[0]:
+        yield path

@@ -1,0 +1,49 @@
+"""Repeat the formatted times from which a set-up has named its outputs, such as Hydra's folder.
+
+The clock itself keeps running, because timeouts and signed requests need it. `datetime` formats through `time.strftime` too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from unbroken.worker.record.callers import call_site, job_caller
+from unbroken.worker.record.entries import Timestamp
+from unbroken.worker.record.history import History
+from unbroken.worker.record.storage import Storage
+
+MAX_CALLS_PER_SITE = 16
+"""A function that formats more times than this writes a log."""
+
+MIN_CHARACTERS = 4
+
+
+class Timestamps:
+    """The results of `time.strftime` in one process's set-up."""
+
+    def __init__(self, storage: Storage, history: History) -> None:
+        self._storage = storage
+        entries = [entry for rank in (None, storage.rank) for entry in history.entries(Timestamp, rank=rank)]
+        self._first = {entry.call: entry.text for entry in entries}
+        self._num_calls: Counter[str] = Counter()
+        self._unused: dict[str, str] = {}
+
+    def formatted(self, pattern: str, text: str) -> str:
+        """Return the text that the job gets."""
+        caller = job_caller()
+        if caller is None:
+            return text
+        site = f"{call_site(caller)} {''.join(filter(str.isalpha, pattern))}"  # `datetime` has filled in the microseconds
+        self._num_calls[site] += 1
+        call = f"{site} {self._num_calls[site]}"
+        text = self._first.get(call, text)
+        if self._num_calls[site] <= MAX_CALLS_PER_SITE and len(text) >= MIN_CHARACTERS:
+            self._unused[call] = text
+        return text
+
+    def created(self, path: str) -> None:
+        """Record the times that are part of a new path."""
+        for call, text in list(self._unused.items()):
+            if text in path:
+                del self._unused[call]
+                self._storage.add(Timestamp(call, text))

@@ -1,0 +1,180 @@
+"""Make the hidden outputs appear absent to a restart's set-up, and keep it from deleting them. A first start gets none of these hooks."""
+
+from __future__ import annotations
+
+import errno
+import os
+import pathlib
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.patches import Patch
+from unbroken.worker.record.callers import job_caller
+from unbroken.worker.record.entries import Output
+from unbroken.worker.record.hook import Hook
+from unbroken.worker.record.launch_record import LaunchRecord
+
+_NOT_FILES = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", "/dev/null", "/dev/tty", "/dev/pts/")
+
+
+def absent(path: Any) -> FileNotFoundError:
+    return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
+
+
+def hook_os(patches: ExitStack, **handlers: Callable[..., Any]) -> None:
+    """Hook functions of `os`, and the copies that `pathlib` keeps in Python 3.10."""
+    accessor = getattr(pathlib, "_NormalAccessor", None)
+    for name, handler in handlers.items():
+        original = getattr(os, name)
+        hook: dict[str, Any] = {name: Hook(original, handler)}
+        patches.enter_context(Patch(os, **hook))
+        if getattr(accessor, name, None) is original:
+            patches.enter_context(Patch(accessor, **hook))
+
+
+class View(ExitStack):
+    """What the job sees of the file system.
+
+    Attributes:
+        aliases: For each output that this start has named after another time, its first name.
+    """
+
+    def __init__(self, record: LaunchRecord) -> None:
+        super().__init__()
+        self._record = record
+        self._is_hooked = False
+        self.aliases: dict[str, str] = {}
+        record.on_phase = self._update_hooks
+        self._update_hooks()
+
+    def _update_hooks(self) -> None:
+        record = self._record
+        replays_inputs = record.inputs.is_restart and not record.phase
+        is_needed = bool(record.outputs.hidden or self.aliases) or record.is_replaying or replays_inputs
+        if is_needed and not self._is_hooked:
+            hook_os(self, stat=self._stat, lstat=self._stat, access=self._access, listdir=self._listdir, scandir=self._scandir)
+            hook_os(self, utime=self._stat, remove=self._remove, unlink=self._remove, rmdir=self._remove)
+            self.enter_context(Patch(shutil, rmtree=Hook(shutil.rmtree, self._remove)))
+        elif not is_needed:
+            self.close()
+        self._is_hooked = is_needed
+
+    def path_of(self, file: Any, dir_fd: int | None = None) -> str:
+        """Return the absolute path under which a file is recorded, or "" if it cannot be."""
+        try:
+            folder = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
+            path = os.path.abspath(os.path.join(folder, os.fsdecode(file)))
+        except (OSError, TypeError):
+            return ""
+        if path.startswith(_NOT_FILES) or not path.isprintable():
+            return ""
+        for alias, first in self.aliases.items():
+            if path == alias or path.startswith(alias + os.sep):
+                return first + path[len(alias) :]
+        return path
+
+    def find(self, file: Any, *, for_reading: bool = False) -> Any:
+        """Return what to pass to the operating system. Raises FileNotFoundError for a hidden path."""
+        record = self._record
+        if not (record.outputs.hidden or self.aliases) or record.is_inside:
+            return file
+        path = self.path_of(file)
+        # A cache that is visible may need a file beside it that looks like a description of the run.
+        may_be_cache = for_reading and not record.outputs.is_from_later(path, record.phase)
+        if not may_be_cache and record.call(self.is_hidden, path):
+            raise absent(file)
+        return path if path in self.aliases.values() else file
+
+    def is_hidden(self, path: str) -> bool:
+        record = self._record
+        if not record.outputs.is_hidden(path, record.phase) or not record.is_set_up() or job_caller() is None:
+            return False
+        self._catch_up()
+        return record.outputs.is_hidden(path, record.phase)
+
+    def _catch_up(self) -> None:
+        """Show what other ranks have created again in this round. A rank may wait at a barrier for the first one's folder."""
+        record = self._record
+        if record.storage.is_paused:
+            return
+        if record.process.has_delegated():
+            record.outputs.hidden = set()
+            return
+        lines = record.storage.read_private()
+        if record.process.has_other_nodes:
+            with suppress(OSError, UnbrokenError):
+                lines += record.storage.read_shared()
+        of_round = [line.entry for line in lines if line.round == record.storage.round]
+        record.outputs.hidden -= {entry.path for entry in of_round if isinstance(entry, Output)}
+
+    def pretends_to_remove(self, file: Any, dir_fd: int | None = None) -> bool:
+        """Return True if the set-up clears a path that now holds results. At the first start, there was nothing to lose."""
+        record = self._record
+        if not record.is_replaying or not record.is_set_up():
+            return False
+        return bool(record.call(self._hide_instead, self.path_of(file, dir_fd)))
+
+    def _hide_instead(self, path: str) -> bool:
+        outputs = self._record.outputs
+        if not path or not outputs.holds_later(path, self._record.phase) or job_caller() is None:
+            return False
+        if path in outputs.earlier:
+            outputs.hidden.add(path)
+        return True
+
+    def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("dir_fd") is not None:
+            return original(path, *args, **kwargs)
+        try:
+            return original(self.find(path), *args, **kwargs)
+        except FileNotFoundError:
+            copy = self._record.call(self._record.inputs.copy_of_removed, self.path_of(path)) if self._record.is_set_up() else None
+            if copy is None:
+                raise
+        return original(copy, *args, **kwargs)
+
+    def _access(self, original: Callable[..., bool], path: Any, *args: Any, **kwargs: Any) -> bool:
+        with suppress(FileNotFoundError):
+            return bool(self._stat(original, path, *args, **kwargs))
+        return False
+
+    def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        if not self.pretends_to_remove(path, kwargs.get("dir_fd")):
+            original(path, *args, **kwargs)
+
+    def _listdir(self, original: Callable[..., list[Any]], path: Any = None) -> list[Any]:
+        left_out = self._record.call(self._left_out, path) or ()
+        return [name for name in original(path) if os.fsdecode(name) not in left_out]
+
+    def _scandir(self, original: Callable[..., Any], path: Any = None) -> Any:
+        left_out = self._record.call(self._left_out, path)
+        if not left_out:
+            return original(path)
+        with original(path) as entries:
+            return _Listing([entry for entry in entries if os.fsdecode(entry.name) not in left_out])
+
+    def _left_out(self, file: Any) -> set[str]:
+        record = self._record
+        folder = self.path_of("." if file is None else file)
+        if folder not in record.outputs.listed_folders or not record.is_set_up() or job_caller() is None:
+            return set()
+        self._catch_up()
+        if not record.outputs.hidden:
+            return set()
+        with suppress(OSError):  # the job's own call reports it
+            return {name for name in os.listdir(folder) if record.outputs.is_left_out_of_listing(os.path.join(folder, name))}
+        return set()
+
+
+class _Listing(Iterator[Any], ExitStack):
+    """Like the result of `os.scandir`, an iterator that can be closed."""
+
+    def __init__(self, entries: list[Any]) -> None:
+        super().__init__()
+        self._entries = iter(entries)
+
+    def __next__(self) -> Any:
+        return next(self._entries)

@@ -1,0 +1,166 @@
+"""Begin the launch record of this process, before its program runs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import runpy
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from unbroken.core.attachment import attachment_in_force
+from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.ports import environment
+from unbroken.core.settings import early_run_option
+from unbroken.core.trial import trial_in_force
+from unbroken.worker.attach.trainings import has_run, has_trained, next_directory
+from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
+from unbroken.worker.record.current import end, install, is_inherited, launch_record
+from unbroken.worker.record.inputs import NOT_AVAILABLE
+from unbroken.worker.record.launch_record import Process, short_digest
+
+_RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
+_SHELLS = ("bash", "sh", "dash", "zsh")
+_MAX_ARGUMENT_BYTES = 100_000
+
+
+def begin(argv: Sequence[str], *, is_standby: bool = False, spawned_rank: int | None = None, is_helper: bool = False) -> None:
+    """Begin the record, unless it is turned off or there is no launcher.
+
+    Args:
+        argv: The script or module, and its arguments.
+        spawned_rank: The number that `torch.multiprocessing.spawn` has given this process.
+        is_helper: `multiprocessing` has started this interpreter. It gets the recorded code, and adds nothing.
+
+    Raises:
+        UnbrokenError: The run's storage fails, and this node has no copy of the record.
+    """
+    if launch_record() is not None and spawned_rank is None:
+        return
+    with OptionalPart("the launch record", is_own=lambda error: not isinstance(error, UnbrokenError)).guard():
+        is_off = early_run_option("launch_record") == "off" or trial_in_force() is not None
+        launch = None if is_off else tell(Ask())
+        if launch is None or not launch.round:
+            return
+        is_forked = is_inherited()
+        end()
+        process = _describe(launch, argv, is_child=is_helper or spawned_rank is not None)
+        process.is_standby = is_standby or is_helper
+        process.is_attached &= not is_helper
+        if spawned_rank is not None:
+            process.rank = spawned_rank
+        install(process, seeds=not is_helper and not is_forked)  # a fork continues its parent's generators
+
+
+def begin_in_interpreter(module: ModuleType) -> None:
+    """Call with `sys` while an interpreter starts that the launcher has not started itself."""
+    argv = list(module.argv)
+    if argv[0] == "-m":
+        argv[0] = module.orig_argv[-len(argv)]
+    try:
+        begin(argv, is_helper=argv[0] == "-c")
+        record = launch_record()
+        is_edited = record is not None and record.call(record.inputs.read_code, os.path.abspath(argv[0])) is not None
+    except UnbrokenError as error:  # Python would only print it, and run the program
+        logger.error(error)
+        os._exit(error.exit_code)
+    if is_edited:
+        sys.addaudithook(_run_recorded)
+
+
+def _run_recorded(event: str, args: tuple[Any, ...]) -> None:
+    """The interpreter reads its main script in C, and `runpy` through our hooks."""
+    if event == "cpython.run_file":
+        runpy.run_path(args[0], run_name="__main__")
+        raise SystemExit(0)
+
+
+def promote() -> None:
+    """Call when a hot standby has become a worker."""
+    if (record := launch_record()) is not None and (launch := tell(Ask())) is not None:
+        record.call(record.promoted, launch.round, _rank())
+
+
+def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process:
+    attachment = attachment_in_force()
+    arguments = [word for word in argv[1:] if not _RANK_ARGUMENT.fullmatch(word)]
+    directory = "" if attachment is None else next_directory(attachment)
+    program = short_digest(os.path.basename(argv[0]))
+    command = short_digest("\0".join([program, directory, *arguments]))
+
+    # All ranks need one seed without talking to each other. A command that a shell script repeats needs a new one each time.
+    has_launcher_rank = attachment is None or attachment.is_rank
+    seed = launch.round if has_launcher_rank else os.urandom(8).hex()
+    is_child = is_child or (not has_launcher_rank and bool(environment("LOCAL_RANK")))
+
+    # The supervisor's folder outlives a launcher inside the command.
+    link = attachment.link if attachment is not None and os.path.exists(attachment.link) else environment(LAUNCH_FILE)
+    folder = Path(link).with_name("record")
+    program, command, seed = _shared_with_children(folder, [program, command, seed], is_child=is_child)
+    num_trained = _num_trained(link)
+    exists = ("://" in directory or os.path.isdir(directory)) and has_run(directory)
+    return Process(
+        private=folder / command,
+        program=program,
+        arguments=arguments,
+        launch=launch.id,
+        round=launch.round,
+        rank=_rank(),
+        seed=seed,
+        directory=directory if exists else launch.awaited,
+        must_find=bool(launch.awaited),
+        is_attached=attachment is not None,
+        takes_edits=early_run_option("if_changed") == "continue",
+        launched_s=os.path.getmtime(link),
+        slurm_job=environment("SLURM_JOB_ID"),
+        is_requeued=environment("SLURM_RESTART_COUNT", "0") != "0",
+        has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
+        has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
+    )
+
+
+def _shared_with_children(folder: Path, own: list[str], *, is_child: bool) -> list[str]:
+    """Give the ranks that a program starts by itself their parent's values. A new variable would rule out the fork server's imports."""
+    with contextlib.suppress(OSError):
+        if is_child:
+            return (folder / f"process-{os.getppid()}").read_text().split("\n")
+        folder.mkdir(exist_ok=True)
+        (folder / f"process-{os.getpid()}").write_text("\n".join(own))
+    return own
+
+
+def _num_trained(link: str) -> int:
+    launch = tell(Ask(), link)
+    return 0 if launch is None else launch.num_trained
+
+
+def _rank() -> int:
+    """`os.environb` is not observed, so this does not tie a hot standby to its rank."""
+    text = os.environb.get(b"RANK") or os.environb.get(b"LOCAL_RANK") or b"0"
+    return int(text) if text.isdigit() else 0
+
+
+def recorded_command(argv: list[str]) -> list[str]:
+    """Return a command that runs the first content of a shell script, if that has been edited. Raises Refused if none can."""
+    has_shell = os.path.basename(argv[0]) in _SHELLS
+    script, *arguments = (argv[1:] if has_shell else argv) or [""]
+    if has_shell or script.endswith(".sh"):
+        begin(argv)
+    record = launch_record()
+    if record is None:
+        return argv
+    content = record.call(record.inputs.read_code, os.path.abspath(script))
+    if content is None:
+        return argv
+    if b"BASH_SOURCE" in content or len(content) > _MAX_ARGUMENT_BYTES:  # it would not find its own folder
+        raise Refused(NOT_AVAILABLE.format(path=script))
+    text = os.fsdecode(content)
+    first_line = text.partition("\n")[0]
+    shell = argv[:1] if has_shell else first_line.removeprefix("#!").split()
+    return [*shell, "-c", text, script, *arguments]
