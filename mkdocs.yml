@@ -8,7 +8,7 @@ nav:
   - getting-started.md
   - support.md
   - comparison.md
-  - 1. Attach: [attach.md, loops.md, huggingface.md, lightning.md, adapters.md]
+  - 1. Attach: [attach.md, loops.md, restarts.md, huggingface.md, lightning.md, adapters.md]
   - 2. Add five lines: [porting.md, sharding.md, engines.md, jax.md]
   - 3. Use Run: [run.md, data.md, fsdp.md, policies.md]
   - Clusters: [clusters.md, diagnosis.md, lasting-faults.md, nodes.md, slurm.md, kubernetes.md, devices.md]
