@@ -29,6 +29,9 @@ def command(
     ] = None,
     config: Annotated[bool, typer.Option("--config", help="Show each option's effective value and source instead.")] = False,
     as_json: JsonOption = False,
+    patches: Annotated[
+        bool, typer.Option("--patches", help="Try and list what --attach patches in the installed libraries instead.")
+    ] = False,
 ) -> None:
     """Check that this host and its storage can run training.
 
@@ -37,6 +40,9 @@ def command(
     with errors_as_exit_codes(as_json):
         if config and directory is not None:
             raise ValueError("--config does not depend on a folder: leave DIR out")
+        if patches:
+            _show_patches(as_json)
+            return
         if config:
             _show_options(as_json)
             return
@@ -50,7 +56,9 @@ def command(
             if directory is not None and is_object(directory):
                 report = examine_place(directory, SystemClock())
             else:
-                report = examine(local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts()])
+                report = examine(
+                    local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts(), _patches()]
+                )
         if as_json:
             print_json(report)
         else:
@@ -71,6 +79,33 @@ def _timeouts() -> Finding:
     except ValueError as error:
         return judged("timeouts", "not checked", warning=str(error))
     return checks.timeouts(Timeouts(launch["node_timeout_s"].value), run["collective_timeout"].value, run["hang_timeout"].value)
+
+
+def _patches() -> Finding:
+    from unbroken.health.doctor.findings import judged
+    from unbroken.integrations.patch_list import patched_libraries
+    from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
+
+    seen = f"{', '.join(patched_libraries()) or 'none'} (see --patches)"
+    if untested := untested_for_shortcuts(*SHORTCUTS_BELOW):
+        seen += f". Those that only save time are off for {', '.join(untested)}"
+    return judged("patches", seen)
+
+
+def _show_patches(as_json: bool) -> None:
+    from unbroken.integrations.patch_list import try_patches
+
+    with showing_progress("Importing the libraries", as_json):
+        found = try_patches()
+    if as_json:
+        print_json({"patches": found})
+        return
+    for patch in found:
+        console().print(styled(patch.module, "bold", f": {patch.purpose}"))
+        for target in patch.targets:
+            console().print(f"    {target}")
+        if patch.error:
+            console().print(styled(f"    not applied: {patch.error}", "yellow"))
 
 
 def _print(report: Report) -> None:

@@ -19,6 +19,7 @@ from msgspec import structs
 from unbroken.core.attachment import ATTACHMENT, LOCAL_RANK, Attachment, attachment_in_force, remove_bootstrap
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
+from unbroken.core.patches import Patch
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.link import Ended, Joined, tell
 
@@ -39,7 +40,7 @@ def patch_torchrun(module: ModuleType) -> None:
         flags.pop("run_path", None)  # it only saves a process
         _launch(attachment, flags, [args.training_script, *rank_argument, *args.training_script_args])
 
-    vars(module)["run"] = attached_run
+    Patch(module, run=attached_run)
 
 
 def patch_deepspeed(module: ModuleType) -> None:
@@ -61,14 +62,14 @@ def patch_deepspeed(module: ModuleType) -> None:
         rank_argument = [] if args.no_local_rank else [f"--local_rank={LOCAL_RANK}"]
         _launch(attachment, _deepspeed_flags(args, nodes), [args.training_script, *rank_argument, *args.training_script_args])
 
-    vars(module)["main"] = attached_main
+    Patch(module, main=attached_main)
 
 
 def patch_deepspeed_runner(module: ModuleType) -> None:
     """Make the `deepspeed` command pass our settings to the other nodes, as it does with PYTHONPATH."""
     from unbroken.core.settings import PREFIX
 
-    module.EXPORT_ENVS.append(PREFIX)
+    Patch(module, EXPORT_ENVS=[*module.EXPORT_ENVS, PREFIX])
 
 
 def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[str, str]:

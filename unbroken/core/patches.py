@@ -25,7 +25,7 @@ class Patch:
         AttributeError: The owner lacks an attribute, as it may in another version of its library. Nothing is changed.
     """
 
-    def __init__(self, owner: Any, /, *, may_add: bool = False, **replacements: Any) -> None:
+    def __init__(self, owner: Any, /, *, may_add: Any = False, **replacements: Any) -> None:
         missing = [name for name in replacements if not may_add and not hasattr(owner, name)]
         if missing:
             raise AttributeError(f"{_name_of(owner)} has no {', '.join(missing)}")

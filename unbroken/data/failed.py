@@ -12,6 +12,8 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
+from unbroken.core.patches import Patch
+
 
 class FailedBatch:
     """Stands for a batch whose samples could not be loaded. Indexing it raises the loader's error."""
@@ -63,4 +65,4 @@ def tolerate_in_worker() -> None:
         except Exception:  # noqa: BLE001  (raised when the batch is used)
             return fetcher.collate_fn(FailedBatch(ExceptionWrapper(where=f"in DataLoader worker process {info.id}"), indices))  # type: ignore[no-untyped-call]
 
-    _MapDatasetFetcher.fetch = tolerant  # type: ignore[method-assign]
+    Patch(_MapDatasetFetcher, fetch=tolerant)

@@ -12,7 +12,9 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
+from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
 from unbroken.integrations.without_trainer import skip_training
 from unbroken.worker.attach.outputs import give_way_to
 from unbroken.worker.attach.trainings import training
@@ -55,7 +57,7 @@ def patch_transformers(module: ModuleType) -> None:
         finally:
             trainer.remove_callback(callback)
 
-    module.Trainer.train = attached_train
+    Patch(module.Trainer, train=attached_train)
     give_way_to(module.Trainer, "_save_checkpoint", "save_model")
 
 
@@ -67,14 +69,14 @@ def patch_pretrained(module: ModuleType) -> None:
 
     @functools.wraps(load)
     def from_pretrained(*args: Any, **kwargs: Any) -> Any:
-        if attachment_in_force() is None or not uses_zero3():
+        if attachment_in_force() is None or not uses_zero3() or untested_for_shortcuts(*SHORTCUTS_BELOW):
             return load(*args, **kwargs)
         from unbroken.integrations.zero3_pretrained import skipping_empty_transfers
 
         with skipping_empty_transfers(module):
             return load(*args, **kwargs)
 
-    module.PreTrainedModel.from_pretrained = classmethod(from_pretrained)
+    Patch(module.PreTrainedModel, from_pretrained=classmethod(from_pretrained))
 
 
 def patch_lightning(module: ModuleType) -> None:
@@ -102,7 +104,7 @@ def patch_lightning(module: ModuleType) -> None:
             finally:
                 trainer.callbacks = [other for other in trainer.callbacks if other is not callback]
 
-    module.Trainer._fit_impl = _fit_impl
+    Patch(module.Trainer, _fit_impl=_fit_impl)
     give_way_to(module.Trainer, "save_checkpoint")
 
 
@@ -123,7 +125,7 @@ def patch_torchtitan(module: ModuleType) -> None:
             with TitanLoop(trainer, directory):
                 return train(trainer)
 
-    module.Trainer.train = attached_train
+    Patch(module.Trainer, train=attached_train)
 
 
 def patch_megatron(module: ModuleType) -> None:
@@ -142,7 +144,7 @@ def patch_megatron(module: ModuleType) -> None:
         with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory):
             return pretrain(*args, **kwargs)
 
-    vars(module)["pretrain"] = attached_pretrain
+    Patch(module, pretrain=attached_pretrain)
     give_way_to(module, "save_checkpoint")
 
 

@@ -11,6 +11,9 @@ from unbroken.core.floors import FLOORS, installed, numbers, require_floor
 
 Version = tuple[int, ...]
 
+SHORTCUTS_BELOW: dict[str, Version] = {"torch": (2, 14), "transformers": (5, 25), "deepspeed": (0, 21)}
+"""The first versions on which the skipped transfers of weights are not tested. They rely on private code, so each minor version counts."""
+
 _warned: set[tuple[str, str]] = set()
 
 
@@ -43,6 +46,12 @@ def check_version(package: str, lowest: Version, below: Version) -> None:
     is_untested = bool(below) and numbers(version) >= below
     if is_untested and (package, version) not in _warned:
         _warn_of_untested(package, version, supported)
+
+
+def untested_for_shortcuts(*packages: str) -> list[str]:
+    """Return those of the packages that are too new for a patch that only saves time. Such a patch stays off, because it could do harm."""
+    versions = {package: installed(package) for package in packages}
+    return [f"{package} {version}" for package, version in versions.items() if version and numbers(version) >= SHORTCUTS_BELOW[package]]
 
 
 def require_hooks(owner: str, missing: Sequence[str], package: str, below: Version, lowest: Version = ()) -> None:

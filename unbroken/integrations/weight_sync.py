@@ -20,6 +20,7 @@ import torch.distributed as dist
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.integrations.hooks import replaced, with_method
+from unbroken.integrations.versions import untested_for_shortcuts
 from unbroken.integrations.zero3_unread import read_all_but
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -54,6 +55,9 @@ _DEEPSPEED_COLLECTIVES = (
 def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable[[], None]) -> Iterator[None]:
     """Put this around `Trainer.train`, on all ranks. After a call of `require_restore`, the run must not start afresh."""
     if not dist.is_initialized() or dist.get_world_size() == 1:
+        yield
+        return
+    if untested_for_shortcuts("torch", "transformers") or (trainer.is_deepspeed_enabled and untested_for_shortcuts("deepspeed")):
         yield
         return
     prepare = trainer.accelerator.prepare

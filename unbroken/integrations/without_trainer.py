@@ -10,6 +10,7 @@ from typing import Any
 from unbroken.core.attachment import Attachment, attachment_in_force
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.own_checkpoints import stepped_unprotected
 from unbroken.worker.attach.trainings import has_trained
@@ -59,7 +60,7 @@ def patch_autograd(module: ModuleType) -> None:
         if num_probes < MAX_PROBES and _may_open_run():
             return
         if module.backward is first_backward:
-            vars(module)["backward"] = backward
+            patch.undo()
         _warn_if_unprotected()
 
     @functools.wraps(backward)
@@ -68,19 +69,18 @@ def patch_autograd(module: ModuleType) -> None:
             _noticing.call(notice)
         return backward(*args, **kwargs)
 
-    vars(module)["backward"] = first_backward
+    patch = Patch(module, backward=first_backward)
 
 
 def patch_optimizer(module: ModuleType) -> None:
     """Look at the first optimizer step, through the empty method that torch calls after each. A global step hook could not be removed."""
-    after_step = getattr(module.Optimizer, "_optimizer_step_code", None)
 
     def after_first_step(optimizer: Any) -> None:
-        module.Optimizer._optimizer_step_code = after_step
+        patch.undo()
         _noticing.call(_warn_if_unprotected)
 
-    if after_step is not None:
-        module.Optimizer._optimizer_step_code = after_first_step
+    if hasattr(module.Optimizer, "_optimizer_step_code"):
+        patch = Patch(module.Optimizer, _optimizer_step_code=after_first_step)
 
 
 def patch_keras(module: ModuleType) -> None:
@@ -89,11 +89,11 @@ def patch_keras(module: ModuleType) -> None:
 
     @functools.wraps(apply)
     def apply_first(*args: Any, **kwargs: Any) -> Any:
-        module.BaseOptimizer.apply = apply
+        patch.undo()
         _noticing.call(lambda: _warn_if_unprotected(KERAS))
         return apply(*args, **kwargs)
 
-    module.BaseOptimizer.apply = apply_first
+    patch = Patch(module.BaseOptimizer, apply=apply_first)
 
 
 def train_without_run() -> None:

@@ -14,6 +14,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.patches import Patch
+
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(__file__).parents[1], ""))
 
 _TWISTER_WORDS = 624
@@ -24,9 +26,7 @@ _MAX_BLOCKS = 16
 def around_each_load(wrapper: Callable[[Callable[[ModuleSpec], Any], ModuleSpec], Any]) -> Callable[[], None]:
     """Call `wrapper(load, spec)` to load each module from now on. Returns a function that ends this."""
     bootstrap: Any = sys.modules["importlib._bootstrap"]  # the public hooks see neither the end of an import nor all lazy imports
-    load = bootstrap._load_unlocked
-    bootstrap._load_unlocked = functools.partial(wrapper, load)
-    return lambda: setattr(bootstrap, "_load_unlocked", load)
+    return Patch(bootstrap, _load_unlocked=functools.partial(wrapper, bootstrap._load_unlocked)).undo
 
 
 def is_installed(spec: ModuleSpec) -> bool:

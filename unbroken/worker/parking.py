@@ -20,6 +20,7 @@ from setproctitle import setproctitle
 
 from unbroken.core.devices import VARIABLES
 from unbroken.core.os import set_oom_score
+from unbroken.core.patches import Patch
 from unbroken.worker.link import LAUNCH_FILE, Parked, tell
 
 TITLE = "unbroken: hot standby"
@@ -61,7 +62,8 @@ class Parking:
                 os.dup2(file.fileno(), number)
         setproctitle(TITLE)
         self._usual_oom_score = set_oom_score(self._pid, OOM_SCORE)
-        _current, self._kind.__getitem__ = self, lambda environ, name: self._look_up(environ, name)  # noqa: PLW0108  a method of `environ`
+        _current = self
+        self._patch = Patch(self._kind, __getitem__=lambda environ, name: self._look_up(environ, name))  # noqa: PLW0108  a method of `environ`
         threading.Thread(target=self._serve, args=(orders, decode, redirect), name="unbroken-standby", daemon=True).start()
 
     def report(self, where: str, more: str = "") -> None:
@@ -108,7 +110,7 @@ class Parking:
                         self._promote(order, changed, redirect)
 
     def _promote(self, order: Any, changed: set[str], redirect: Callable[[Any], None]) -> None:
-        self._kind.__getitem__ = self._getitem
+        self._patch.undo()
         if self._usual_oom_score is not None:
             set_oom_score(self._pid, self._usual_oom_score)
         _update(changed, self._given, order.env)

@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from unbroken.core.patches import Patch
 from unbroken.core.policy_options import policy_in_force
 from unbroken.core.ports import environment, temporary_environment
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
@@ -80,5 +81,4 @@ def _patch(owner: Any, name: str, during_setup: Callable[..., Any]) -> None:
     def patched(*args: Any, **kwargs: Any) -> Any:  # the script may have imported it by name, and call it later
         return (during_setup if _is_replacing() else original)(*args, **kwargs)
 
-    setattr(owner, name, patched)
-    _changes.callback(setattr, owner, name, original)
+    _changes.enter_context(Patch(owner, **{name: patched}))

@@ -21,6 +21,7 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.attachment import ATTACHMENT
+from unbroken.core.patches import Patch
 from unbroken.core.ports import stop_signals, temporary_environment
 from unbroken.worker import recording
 
@@ -48,7 +49,7 @@ def support_spawned_ranks() -> None:
             ranks.append(process)
             _forward_stop_signals(ranks)
 
-    BaseProcess.start = start_child  # type: ignore[method-assign, assignment]
+    Patch(BaseProcess, start=start_child)
 
 
 @dataclass
@@ -65,7 +66,7 @@ class _Child:
                 signal.signal(number, signal.SIG_DFL)
         rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
         if rendezvous is not None:
-            rendezvous._create_c10d_store = partial(self._create_store, rendezvous._create_c10d_store)
+            Patch(rendezvous, _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store))
         if self.is_rank:
             recording.begin(sys.argv, spawned_rank=args[1])
         return self.target(*args, **kwargs)

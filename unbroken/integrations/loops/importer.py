@@ -12,6 +12,7 @@ from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.rewrite import compile_with_hooks
 
@@ -44,8 +45,8 @@ def install() -> None:
             _add_training_packages(path)
         return details
 
-    SourceFileLoader.get_code = get_code_with_hooks  # type: ignore[method-assign, assignment]
-    vars(runpy).update(_get_code_from_file=from_file_with_hooks, _get_module_details=module_details_with_hooks)
+    Patch(SourceFileLoader, get_code=get_code_with_hooks)
+    Patch(runpy, _get_code_from_file=from_file_with_hooks, _get_module_details=module_details_with_hooks)
     if (attachment := attachment_in_force()) is not None:
         for package in attachment.loops_in:
             add_package(package)

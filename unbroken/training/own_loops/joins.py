@@ -10,11 +10,14 @@ because the ranks are at different steps.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import cache
 from typing import Any
 from weakref import WeakSet
 
 from torch.distributed.algorithms.join import Join
+
+from unbroken.core.patches import Patch
 
 _watchers: WeakSet[JoinWatcher] = WeakSet()
 
@@ -73,6 +76,7 @@ class JoinWatcher:
 @cache
 def _wrap_join() -> None:
     kind: Any = Join
+    in_block = ExitStack()
     enter, leave, notify = kind.__enter__, kind.__exit__, kind.notify_join_context
 
     def notify_and_keep(joinable: Any) -> Any:
@@ -84,7 +88,7 @@ def _wrap_join() -> None:
 
     def enter_block(join: Any) -> Any:
         if join._enable and _watchers:
-            kind.notify_join_context = staticmethod(notify_and_keep)
+            in_block.enter_context(Patch(kind, notify_join_context=staticmethod(notify_and_keep)))
             for watcher in _watchers:
                 watcher._enter(join)
         return enter(join)
@@ -101,10 +105,10 @@ def _wrap_join() -> None:
             raise
         finally:
             if join._enable:
-                kind.notify_join_context = staticmethod(notify)
+                in_block.close()
             # With throw_on_early_termination, all ranks leave with this error. After any other, the peers may be anywhere.
             has_met = error is None or (isinstance(error, RuntimeError) and "exhausted" in str(error) and join._throw_on_early_termination)
             for watcher in watchers:
                 watcher._exit(has_met=has_met)
 
-    kind.__enter__, kind.__exit__ = enter_block, leave_block
+    Patch(kind, __enter__=enter_block, __exit__=leave_block)

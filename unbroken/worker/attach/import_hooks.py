@@ -116,10 +116,16 @@ def _patch(name: str, module: ModuleType) -> None:
         _apply(target, name, module, is_needed=True)
 
 
+def module_of(target: str) -> ModuleType:
+    """Import the module that a value of `PATCHES` names."""
+    where = target.partition(":")[0]
+    return importlib.import_module("unbroken.worker.attach" + where if where.startswith(".") else where)
+
+
 def _apply(target: str, name: str, module: ModuleType, *, is_needed: bool) -> None:
     where, _, function = target.partition(":")
     try:
-        patches = importlib.import_module("unbroken.worker.attach" + where if where.startswith(".") else where)
+        patches = module_of(target)
     except (Exception, SystemExit) as error:  # noqa: BLE001  a broken plug-in, or a Python that is too old
         if is_needed:
             package = where.partition(".")[0] or "unbroken"

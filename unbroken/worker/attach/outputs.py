@@ -9,6 +9,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.patches import Patch
+
 
 def give_way_to(kind: type | ModuleType, *names: str) -> None:
     """Pause the writing of our checkpoints while one of these methods runs."""
@@ -24,4 +26,4 @@ def give_way_to(kind: type | ModuleType, *names: str) -> None:
 
     for name in names:
         if hasattr(kind, name):
-            setattr(kind, name, pausing(getattr(kind, name)))
+            Patch(kind, **{name: pausing(getattr(kind, name))})

@@ -18,6 +18,7 @@ from typing import Any
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
 from unbroken.worker.record.current import before_native_write
@@ -155,7 +156,7 @@ def _report_calls(module: ModuleType, name: str, method: Callable[..., None], po
         _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
         return theirs(*args, **kwargs)
 
-    setattr(module, name, reporting)
+    Patch(module, **{name: reporting})
 
 
 def patch_torch_save(module: ModuleType) -> None:

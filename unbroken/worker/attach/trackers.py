@@ -9,6 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.remembered import Choice, choice, own_rank
 
@@ -38,7 +39,7 @@ def patch_wandb(module: ModuleType) -> None:
             _wandb.call(lambda: None if run.disabled else made.keep(run.id))
         return run
 
-    vars(module)["init"] = continuing_init
+    Patch(module, init=continuing_init)
 
 
 def _leave_out_logged_rows(run: Any) -> None:
@@ -119,9 +120,9 @@ def patch_mlflow(module: ModuleType) -> None:
             _mlflow.call(lambda: made.keep(run.info.run_id))
         return run
 
-    kind.create_run = continue_run
+    Patch(kind, create_run=continue_run)
     for name, is_left in (("log_metric", _is_new_metric), ("log_param", _is_new_parameter), ("log_batch", _trim_batch)):
-        setattr(kind, name, _without_repeats(getattr(kind, name), is_left))
+        Patch(kind, **{name: _without_repeats(getattr(kind, name), is_left)})
 
 
 def _reopen(client: Any, run_id: str) -> Any:

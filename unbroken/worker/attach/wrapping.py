@@ -10,6 +10,7 @@ from typing import Any
 import torch.distributed as dist
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.trainings import training
 
@@ -31,7 +32,7 @@ def attach(trainer_class: type[Any], method: str, adapter: Callable[[Any, str], 
         with training(trainer_name(trainer), process_rank()) as directory, adapter(trainer, directory):
             return train(trainer, *args, **kwargs)
 
-    setattr(trainer_class, method, attached_train)
+    Patch(trainer_class, **{method: attached_train})
 
 
 def process_rank() -> int:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from unbroken.core.log import logger
+from unbroken.core.patches import Patch
 from unbroken.worker.parking import parking
 
 READ_BY_NATIVE_CODE = ("TORCH_", "PYTORCH_", "ATEN_", "C10_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
@@ -46,11 +47,8 @@ def variables_read() -> Iterator[set[str]]:
         names.add(name)
         return original(self, name)
 
-    kind.__getitem__ = getitem
-    try:
+    with Patch(kind, __getitem__=getitem):
         yield names
-    finally:
-        kind.__getitem__ = original
 
 
 def watch(argv: Sequence[str]) -> None:
@@ -59,7 +57,7 @@ def watch(argv: Sequence[str]) -> None:
 
     def checked_import(name: str, *args: Any, **kwargs: Any) -> Any:
         if name.partition(".")[0] in _packages and builtins.__import__ is checked_import:
-            builtins.__import__ = original
+            patch.undo()
             changed = {key for key, _ in before.items() ^ os.environ.items()} - READ_AT_EACH_USE
             if late := sorted(key for key in changed if key in _read or key.startswith(READ_BY_NATIVE_CODE)):
                 if parking() is not None:  # a new interpreter would not wait
@@ -73,4 +71,4 @@ def watch(argv: Sequence[str]) -> None:
                 os.execve(sys.executable, [sys.executable, "-u", "-m", "unbroken.worker", *argv], before)
         return original(name, *args, **kwargs)
 
-    builtins.__import__ = checked_import
+    patch = Patch(builtins, __import__=checked_import)

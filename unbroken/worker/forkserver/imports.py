@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.patches import Patch
 from unbroken.worker.modules import around_each_load, is_installed, namespace_of, next_keys, twister_keys
 
 _UNSET = -1
@@ -85,7 +86,8 @@ class _Recorder:
         self._unseeded: dict[str, set[int]] = {}
         self._unseeded_now()
         self._has_own_rank = False
-        self._putenv, os.putenv = os.putenv, self._note_variable
+        self._putenv = os.putenv
+        Patch(os, putenv=self._note_variable)
 
     def _note_variable(self, name: Any, value: Any) -> None:
         """Notice a script that sets LOCAL_RANK. It may give all ranks the value 0, which this rank has anyway."""
