@@ -87,6 +87,13 @@ class Appended(_Entry, frozen=True):
     in_background: bool = False
 
 
+class Rewritten(_Entry, frozen=True):
+    """Training has written a log anew, as for a new column. Its earlier lengths mean nothing then."""
+
+    path: str
+    step: int
+
+
 class Timestamp(_Entry, frozen=True):
     """The time as `call` has formatted it has become part of an output's name."""
 
@@ -94,7 +101,7 @@ class Timestamp(_Entry, frozen=True):
     text: str
 
 
-Entry = Started | Opened | Input | Polled | Output | Appended | Timestamp
+Entry = Started | Opened | Input | Polled | Output | Appended | Rewritten | Timestamp
 
 
 class Line(Struct, frozen=True, array_like=True):

@@ -112,8 +112,8 @@ class FileHooks(ExitStack):
             return original(file, mode, *args, **kwargs)
         if "r" not in mode:
             return self.writes.open(functools.partial(original, file, mode, *args, **kwargs), file, mode)
-        if record.is_set_up() or os.path.basename(file) in record.inputs.names:
-            file = self.view.find(file, for_reading=True)
+        file = self.view.find(file, for_reading=True)
+        if (record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))) or os.path.basename(file) in record.inputs.names:
             content = None if "+" in mode else record.call(self._read, file)
             if content is not None:
                 kwargs["opener"] = lambda *_: _in_memory(content)

@@ -101,7 +101,7 @@ class Inputs:
         if seen is not None:
             if seen.is_held and has_changed(seen):
                 self._note_polled(path, phase)
-        elif self._num_compared < MAX_COMPARED_FILES and not is_credential_file(path):
+        elif self.has_room_for(path) and not is_credential_file(path):
             is_settings = path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES
             is_older = _modified_s(path) < self._started_s
             if is_settings:
@@ -109,6 +109,10 @@ class Inputs:
             if is_settings or is_older:
                 self._record(path, "", may_hold=is_settings and is_older)
         return None
+
+    def has_room_for(self, path: str) -> bool:
+        """Return False once a set-up has read so many files that this one would not be recorded."""
+        return self._num_compared < MAX_COMPARED_FILES or (path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES)
 
     def copy_of_removed(self, path: str) -> Path | None:
         """Return a file that stands in for a held one that is gone."""

@@ -17,7 +17,7 @@ from typing import IO, Any
 from msgspec import Struct, structs
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.worker.record.entries import Appended, Entry, Opened, is_training
+from unbroken.worker.record.entries import Appended, Entry, Opened, Rewritten, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
@@ -85,6 +85,7 @@ class Logs:
         for line in history.lines:
             self._read(line.entry)
         self._own_earlier = {entry.path for entry in history.entries(Appended, rank=storage.rank)}
+        self._rewritten = {entry.path: entry.step for entry in history.entries(Rewritten)}
         self._size_before_set_up: dict[str, int] = {}
         self._reopened_later: set[str] = set()
 
@@ -113,6 +114,8 @@ class Logs:
         """Follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
+        if log is not None and log.recorded_phase >= 0 and not appends and is_training(phase):
+            self._storage.add(Rewritten(path, step))
         if log is None or not appends:
             log = _Log()
         if log.size not in (None, size) and not log.num_open:
@@ -172,16 +175,10 @@ class Logs:
             if (found := _status(path)) is None:
                 continue
             length = by_file.get((path, found.st_ino))
-            entries = [entry for entry in self._earlier[path] if entry.phase >= phase]
             sizes = [self._size_before_set_up.get(path, found.st_size)]
-            if repeats_steps and any(entry.in_background for entry in entries):
-                first_repeated = step if is_early else step + 1
-                sizes += [entry.offset for entry in entries if entry.step >= first_repeated or entry.phase > phase]
-            elif repeats_steps and length is not None:
-                sizes.append(length.size)
-            elif repeats_steps and path not in known:  # it was begun after the snapshot
-                sizes += [entry.offset for entry in entries if entry.step >= step]
-
+            is_replaced = (length is None and path in known) or self._rewritten.get(path, -1) >= step
+            if repeats_steps and not is_replaced:
+                sizes += self._repeated_from(path, length, phase, step, is_early=is_early)
             if length is not None:
                 log.has_other_writer = length.has_other_writer
                 self._logs[path] = log
@@ -191,6 +188,16 @@ class Logs:
                 self._cut(path, min(sizes), may_remove=length is None and not is_open)
             _seek_end(log)
         self._size_before_set_up.clear()
+
+    def _repeated_from(self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool) -> list[int]:
+        """Return offsets at which rows begin that the restart writes again."""
+        entries = [entry for entry in self._earlier[path] if entry.phase >= phase]
+        if any(entry.in_background for entry in entries):
+            first_repeated = step if is_early else step + 1
+            return [entry.offset for entry in entries if entry.step >= first_repeated or entry.phase > phase]
+        if length is not None:
+            return [length.size]
+        return [entry.offset for entry in entries if entry.step >= step]  # the log was begun after the snapshot
 
     def _cut(self, path: str, size: int, *, may_remove: bool) -> None:
         with contextlib.suppress(OSError, UnbrokenError), open(path, "rb+") as file:  # then some rows are there twice

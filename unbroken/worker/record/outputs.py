@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator
 
 from unbroken.core.log import logger
@@ -21,6 +22,9 @@ from unbroken.worker.record.storage import Storage
 
 MAX_OUTPUTS = 10_000
 """Of one rank in one start. A folder that training creates counts once, whatever it holds."""
+
+MAX_ALIKE = 256
+"""A set-up that creates more files with one suffix, or folders in one parent, unpacks data. The rest must not use up `MAX_OUTPUTS`."""
 
 _DESCRIBES_RUN = re.compile(
     r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
@@ -53,6 +57,7 @@ class Outputs:
         """What the trainings of a different command have written."""
         self._own: dict[str, Output] = {}
         self._recorded: set[tuple[str, int]] = set()
+        self._num_alike: Counter[str] = Counter()
         self._lowest_hidden: dict[str, list[int]] = {}
         self._read(history, is_changed=is_changed)
 
@@ -80,6 +85,11 @@ class Outputs:
             return
         if is_training(phase) and any((parent, phase) in self._recorded for parent in _parents(path)):
             return
+        if not is_training(phase):
+            kind = os.path.dirname(path) if is_folder else os.path.splitext(path)[1]
+            self._num_alike[kind] += 1
+            if self._num_alike[kind] > MAX_ALIKE and not _describes_run(path):
+                return
         self._recorded.add((path, phase))
         self._own[path] = Output(path, phase, is_folder, existed)
         self._storage.add(self._own[path])
@@ -144,6 +154,17 @@ class Outputs:
         if path in self.hidden:
             return True
         return any(parent in self.hidden and self.earlier[parent].phase > phase for parent in _parents(path))
+
+    def looked_for(self, path: str, phase: int) -> None:
+        """A set-up that finds its cache does not build it. Show what building would have created: its folders, and the files beside it."""
+        output = self.earlier.get(path)
+        if output is None or output.phase != phase or output.existed or path in self.hidden or path in self._own:
+            return
+        folder = os.path.dirname(path)
+        if output.is_folder and folder not in self.hidden:
+            return
+        beside = {other for other in self.hidden if os.path.dirname(other) == folder and not self.earlier[other].is_folder}
+        self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(_parents(path))
 
     def is_left_out_of_listing(self, path: str) -> bool:
         """Higher numbers than a hidden one are newer too: another job's `version_3`, or the checkpoint of a rank that is not read."""

@@ -90,6 +90,7 @@ class View(ExitStack):
 
     def is_hidden(self, path: str) -> bool:
         record = self._record
+        record.outputs.looked_for(path, record.phase)
         if not record.outputs.is_hidden(path, record.phase) or not record.is_set_up() or job_caller() is None:
             return False
         self._catch_up()

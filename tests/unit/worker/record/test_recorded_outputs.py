@@ -232,3 +232,35 @@ def test_a_job_without_a_run_sees_its_own_checkpoints(job):
         Path(refuses(), "last.pt").write_text("1")
     with job.start():
         assert sorted(os.listdir("out")) == ["args.json", "last.pt"]
+
+
+def test_a_cache_that_is_found_brings_its_folder_and_its_configuration(job):
+    with job.start():
+        Path(refuses(), "base.safetensors").write_text("converted")
+        job.train()
+        append("out/rows", 1)
+    with job.start():
+        assert os.path.exists("out/base.safetensors")
+        assert os.path.isdir("out") and sorted(os.listdir("out")) == ["args.json", "base.safetensors"]
+
+
+def test_a_log_that_was_written_anew_after_the_snapshot_is_not_cut(job):
+    with job.start():
+        job.train()
+        for step in job.steps(3):
+            append("rows", step)
+        Path("rows").write_text("1,a\n2,b\n3,c\n")
+    with job.start():
+        job.train(1)
+    assert files()["rows"] == "1,a\n2,b\n3,c\n"
+
+
+def test_unpacked_data_does_not_use_up_the_record(job, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.record.outputs.MAX_OUTPUTS", 300)
+    with job.start():
+        for number in range(300):
+            Path(f"{number}.jpg").touch()
+        refuses()
+        job.train()
+    with job.start():
+        assert refuses()
