@@ -21,6 +21,7 @@ from unbroken.core.settings import early_run_option
 from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.trainings import has_run, has_trained, next_directory
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
+from unbroken.worker.record import shell_tools
 from unbroken.worker.record.current import end, install, is_inherited, launch_record
 from unbroken.worker.record.inputs import NOT_AVAILABLE
 from unbroken.worker.record.launch_record import Process, short_digest
@@ -155,6 +156,9 @@ def recorded_command(argv: list[str]) -> list[str]:
     record = launch_record()
     if record is None:
         return argv
+    if record.process.must_find and record.process.is_attached:
+        with contextlib.suppress(OSError):
+            shell_tools.put_on_path(record.process.private.parent)
     content = record.call(record.inputs.read_code, os.path.abspath(script))
     if content is None:
         return argv

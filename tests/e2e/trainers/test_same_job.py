@@ -18,7 +18,11 @@ COMMANDS = {
     "shell": ["bash", "train.sh"],
     "spawn": ["python", "train.py", "spawn"],
 }
-FILES = {"recipe.py": "def loss(x):\n    return x.square().mean()\n", "settings.json": '{"lr": 0.01}', "train.sh": "exec python train.py\n"}
+FILES = {
+    "recipe.py": "def loss(x):\n    return x.square().mean()\n",
+    "settings.json": '{"lr": 0.01}',
+    "train.sh": "set -e; rm -rf out; exec python train.py\n",
+}
 
 
 def project(folder):
