@@ -2,7 +2,8 @@
 
 faults  The interruptions of Llama 3's pre-training, in their proportions, hit a Trainer job with ZeRO 3 on three nodes with spares.
         With `--mix byterobust`, the job evaluates and saves, and also meets edits, full disks, lost mounts and the OOM killer. That needs
-        root and cgroup v1.
+        root and cgroup v1. With `--mix controls` it is only slow at times, and must never be taken for hung.
+tight   A job gets 10% more memory and disk space than it needs without unbroken, plus our fixed cost. Needs root and cgroup v1 too.
 bugs    Twenty jobs have a bug or a bad sample, and must blame no hardware.
 model   A pretrained model is fine-tuned while a node breaks for good, and then its data is unreadable for a minute.
 """
@@ -19,6 +20,7 @@ import re
 import shutil
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -83,15 +85,22 @@ BYTEROBUST = {
     "Hang in a restart": (2, "node", "once", [{"how": "hang", "where": "start"}]),
     "Full disk": (5, "files", (20, 40), [{"how": "full", "where": "host"}]),
     "Lost mount": (2, "files", (20, 40), [{"how": "unmount", "where": "host"}]),
-    "NaN": (5, "node", "once", [{"how": "nan", "where": "loss"}]),
+    "NaN": (5, "node", "once", [{"how": "nan", "where": "state"}]),  # ZeRO itself drops the update after one in the loss
     "SIGTERM to a worker": (5, "node", "once", [{"how": "SIGTERM"}]),
     "Crash": (4, "node", "once", [{"how": "SIGSEGV"}, {"how": "SIGKILL"}]),
     "Network error": (2, "node", "once", LINK),
     "Unreadable data": (2, "job", (5, 15), [{"how": "EIO", "where": "data"}]),
     "Lost node": (2, "host", "for good", [{"how": "SIGKILL"}]),
 }
-MIXES = {"llama3": LLAMA_3, "byterobust": BYTEROBUST}
-KINDS = LLAMA_3 | BYTEROBUST
+# In this order, because each long phase raises the limit of the next one of its kind.
+CONTROLS = {
+    "An evaluation of 12 s": (1, "node", "once", [{"how": "wait", "text": "12", "where": "eval"}]),
+    "One ten times as long": (1, "node", "once", [{"how": "wait", "text": "120", "where": "eval"}]),
+    "A slow download in a restart": (1, "node", "once", [{"how": "download", "text": "240", "where": "start"}]),
+    "One rank works alone in a restart": (1, "node", "once", [{"how": "compute", "text": "240", "where": "start"}]),
+}
+MIXES = {"llama3": LLAMA_3, "byterobust": BYTEROBUST, "controls": CONTROLS}
+KINDS = LLAMA_3 | BYTEROBUST | CONTROLS
 MAX_GROWTH = 1.15
 """Of each number in `Campaign.footprint`. They vary with the nodes' roles and the moment."""
 
@@ -235,6 +244,8 @@ def folder_bytes(folder: Path) -> int:
 
 def plan(count: int, dice: random.Random, mix: dict) -> list[list[str]]:
     """Return at least `count` faults in groups that strike together. Each kind occurs at least once."""
+    if mix is CONTROLS:
+        return [[kind] for kind in mix]
     total = sum(kind[0] for kind in mix.values())
     kinds = [name for name, kind in mix.items() for _ in range(max(1, round(count * kind[0] / total)))]
     dice.shuffle(kinds)
@@ -261,7 +272,7 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
     (folder / "job").mkdir()
     script = [shutil.copy(JOB, folder / "job"), folder / "job", "zero3", FOREVER]
     with contextlib.ExitStack() as stack:
-        if groups[0][0] in BYTEROBUST:
+        if groups[0][0] not in LLAMA_3:
             plain["SAVE_STEPS"] = "10"
             env = plain | {"PAUSE_S": "0.6", "UNBROKEN_ON_SIGNAL": "leave"}
             spares = 1
@@ -292,8 +303,10 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
     same_bits = cluster.weights() == expected and len(expected) == NODES
     grown = [name for name in before if name != "run_folder_bytes" and after[name] > MAX_GROWTH * before[name]]  # the journal must grow
     strays = disk.strays if disk else []
+    false_alarms = cluster.output.count("hang: ") if groups[0][0] in CONTROLS else 0
     return {
-        "passed": code == 0 and same_bits and not (skipped or evicted or grown or strays),
+        "passed": code == 0 and same_bits and not (skipped or evicted or grown or strays or false_alarms),
+        "false_alarms": false_alarms,
         "footprint": {"before": before, "after": after, "grown": grown},
         "below_mount_point": strays,
         "seed": seed,
@@ -357,9 +370,48 @@ def model(folder: Path, name: str, steps: int = 12) -> dict:
     return {"passed": code == 0 and same_bits and not skipped and left_out == ["node1 is set aside"]} | result
 
 
+def run_within(folder: Path, width: int, *, attach: bool, memory_bytes: int = 1 << 40, disk_bytes: int = 2 << 30) -> dict:
+    """Run a job of one rank under these limits, and return its peaks."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", JOB, folder, str(width), "12"]
+    if attach:
+        command = [sys.executable, "-m", "unbroken", "run", "--attach", folder / "shared" / "run", "--", *command]
+    env = os.environ | {"PYTHONPATH": search_path(), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
+    env |= {"SAVE_STEPS": "3", "EVAL_BYTES": str(1 << 30), "PAUSE_S": "3" if attach else "0"}  # the standbys need time to appear
+    peak_bytes = 0
+    with SharedDisk(folder / "shared", 2048) as disk, MemoryGroup() as memory, memory.limited(memory_bytes):
+        with (disk.point / "others").open("wb") as others:
+            os.posix_fallocate(others.fileno(), 0, max(1, shutil.disk_usage(disk.point).free - disk_bytes))
+        with (folder / "log").open("w") as log, subprocess.Popen(command, env=env, stdout=log, stderr=log) as job:
+            while job.poll() is None:
+                peak_bytes = max(peak_bytes, memory.used_bytes)
+                time.sleep(0.1)
+        checkpoint_bytes = folder_bytes(disk.point / "out" / "checkpoint-12")
+    return {
+        "exit_code": job.returncode,
+        "weights": [path.read_text() for path in folder.glob("weights-*")],
+        "restarts": (folder / "log").read_text().count("started again"),
+        "memory_bytes": peak_bytes,
+        "checkpoint_bytes": checkpoint_bytes,
+    }
+
+
+def tight(folder: Path, width: int = 1024) -> dict:
+    """The fixed cost in memory is what attaching adds to a job with almost no state. On disk, it is one checkpoint."""
+    fixed_bytes = run_within(folder / "tiny", 16, attach=True)["memory_bytes"]
+    fixed_bytes -= run_within(folder / "tiny-plain", 16, attach=False)["memory_bytes"]
+    plain = run_within(folder / "plain", width, attach=False)
+    limits = {
+        "memory_bytes": int(1.1 * plain["memory_bytes"]) + fixed_bytes,
+        "disk_bytes": int((1.1 * 3 + 1) * plain["checkpoint_bytes"]),  # the Trainer keeps two while it writes a third
+    }
+    attached = run_within(folder / "attached", width, attach=True, **limits)
+    passed = attached["exit_code"] == plain["exit_code"] == 0 and attached["weights"] == plain["weights"]
+    return {"passed": passed, "fixed_memory_bytes": fixed_bytes, "limits": limits, "plain": plain, "attached": attached}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=("faults", "bugs", "model"))
+    parser.add_argument("part", choices=("faults", "tight", "bugs", "model"))
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("--mix", choices=MIXES, default="llama3")
     parser.add_argument("--only", nargs="+", default=[], metavar="KIND", help="Inject these faults instead. Join two with +.")
@@ -372,6 +424,8 @@ def main() -> None:
         if args.part == "faults":
             groups = [group.split("+") for group in args.only] or plan(args.count, random.Random(args.seed), MIXES[args.mix])
             result = faults(folder, groups, args.seed)
+        elif args.part == "tight":
+            result = tight(folder)
         else:
             result = bugs(folder) if args.part == "bugs" else model(folder, args.model)
     print(json.dumps(result, indent=1))

@@ -1,8 +1,8 @@
 """An ordinary Trainer script on simulated hardware: FOLDER MODEL STEPS. It never imports unbroken.
 
-MODEL is "zero3" for a tiny GPT-2 under DeepSpeed, or the name of a pretrained model, which is fine-tuned on FOLDER/text. The job also
-stops at the step that FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step. With SAVE_STEPS, it evaluates and
-saves that often.
+MODEL is "zero3" for a tiny GPT-2 under DeepSpeed, a width for one without it, or the name of a pretrained model, which is fine-tuned on
+FOLDER/text. The job also stops at the step that FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step. With
+SAVE_STEPS, it evaluates and saves that often. An evaluation takes EVAL_BYTES of memory for a moment.
 """
 
 import hashlib
@@ -39,6 +39,10 @@ class HeldOut(Tokens):
 
     def __getitem__(self, index):
         touch("eval")
+        if index == 0 and "EVAL_BYTES" in os.environ:
+            results = b"x" * int(os.environ["EVAL_BYTES"])
+            time.sleep(0.5)
+            del results
         return super().__getitem__(index)
 
 
@@ -61,8 +65,10 @@ class Watch(hf.TrainerCallback):
     def on_pre_optimizer_step(self, *_, **__):
         touch("device")
 
-    def on_step_end(self, args, state, control, **_):
+    def on_step_end(self, args, state, control, optimizer, **_):
         touch("device")
+        if (factor := touch("state")) != 1:
+            next(iter(optimizer.state.values()))["exp_avg"].mul_(factor)
         log_step(folder, state.global_step)
         if (folder / "stop").exists() and state.global_step >= int((folder / "stop").read_text()):
             control.should_training_stop = True
@@ -110,8 +116,11 @@ args = hf.TrainingArguments(
     disable_tqdm=True,
 )
 torch.manual_seed(0)
-if name == "zero3":
-    model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=64, n_positions=8, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0))
+if name == "zero3" or name.isdecimal():
+    width = 32 if name == "zero3" else int(name)
+    model = hf.GPT2LMHeadModel(
+        hf.GPT2Config(vocab_size=64, n_positions=8, n_embd=width, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    )
     data, layers = Tokens(), [model.transformer.drop, model.transformer.ln_f]
 else:
     model = hf.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)

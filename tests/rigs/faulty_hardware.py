@@ -8,7 +8,9 @@ import errno
 import json
 import os
 import signal
+import socket
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -31,7 +33,7 @@ def cuda(text):
 
 
 def set_faults(path, faults):
-    """Each fault has `where` (start, device, data, loss or eval) and `how`, and may have `node`, `device`, `text` and `until_s`."""
+    """Each fault has `where` (start, device, data, loss, state, eval) and `how`, and may have `node`, `device`, `text` and `until_s`."""
     Path(f"{path}.new").write_text(json.dumps(faults))
     os.replace(f"{path}.new", path)
 
@@ -68,6 +70,12 @@ def _suffer(how, text):
             Path("/proc/self/oom_score_adj").write_text("1000")
             leaked = [b"x" * (16 << 20) for _ in range(128)]
             raise MemoryError(f"no limit was reached after {len(leaked)} blocks")
+        case "wait":
+            time.sleep(float(text))
+        case "compute":
+            _compute(float(text))
+        case "download":
+            _download(int(text))
         case "raise":
             raise RuntimeError(text)
         case "abort":
@@ -81,6 +89,29 @@ def _suffer(how, text):
         case _:
             os.kill(os.getpid(), signal.Signals[how])
     return 1.0
+
+
+def _compute(seconds):
+    """Use about a fifth of a core."""
+    end_s = time.monotonic() + seconds
+    while time.monotonic() < end_s:
+        sum(range(2_000_000))
+        time.sleep(0.1)
+
+
+def _download(seconds):
+    """Receive 2 kB/s over loopback, into memory."""
+
+    def serve():
+        with server.accept()[0] as connection:
+            for _ in range(seconds):
+                connection.sendall(bytes(2000))
+                time.sleep(1)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        threading.Thread(target=serve, daemon=True).start()
+        while client.recv(1 << 16):
+            pass
 
 
 def log_step(folder, step):

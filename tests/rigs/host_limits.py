@@ -65,10 +65,16 @@ class MemoryGroup(contextlib.ExitStack):
         with contextlib.suppress(OSError):  # a process is still exiting
             self._group.rmdir()
 
+    @property
+    def used_bytes(self):
+        """The memory that the kernel cannot reclaim."""
+        stat = dict(line.split() for line in (self._group / "memory.stat").read_text().splitlines())
+        return int(stat["total_rss"]) + int(stat["total_shmem"])
+
     @contextlib.contextmanager
     def limited(self, spare_bytes):
         limit = self._group / "memory.limit_in_bytes"
-        limit.write_text(str(int((self._group / "memory.usage_in_bytes").read_text()) + spare_bytes))
+        limit.write_text(str(self.used_bytes + spare_bytes))
         try:
             yield
         finally:
