@@ -163,8 +163,11 @@ campaign-integrations: STACKS = torchtitan
 campaign-integrations: stacks ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks. Needs an idle machine.
 	$(call record,integration_kills)
 
-campaign-fleet: $(STAMP) $(ENGINES) ## 100 lasting faults in a ZeRO 3 job, 20 jobs with a bug, and a pretrained model through a broken node and an outage. An hour.
+campaign-fleet: $(STAMP) $(ENGINES) ## 200 faults and incidents in a ZeRO 3 job, tight limits, 20 jobs with a bug, and a pretrained model through an outage. Two hours, as root.
 	$(call record,fleet_faults,fleet faults)
+	$(call record,fleet_incidents,fleet faults --mix byterobust,unshare -m env)
+	$(call record,fleet_controls,fleet faults --mix controls,unshare -m env)
+	$(call record,fleet_tight,fleet tight,unshare -m env)
 	$(call record,fleet_bugs,fleet bugs)
 	$(call record,fleet_model,fleet model)
 

@@ -11,7 +11,7 @@ nav:
   - 1. Attach: [attach.md, loops.md, restarts.md, huggingface.md, lightning.md, adapters.md]
   - 2. Add five lines: [porting.md, sharding.md, engines.md, jax.md]
   - 3. Use Run: [run.md, data.md, fsdp.md, policies.md]
-  - Clusters: [clusters.md, diagnosis.md, lasting-faults.md, nodes.md, slurm.md, kubernetes.md, devices.md]
+  - Clusters: [clusters.md, diagnosis.md, lasting-faults.md, unattended.md, nodes.md, slurm.md, kubernetes.md, devices.md]
   - Watch and plan: [dashboard.md, metrics.md, planning.md]
   - Bad hardware: [health.md, draining.md, corruption.md]
   - Checkpoints: [storage.md, copies.md, importing.md, history.md, dcp.md]

@@ -96,8 +96,8 @@ BYTEROBUST = {
 CONTROLS = {
     "An evaluation of 12 s": (1, "node", "once", [{"how": "wait", "text": "12", "where": "eval"}]),
     "One ten times as long": (1, "node", "once", [{"how": "wait", "text": "120", "where": "eval"}]),
-    "A slow download in a restart": (1, "node", "once", [{"how": "download", "text": "240", "where": "start"}]),
-    "One rank works alone in a restart": (1, "node", "once", [{"how": "compute", "text": "240", "where": "start"}]),
+    "A slow download in a restart": (1, "node", "once", [{"how": "download", "text": "150", "where": "start"}]),
+    "One rank works alone in a restart": (1, "node", "once", [{"how": "compute", "text": "150", "where": "start"}]),
 }
 MIXES = {"llama3": LLAMA_3, "byterobust": BYTEROBUST, "controls": CONTROLS}
 KINDS = LLAMA_3 | BYTEROBUST | CONTROLS
@@ -294,7 +294,7 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
         campaign.repair(spares)
         after = campaign.footprint()
         print(f"footprint: {before} before, {after} after", flush=True)
-        steps = cluster.step + 50
+        steps = cluster.step + 30
         (cluster.folder / "stop.new").write_text(str(steps))
         (cluster.folder / "stop.new").rename(cluster.folder / "stop")
         code, wall_s, skipped = cluster.finish(), time.time() - began_s, skipped_steps(cluster)

@@ -41,7 +41,7 @@ class FaultyCluster(contextlib.ExitStack):
         self._flags = ["--nnodes", size, "--nproc-per-node", str(workers)]
         if size != "1":
             self._flags += f"--rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{reserve_port()} --rdzv-conf lease={folder}/lease".split()
-        self._env = {"CUDA_VISIBLE_DEVICES": devices, FILE_VARIABLE: str(folder / "faults.json"), "GLOO_SOCKET_IFNAME": "lo"}
+        self._env = {"CUDA_VISIBLE_DEVICES": devices, FILE_VARIABLE: str(folder / "faults"), "GLOO_SOCKET_IFNAME": "lo"}
         self._env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"} | (env or {})
         self._steps, self._read_bytes, self._count = [], 0, 0
 
@@ -65,11 +65,11 @@ class FaultyCluster(contextlib.ExitStack):
 
     def add_fault(self, **fault):
         self.faults.append(fault)
-        set_faults(self.folder / "faults.json", self.faults)
+        set_faults(self.folder / "faults", self.faults)
 
     def repair(self, node):
         self.faults = [fault for fault in self.faults if fault.get("node") != node]
-        set_faults(self.folder / "faults.json", self.faults)
+        set_faults(self.folder / "faults", self.faults)
 
     @property
     def steps(self):

@@ -283,3 +283,13 @@ def test_lasting_faults_and_outages_together_cost_no_data_and_no_healthy_part(se
     assert (fleet.job.exit_code, fleet.skipped) == (0, [])
     evicted = [part for part, kind in fleet.left_out.items() if kind == "evict"]
     assert all(any(part[0] == broken[0] for broken in parts) for part in evicted)
+
+
+def test_I20_a_full_run_folder_is_held_against_no_node():
+    fleet = Fleet(outage(STALE | {"is_run_full": True}, 60, ranks=(0,)), **SPARE_NODE).run()
+    assert (fleet.job.exit_code, set(fleet.rounds)) == (0, {"aw ax bw bx"})
+
+
+def test_I20_a_lack_of_host_memory_is_held_against_no_device():
+    fleet = Fleet(on_rank(1, KILL | {"kind": "host_memory"})).run()
+    assert (fleet.job.exit_code, set(fleet.rounds)) == (5, {"aw ax"})

@@ -102,6 +102,7 @@ class Failure(Struct, frozen=True, kw_only=True):
         broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error does. Most errors prove nothing.
         index: The node index of `rank`.
         is_shared: Other ranks of that node have the same error.
+        is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would fare better.
         is_skippable: The script allows `step` to be left out.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
@@ -128,6 +129,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     broken: Part = ""
     index: int = 0
     is_shared: bool = False
+    is_run_full: bool = False
     is_skippable: bool = False
     ran_s: float = 0.0
     failed_test: str = ""

@@ -204,7 +204,7 @@ def _experiment(case: Sequence[Failure], room: Room, tried: Sequence[Place], *, 
     is_outage, is_hardware = last.kind in OUTAGES, last.kind in HARDWARE
     has_other_nodes = bool(room.other_nodes or room.spare_nodes)
 
-    may_be_device = bool(place.device) and case[-2].rank == last.rank
+    may_be_device = bool(place.device) and case[-2].rank == last.rank and "host_memory" not in (last.kind, case[-2].kind)
     may_be_node = is_stuck or len(case) >= NODE_FAILURES
     if is_outage:
         may_be_device = may_be_device and last.kind == "network" and lasted_s >= DEVICE_OUTAGE_S and is_stuck

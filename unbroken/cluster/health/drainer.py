@@ -161,7 +161,7 @@ class Drainer:
     def _warn_once(self, what: str, error: Exception) -> None:
         if what not in self._warned:
             self._warned.add(what)
-            logger.warning("%s, and training continues: %s", what, describe(error))
+            logger.warning("%s, which does not affect the job: %s", what, describe(error))
 
 
 def _announcement(drain: Drain, entry: Launcher, roster: list[Launcher], requests: dict[str, Drain]) -> str:

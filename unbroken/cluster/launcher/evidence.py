@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from unbroken.agent.disk_space import usable_bytes
 from unbroken.cluster.launcher.lost_paths import LostPaths
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
 from unbroken.cluster.launcher.root_cause import (
@@ -28,6 +29,7 @@ from unbroken.core.cgroups import oom_kills
 from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
+from unbroken.diagnosis.error_rules import NO_SPACE
 from unbroken.diagnosis.hangs import Late
 
 _STORE_ERROR = re.compile(r"(unbroken\.core\.errors\.)?(Permanent|Transient): ")
@@ -129,6 +131,8 @@ class Evidence:
             is_repeated_setup=not is_new and self._before.generation is not None,
             lacks_file=code == 1 and is_mistake(code, error_file, frozenset({"FileNotFoundError"})),
         )
+        if failure.kind == "storage" and re.search(NO_SPACE, failure.summary):
+            failure = replace(failure, is_run_full=usable_bytes(self._monitor.directory or "") < 0)
         if failure.kind in OUTAGES:
             failure = replace(failure, error=_STORE_ERROR.sub("", failure.error), summary=_STORE_ERROR.sub("", failure.summary))
         if pool.has_unkillable and failure.kind != "storage":  # it keeps its device's memory until the node is rebooted

@@ -79,7 +79,7 @@ class IdleWorkers:
             return False
         if any(self._staged([process.pid]).stage == "loop" for process in self._pool.living.values()):
             return False
-        return self._is_attached or job.start_s > 0
+        return self._is_attached or job.idle_start_s is not None
 
     def _staged(self, pids: Sequence[int]) -> Staged:
         """Return the stage of a worker, which may be a wrapper around the processes that train."""

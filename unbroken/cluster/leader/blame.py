@@ -51,7 +51,7 @@ def _located(cause: Failure, causes: Sequence[Failure], job: JobState, members: 
     num_alike = sum(other.is_like(cause) for other in causes)
     # Two parts may break at once, but not most of them. A bad link is reported by both of its ends.
     is_spread = num_alike > 1 and not cause.broken and (cause.kind == "network" or 2 * num_alike > len(members))
-    if index is None or cause.kind in _NOT_A_PLACE or is_spread:
+    if index is None or cause.kind in _NOT_A_PLACE or is_spread or cause.is_run_full:
         return cause
     if cause.is_shared:
         return replace(cause, place=place_of(members[index]))

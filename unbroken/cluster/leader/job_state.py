@@ -231,7 +231,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         moves: Where ranks were moved, and which parts are left out, oldest first.
         test: The test that the next round waits for.
         waiting: What else it waits for. After an outage, this stays set during the round that tries again.
-        start_s: The longest time from the start of a round to the training loop, or 0 before the first.
+        idle_start_s: The longest that all ranks were idle on their way to the training loop. None until they have reached it once.
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
@@ -256,7 +256,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     test: NodeTest | None = None
     waiting: Waiting | None = None
     standstill: Standstill | None = None
-    start_s: float = 0.0
+    idle_start_s: float | None = None
     absent: str = ""
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""

@@ -29,8 +29,8 @@ def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
     if cause.stage == "finish" and job.world_size == 1:  # no peer can hold it up, and it may be serving its model
         return math.inf
     patience: float = HANG_PATIENCE**num_alarms
-    if cause.stage == "start" and job.start_s:
-        learned_s = patience * max(IDLE_FLOOR_S, HANG_FACTOR * job.start_s)
+    if cause.stage == "start" and job.idle_start_s is not None:
+        learned_s = patience * max(IDLE_FLOOR_S, HANG_FACTOR * job.idle_start_s)
         return learned_s if num_alarms < 2 else max(learned_s, STEP_TIMEOUT_S)
     # A third alarm would stop a job of which nothing says that it ever is faster (I23).
     return patience * STEP_TIMEOUT_S if num_alarms < 2 else math.inf
@@ -43,22 +43,26 @@ class Standstills:
         self._num_alarms: Counter[str] = Counter()
         self._timed_round = -1
         self._looked_s = 0.0
+        self._longest_s = 0.0
         self._idle_s = 0.0
 
     def update(self, job: JobState, nodes: Sequence[NodeState], round_s: float) -> JobState:
-        """Return the job with its `standstill` and `start_s`. `nodes` have not finished the round, which has run for `round_s`."""
+        """Return the job with its `standstill` and `idle_start_s`. `nodes` are still in the round, which has run for `round_s`."""
         since_s = min(max(0.0, round_s - self._looked_s), MAX_TICK_S)
+        if round_s < self._looked_s:  # a new round
+            self._longest_s = 0.0
         self._looked_s = round_s
         if self._timed_round != job.round and nodes and all(node.has_looped and node.round == job.round for node in nodes):
             self._timed_round = job.round
             self._num_alarms["start"] = 0
-            job = replace(job, start_s=max(job.start_s, round_s))
+            job = replace(job, idle_start_s=max(job.idle_start_s or 0.0, self._longest_s))
 
         reports = _reports(job, nodes)
         if not reports:
             self._idle_s = 0.0
             return job if job.standstill is None else replace(job, standstill=None)
         self._idle_s += since_s
+        self._longest_s = max(self._longest_s, self._idle_s)
         node, cause = min(reports.items(), key=lambda item: (item[1].stage == "exit", item[1].late.rank < 0))
         known = job.standstill
         if known is not None and known.is_overdue and known.node in reports:
