@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from unbroken.data.loader import Sampler as Sampler
     from unbroken.data.loader import keyed as keyed
     from unbroken.data.stripes import Stripes as Stripes
-    from unbroken.training.own_loops.follow import follow as follow
+    from unbroken.integrations.follow import follow as follow
     from unbroken.training.run_loop.run import Run as Run
     from unbroken.training.step.anomalies import Anomalies as Anomalies
     from unbroken.training.step.anomalies import Spike as Spike
@@ -49,7 +49,7 @@ _aliases.install()
 
 _HOME = {
     "Run": "unbroken.training.run_loop.run",
-    "follow": "unbroken.training.own_loops.follow",
+    "follow": "unbroken.integrations.follow",
     "Batches": "unbroken.data.loader",
     "Sampler": "unbroken.data.loader",
     "keyed": "unbroken.data.loader",

@@ -9,7 +9,7 @@ from tests.rigs.paths import SCRIPTS
 from tests.rigs.tiny_run import end_agent
 
 SCRIPT = SCRIPTS / "rescued_job.py"
-PRELOAD = ("--preload", "torch,torch._dynamo,unbroken.training.own_loops.follow,unbroken.training.run_loop.run,torch.distributed.fsdp")
+PRELOAD = ("--preload", "torch,torch._dynamo,unbroken.integrations.follow,unbroken.training.run_loop.run,torch.distributed.fsdp")
 
 
 RESCUE_ALONE = {"UNBROKEN_SNAPSHOT_EVERY": "off"}

@@ -165,7 +165,7 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, *
 
 
 def serve_loops(**loops):
-    for name in ("unbroken.training.own_loops.follow", "safetensors.torch"):  # once, not in every rank
+    for name in ("unbroken.integrations.follow", "safetensors.torch"):  # once, not in every rank
         __import__(name)
     gc.freeze()  # DeepSpeed collects garbage, which would copy the whole heap in each forked rank
     serve(lambda folder, **given: job(loops, folder, **given))

@@ -4,6 +4,7 @@ import collections
 import dataclasses
 import operator
 import random
+import zlib
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -78,3 +79,20 @@ KINDS = {
         lambda: torch.distributions.Normal(zero(), 1.0), in_place(lambda prior, step: prior.loc.add_(1)), lambda prior: prior.loc.tolist()
     ),
 }
+
+
+class Everything:
+    """Holds one value of each kind."""
+
+    def __init__(self, without=""):
+        self.step = 0
+        vars(self).update({name: kind.make() for name, kind in KINDS.items() if name != without})
+
+    def advance(self):
+        for name in KINDS.keys() & vars(self).keys():
+            setattr(self, name, KINDS[name].advance(getattr(self, name), self.step))
+        self.step += 1
+
+    def number(self):
+        """Return a number that depends on all values."""
+        return zlib.crc32(repr([kind.read(getattr(self, name)) for name, kind in KINDS.items() if hasattr(self, name)]).encode()) / 2**32

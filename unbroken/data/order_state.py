@@ -150,6 +150,14 @@ def objects_below(loader: Any) -> list[Any]:
     return list(_search([loader]).values())
 
 
+def ids_below(loader: Any) -> set[int]:
+    """Return the ids of a loader's objects, and of the data and the generators in their attributes."""
+    objects = objects_below(loader)
+    values = [value for owner in objects for value in vars(owner).values() if not isinstance(value, torch.nn.Module)]
+    in_tuples = [item for value in values if type(value) is tuple for item in value[:MAX_OBJECTS]]
+    return set(map(id, (loader, *objects, *values, *in_tuples)))
+
+
 def _search(roots: list[Any], stop_at: Any = None) -> dict[str, Any]:
     """Find objects through attributes. Keys are class names, because frameworks add wrappers when the number of processes changes."""
     found: dict[str, Any] = {}

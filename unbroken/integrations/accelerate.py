@@ -12,6 +12,7 @@ See docs/huggingface.md for guarantees and limits.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -25,12 +26,13 @@ from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.core.errors import Refused
 from unbroken.core.frames import is_break
 from unbroken.data.split import SplitChange
-from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.hooks import length_of
 from unbroken.integrations.versions import require, require_attributes
 from unbroken.state.training_state import keyed_parts
 from unbroken.training.config import Options
 from unbroken.training.own_loops.controls import Controls
+from unbroken.training.own_loops.held.roots import calling_code
 
 UNTESTED = (2,)
 """The first version that is not tested."""
@@ -185,6 +187,7 @@ class _AcceleratedLoop(Adapter):
 
     package = "accelerate"
     untested = UNTESTED
+    may_train_unprotected = False
 
     def __init__(self, accelerator: Any, directory: str | os.PathLike[str], setup: TrainingSetup, options: Options) -> None:
         super().__init__(accelerator, directory, **options)
@@ -192,8 +195,10 @@ class _AcceleratedLoop(Adapter):
         self._setup = setup
         self._progress: _Progress = setup.extras["accelerate"]
         self._engine = self_stepping_engine(accelerator)
-        self._open()
-        self._restore_loader()
+        self._script_loop = calling_code()
+        self._track_prepared_loaders()
+        self.open()
+        self.resume_order.restore_loader()
 
         # Another batch split may round the position down to 0. The code at the start of that epoch has run nevertheless.
         self._resumes_mid_epoch = self._progress.batches > 0
@@ -209,7 +214,7 @@ class _AcceleratedLoop(Adapter):
         """Whether the epoch's last update is applied, and its boundary waits for the code at the end of the epoch."""
 
     def describe(self) -> TrainingSetup:
-        return self._setup
+        return dataclasses.replace(self._setup, resplit=self._resplit, discovery=lambda: Roots(loop=self._script_loop))
 
     def holds(self) -> Mapping[str, Any]:
         """Return all that was prepared or registered for checkpointing. `accelerator.save_state` would save the same."""
@@ -224,10 +229,12 @@ class _AcceleratedLoop(Adapter):
 
     def iterate_epochs(self, num: int) -> Iterator[int]:
         self._iterates_epochs = True
-        self._find_other_loaders(self._setup.loader)
+        self._script_loop = calling_code()
+        self._track_prepared_loaders()
+        self.resume_order.evaluation.find(self._setup.loader)
         for epoch in range(self._progress.epoch, num):
             self.epoch = epoch
-            if self._needs_rewind:
+            if self.loop_phase is LoopPhase.RESTORED:
                 self._before_first_epoch()
             try:
                 yield epoch
@@ -257,7 +264,7 @@ class _AcceleratedLoop(Adapter):
                 self._left(sys._getframe().f_back)
                 raise
         if not self._is_at_end:
-            self._is_in_step = not self.own_loop.no_data()
+            self.cancel_step()
 
     def step(self, loss: torch.Tensor | float | None) -> bool:
         accelerator = self.trainer
@@ -270,7 +277,7 @@ class _AcceleratedLoop(Adapter):
 
     def close(self) -> None:
         self.own_loop.settle()  # a finished run has started no epoch
-        self._release()
+        self.resume_order.release()
         self._end_epoch()  # the script may have left its loop, for example to stop early
         self.own_loop.boundary(last=True)
         super().close()
@@ -278,22 +285,22 @@ class _AcceleratedLoop(Adapter):
     def _before_first_epoch(self) -> None:
         """Prepare for the script's code at the start of the epoch. Only a snapshot from between two epochs does not include it."""
         if self._resumes_mid_epoch or not self.own_loop.completed:
-            self._remember()
+            self.resume_order.remember()
         else:
             self.rewind()
 
     def _start_batches(self) -> Iterator[Any]:
         self.rewind()
-        is_mid_epoch = self._resumes_mid_epoch and not self._has_started
+        is_mid_epoch = self._resumes_mid_epoch and not self.loop_phase.has_started
         self._done = self._progress.batches if is_mid_epoch else 0
         if is_mid_epoch and self._engine is not None:
             # `sync_gradients` follows this count, and the engine's update may have been between two of them.
             self.trainer.step = self._done
-        self._position_loader(self.epoch, self._done, is_mid_epoch=is_mid_epoch)
-        self._start()
+        self.resume_order.position_loader(self.epoch, self._done, is_mid_epoch=is_mid_epoch)
+        self.enter_loop()
         if hasattr(self._setup.loader, "set_epoch"):
             self._setup.loader.set_epoch(self.epoch)
-        return self._tracked.iterate()
+        return self.resume_order.loader.iterate()
 
     def _fetch(self, batches: Iterator[Any]) -> Any:
         try:
@@ -334,14 +341,13 @@ class _AcceleratedLoop(Adapter):
         self._progress.move_to(self.epoch + 1, 0)
         return True
 
-    def _find_other_loaders(self, training_loader: Any) -> None:
+    def _track_prepared_loaders(self) -> None:
         for number, prepared in enumerate(self.trainer._dataloaders):
-            if prepared is not training_loader:
-                self._evaluation.track(f"prepared {number}", prepared)
-        super()._find_other_loaders(training_loader)
+            if prepared is not self._setup.loader:
+                self.resume_order.evaluation.track(f"prepared {number}", prepared)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
-        return self._tracked.resplit(saved["place"], self._progress.epoch, self._progress.batches)
+        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, self._progress.batches)
 
 
 def _settings(accelerator: Any, loader: Any) -> dict[str, Any]:

@@ -17,41 +17,40 @@ A subclass describes the trainer, and reports the loop's events in this order, o
     boundary(last=True)
     close()
 
-An exact resume depends on the order in which the state, the random number generators and the loader are restored. That order is here,
-and in no subclass.
+An exact resume depends on the order in which the state, the random number generators and the loader are restored. That order is here
+and in `resume_order`, and in no subclass.
 """
 
 from __future__ import annotations
 
+import enum
 import functools
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-import torch.distributed as dist
 from typing_extensions import Self
 
-from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
-from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import replaced
+from unbroken.integrations.hooks import do_nothing, replaced
 from unbroken.integrations.opening import try_to_open
+from unbroken.integrations.resume_order import ResumeOrder
 from unbroken.integrations.versions import check_version, require_attributes
-from unbroken.state.stages import undo_shape_inference, unpack_stages
+from unbroken.state.engine import Engine
+from unbroken.state.stages import Stages, undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest, digest_later
+from unbroken.training.own_loops.batch_digest import PendingDigest, digest_later
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
-from unbroken.training.rewind import Rewind
 from unbroken.worker.attach.wrapping import attach
 
-__all__ = ["Adapter", "Origin", "TrainingSetup", "attach"]
+__all__ = ["Adapter", "LoopPhase", "Origin", "Roots", "TrainingSetup", "attach"]
 
 P = ParamSpec("P")
 A = TypeVar("A", bound="Adapter")
@@ -97,6 +96,16 @@ class TrainingSetup:
         seed: The stack's seed.
         has_start_hooks: Whether code that may change the state runs between `open` and `rewind`. If so, a restart keeps a copy of
             the small tensors until then.
+        on_open: Called at the end of `open`.
+        on_rewind: Called by `rewind`, to restore what needs the objects that start-up hooks create.
+        resplit: Converts a saved rank state in place to another batch split. Returns the epoch's finished batches, or None to round.
+        inexact: Why the data cannot be reproduced exactly, if the adapter positions it itself.
+        mismatch: Returns why a restart has not reproduced that data, or "". It is called after the first step.
+        continues_imports: Whether the adapter also takes over the data position of `start_from`.
+        refuses_other_job: Whether other weights or data stop a launch. Otherwise they cause a warning.
+        discovery: Returns what the search for further state adds to `Adapter.holds`, and what it leaves out.
+        engines: The libraries that keep shards of their own, by the key of their optimizer.
+        stages: The pipeline, if `model` has the modules of its stages instead of the stages.
     """
 
     model: Any
@@ -117,6 +126,32 @@ class TrainingSetup:
     origin: Origin | None = None
     seed: int | None = None
     has_start_hooks: bool = True
+    on_open: Callable[[], None] = do_nothing
+    on_rewind: Callable[[], None] = do_nothing
+    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    inexact: str = ""
+    mismatch: Callable[[], str] = str
+    continues_imports: bool = False
+    refuses_other_job: bool = True
+    discovery: Callable[[], Roots] = Roots
+    engines: Mapping[str, Engine] = field(default_factory=dict)
+    stages: Stages | None = None
+
+
+class LoopPhase(enum.Enum):
+    """Where an adapter's training is."""
+
+    UNOPENED = "there is no run"
+    RESTORED = "the start-up hooks run again, and `rewind` is still to come"
+    READY = "the state is the one that training starts from"
+    BETWEEN_STEPS = "training has started"
+    IN_STEP = "from `before_fetch` to `end_step`"
+    STEP_ENDED = "between steps, and `before_evaluation` may still keep the last one"
+
+    @property
+    def has_started(self) -> bool:
+        """Whether training has started in this process."""
+        return self not in (LoopPhase.UNOPENED, LoopPhase.RESTORED, LoopPhase.READY)
 
 
 def _if_open(event: Callable[Concatenate[A, P], None]) -> Callable[Concatenate[A, P], None]:
@@ -144,25 +179,21 @@ class Adapter:
         package: The stack's name on PyPI. Its version is checked when the adapter is created.
         lowest: The lowest supported version. An older one is refused.
         untested: The first version that is not tested. It causes a warning.
+        may_train_unprotected: Whether `open` may return False. A script that calls the run itself cannot do without it.
         original: What `wrap` has replaced, by name.
-        is_open: Whether `open` has succeeded. Until then, and after a failure, all events are ignored.
+        run_options: The options. They may be changed until `open`.
+        exit_stack: What is undone when the run is closed.
+        loop_phase: Where the training is. Only the events change it.
+        resume_order: The loaders and the generators during a resume.
+        own_loop: The open run. docs/adapters.md lists its members for adapters.
     """
 
     package: ClassVar[str] = ""
     lowest: ClassVar[tuple[int, ...]] = ()
     untested: ClassVar[tuple[int, ...]] = ()
-
-    _continues_imports: ClassVar[bool] = False
-    """Whether the subclass also takes over the data position of `start_from`."""
-
-    _checks_resume: ClassVar[bool] = False
-    """See `ExternalSource.checks_resume`."""
-
-    _saved_attributes: ClassVar[Set[str]] = frozenset()
-    """The attributes of `holds` that `rank_state` saves."""
+    may_train_unprotected: ClassVar[bool] = True
 
     own_loop: OwnLoop
-    """The driver, once the run is open. It is for the adapters in this package, and not public."""
 
     def __init__(self, trainer: Any, directory: str | os.PathLike[str], **options: Any) -> None:
         if self.package:
@@ -170,31 +201,16 @@ class Adapter:
         self.trainer = trainer
         self.directory = directory
         self.original: dict[str, Any] = {}
-        self.is_open = False
-        self._options = options
-        self._wrapping = ExitStack()
-
-        self._loader: FrameworkLoader | None = None
-        self._evaluation = EvaluationLoaders()
-
-        # The progress of a resume.
-        self._restored_rng: dict[str, Any] = {}
-        self._remembered: Rewind | None = None
-        self._needs_rewind = False
-        self._is_replaying = False
-        """Whether the loader is repeating the start of an epoch. The generators are its own until `after_fetch`."""
-        self._has_started = False
-        self._is_unplaced = False
-        """Whether training has gone on after `resume_step`, and the loader is not positioned yet."""
-        self._moved_position: Mapping[str, Any] | None = None
+        self.run_options = options
+        self.exit_stack = ExitStack()
+        self.loop_phase = LoopPhase.UNOPENED
+        self.resume_order = ResumeOrder(lambda: self.run_options.get("seed") or 0)
 
         # The step in progress.
-        self._is_in_step = False
         self._digest: str | PendingDigest = ""
         self._samples = 0
         self._dropped: list[Any] = []
         self._pending: dict[str, Any] | None = None
-        self._may_keep_step = False
 
     # -- what a subclass implements ---------------------------------------------------------------------------------------------
 
@@ -219,6 +235,11 @@ class Adapter:
     # -- the run ----------------------------------------------------------------------------------------------------------------
 
     @property
+    def is_open(self) -> bool:
+        """Whether `open` has succeeded. Until then, and after a failure, all events are ignored."""
+        return self.loop_phase is not LoopPhase.UNOPENED
+
+    @property
     def is_resumed(self) -> bool:
         """Whether `open` has restored a snapshot. The stack must then not load a checkpoint of its own."""
         return self.is_open and self.own_loop.is_resumed
@@ -237,7 +258,7 @@ class Adapter:
         require_attributes(owner, replacements, self.package, self.lowest, self.untested)
         for name in replacements:
             self.original[name] = getattr(owner, name)
-        self._wrapping.enter_context(replaced(owner, **replacements))
+        self.exit_stack.enter_context(replaced(owner, **replacements))
 
     def open(self) -> bool:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.
@@ -249,10 +270,13 @@ class Adapter:
             NoCheckpoint: A checkpoint is required, and none is usable.
             Refused: The folder is in use, or its state does not fit the objects.
         """
+        if not self.may_train_unprotected:
+            self._open()
+            return True
         if try_to_open(self.directory, self._open):
             return True
         self.abandon()
-        self.is_open = False
+        self.loop_phase = LoopPhase.UNOPENED
         return False
 
     def close(self) -> None:
@@ -298,25 +322,38 @@ class Adapter:
 
         Those hooks must run again, because they may create things that no snapshot holds. A new run ignores this call.
         """
-        if not self._needs_rewind:
+        order = self.resume_order
+        if self.loop_phase is LoopPhase.RESTORED:
+            self.loop_phase = LoopPhase.READY
+        elif not order.has_remembered:
             return
-        self._needs_rewind = False
 
-        if self._remembered is not None:
-            self._remembered.apply()
-            self._remembered = None
-            if self.is_resumed:
-                self.load_rank_state(self.own_loop.rank_state)
-        self._after_hooks()
+        if order.undo() and self.is_resumed:
+            self.load_rank_state(self.own_loop.rank_state)
+        self._described.on_rewind()
 
         # Only now do the objects exist that the hooks create.
         self.own_loop.settle()
-        self._evaluation.restore(self.own_loop.rank_state)
+        order.evaluation.restore(self.own_loop.rank_state)
 
         # The generators come last, because all of the above may draw from them.
-        if not self._is_replaying:
-            self._restore_loader()
-            self.own_loop.streams.write(self._restored_rng)
+        if not order.is_replaying:
+            order.restore_loader()
+            order.restore_generators()
+
+    @_if_open
+    def expect_rewind(self) -> None:
+        """Make `rewind` return to the present state. Call it after an import whose position the adapter takes over."""
+        self.loop_phase = LoopPhase.RESTORED
+        self.resume_order.keep_generators()
+
+    @_if_open
+    def enter_loop(self) -> None:
+        """Start the training, as the first `start_epoch` does, without positioning the loader. Only the first call has an effect."""
+        if not self.loop_phase.has_started:
+            self.rewind()
+            self.loop_phase = LoopPhase.BETWEEN_STEPS
+            self.own_loop.enter()
 
     @_if_open
     def start_epoch(self, epoch: int = 0, done: int = 0) -> None:
@@ -329,8 +366,8 @@ class Adapter:
             done: The number of this epoch's batches that the snapshot includes.
         """
         self.rewind()
-        self._position_loader(epoch, done, is_mid_epoch=done > 0)
-        self._start()
+        self.resume_order.position_loader(epoch, done, is_mid_epoch=done > 0)
+        self.enter_loop()
 
     def batches(self, epoch: int, done: int = 0) -> Iterator[Any]:
         """Yield the rest of an epoch from the loader of `describe`, in place of `start_epoch`, `before_fetch` and `after_fetch`.
@@ -339,8 +376,8 @@ class Adapter:
         """
         self.boundary()
         self.start_epoch(epoch, done)
-        length = self._tracked.length
-        batches = self._tracked.iterate()
+        length = self.resume_order.loader.length
+        batches = self.resume_order.loader.iterate()
         while True:
             if done != length:
                 self.before_fetch()
@@ -354,21 +391,30 @@ class Adapter:
     @_if_open
     def before_fetch(self) -> None:
         """Call before each fetch. The first one of a step ends the previous step, with its logging and evaluation."""
-        if self._is_in_step:
+        if self.loop_phase is LoopPhase.IN_STEP:
             return
+        self.enter_loop()
         self.own_loop.boundary()
         self.own_loop.begin()
-        self._is_in_step = True
+        self.loop_phase = LoopPhase.IN_STEP
+
+    @_if_open
+    def cancel_step(self) -> None:
+        """Call if the fetch after `before_fetch` has found the end of the data. A step that has had a batch goes on."""
+        if self.loop_phase is LoopPhase.IN_STEP and self.own_loop.no_data():
+            self.loop_phase = LoopPhase.BETWEEN_STEPS
+
+    @_if_open
+    def restart_step(self) -> None:
+        """Like `before_fetch`, but begin a step even if the previous one has not ended, as after a stream's last, empty fetch."""
+        if self.loop_phase is LoopPhase.IN_STEP:
+            self.loop_phase = LoopPhase.BETWEEN_STEPS
+        self.before_fetch()
 
     @_if_open
     def after_fetch(self) -> None:
         """Call after each fetch from the loader of `describe`. The first one after a restart completes the resume."""
-        if self._loader is None:
-            return
-        self._loader.restore_rng()
-        if self._is_replaying:
-            self._is_replaying = False
-            self._loader.catch_up(self.own_loop.streams, self._restored_rng, self._saved_position())
+        self.resume_order.after_fetch()
 
     @_if_open
     def begin_batch(self, batch: Any, samples: int | None = None) -> None:
@@ -398,8 +444,7 @@ class Adapter:
             self.own_loop.drop(self._dropped)
             self._dropped = []
         self.own_loop.step(skipped=skipped)
-        self._is_in_step = False
-        self._may_keep_step = True
+        self.loop_phase = LoopPhase.STEP_ENDED
 
     @_if_open
     def before_evaluation(self, /, **pending: Any) -> None:
@@ -410,9 +455,9 @@ class Adapter:
         Args:
             **pending: Tensors and plain values that `resume_step` returns.
         """
-        if not self._may_keep_step:
+        if self.loop_phase is not LoopPhase.STEP_ENDED:
             return
-        self._may_keep_step = False
+        self.loop_phase = LoopPhase.BETWEEN_STEPS
         self._pending = pending
         try:
             self.own_loop.before_evaluation()
@@ -426,24 +471,23 @@ class Adapter:
             The arguments of `before_evaluation` if the run resumes there, and otherwise None. The adapter must then do what followed
             that call, up to the end of the step.
         """
-        if not self.is_resumed or self._has_started or not self.own_loop.resumes_early:
+        if not self.is_resumed or self.loop_phase.has_started or not self.own_loop.resumes_early:
             return None
         self.rewind()
-        self._is_unplaced = True
-        self._start()
+        self.resume_order.postpone()
+        self.enter_loop()
         return dict(self.own_loop.rank_state["pending"])
 
     @_if_open
     def boundary(self, *, last: bool = False) -> None:
         """End the previous step where no fetch follows. With `last`, wait until its snapshot is durable."""
-        if self._is_in_step and self.own_loop.no_data():  # the fetch has found the end of the data
-            self._is_in_step = False
+        self.cancel_step()
         self.own_loop.boundary(last=last)
 
     @_if_open
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Record numbers or scalar tensors for the step in progress, or else for the one that has just ended."""
-        if self._is_in_step:
+        if self.loop_phase is LoopPhase.IN_STEP:
             self.own_loop.log_anytime(metrics)
         else:
             self.own_loop.log(metrics)
@@ -469,179 +513,75 @@ class Adapter:
     # -- opening ----------------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        setup = self.describe()
+        setup = self._described = self.describe()
+        order = self.resume_order
         if setup.seed is not None:
-            self._options.setdefault("seed", setup.seed)
+            self.run_options.setdefault("seed", setup.seed)
         needs_position = setup.loader is not None and not setup.restores_position
-        if needs_position and self._loader is None:
-            self._track_loader(setup.loader)
+        if needs_position and not order.has_loader:
+            order.track_loader(setup.loader)
         try:
             self.own_loop = self._open_loop(setup)
         except BaseException:  # raised again: the loader must be as it was
-            self._release_loaders()
+            order.release()
             raise
-        self.is_open = True
-        self._tolerate_errors()
-        self._find_other_loaders(setup.loader)
+        self.loop_phase = LoopPhase.READY
+        order.connect(self.own_loop)
+        if setup.loader is not None:  # unless the training loader is known, it could be taken for one of the others
+            order.evaluation.find(setup.loader)
         if self.is_resumed:
             self._resume(setup)
+        setup.on_open()
 
     def _open_loop(self, setup: TrainingSetup) -> OwnLoop:
+        order = self.resume_order
         data = OwnLoopData(
             setup.settings,
             setup.batches_per_step,
             rank_state=self._whole_rank_state,
-            inexact=self._loader.inexact if self._loader else "",
-            resplit=self._resplit,
-            mismatch=self._mismatch,
+            inexact=order.loader.inexact if order.has_loader else setup.inexact,
+            resplit=setup.resplit,
+            mismatch=lambda: order.loader.mismatch() if order.has_loader else setup.mismatch(),
             max_steps=setup.max_steps,
-            checks_resume=self._checks_resume,
         )
         origin = setup.origin
         return OwnLoop(
             self.directory,
-            parts=self._parts(setup),
+            parts=_parts_of(setup),
             data=data,
             wrapped=tuple(_by_key(setup.wrapper, "model").values()),
             origin=_recorded(origin),
             has_loaded=origin is not None and origin.is_loaded,
-            goes_on=self._continues_imports,
+            goes_on=setup.continues_imports,
             holds=self._roots,
-            job=Job(setup.dataset, setup.data_name, setup.model_source),
-            **self._options,
-        )
-
-    def _parts(self, setup: TrainingSetup) -> Parts:
-        """Return the objects that a snapshot holds. An adapter for an engine adds to them."""
-        models, stages = unpack_stages(_by_key(setup.model, "model"))
-        return Parts(
-            models=models,
-            stages=stages,
-            optimizers=_by_key(setup.optimizer, "optimizer"),
-            schedulers=_by_key(setup.scheduler, "scheduler"),
-            scaler=setup.scaler,
-            extras=setup.extras,
-            rank_extras=setup.rank_extras,
+            job=Job(setup.dataset, setup.data_name, setup.model_source, setup.refuses_other_job),
+            **self.run_options,
         )
 
     def _roots(self) -> Roots:
-        in_loader = self._loader.member_ids() if self._loader else set()
-        return Roots(self.holds(), self._saved_attributes, in_loader | {id(self)})
+        given = self._described.discovery()
+        in_loader = self.resume_order.loader.member_ids() if self.resume_order.has_loader else set()
+        return given._replace(objects={**self.holds(), **given.objects}, ignored_ids={id(self), *in_loader, *given.ignored_ids})
 
     def _whole_rank_state(self) -> dict[str, Any]:
-        state = self.rank_state()
-        if self._loader is not None:
-            state = state | {"place": self._saved_position() if self._is_unplaced else self._loader.state()}
+        own = self.rank_state()
+        state = self.resume_order.state() | own
         if self._pending is not None:
-            state = state | {"pending": self._pending}
-        return state | self._evaluation.state()
-
-    # -- resuming ---------------------------------------------------------------------------------------------------------------
+            state["pending"] = self._pending
+        return state
 
     def _resume(self, setup: TrainingSetup) -> None:
         """Finish a restore, and prepare for `rewind`."""
         loop = self.own_loop
-        self._expect_rewind()
+        self.expect_rewind()
         self.load_rank_state(loop.rank_state)
-        self._evaluation.restore(loop.rank_state)
-        loop.streams.write(self._restored_rng)  # a loader may draw a seed when it gets its state
-        if loop.completed and loop.has_stages:
+        self.resume_order.evaluation.restore(loop.rank_state)
+        self.resume_order.restore_generators()  # a loader may draw a seed when it gets its state
+        if loop.completed and loop.has_stages and setup.stages is None:
             for stage in _by_key(setup.model, "model").values():
                 undo_shape_inference(stage, loop.streams)
         if setup.has_start_hooks:
-            self._remember()
-
-    def _expect_rewind(self) -> None:
-        """Make `rewind` return to the present state. A subclass calls it after an import whose position it takes over."""
-        self._needs_rewind = True
-        self._restored_rng = self.own_loop.streams.read()
-
-    def _remember(self) -> None:
-        """Copy the state for `rewind`. A subclass calls it if only the restored position tells whether hooks are repeated."""
-        self._remembered = self.own_loop.hold()
-
-    def _after_hooks(self) -> None:
-        """Restore what needs the objects that start-up hooks create. `rewind` calls it."""
-
-    def _start(self) -> None:
-        if not self._has_started:
-            self._has_started = True
-            self.own_loop.enter()
-
-    # -- the loaders ------------------------------------------------------------------------------------------------------------
-
-    @property
-    def _tracked(self) -> FrameworkLoader:
-        assert self._loader is not None, "describe() must return a loader, and open() must have succeeded"
-        return self._loader
-
-    def _track_loader(self, loader: Any) -> None:
-        """Track the training loader, or one that replaces it."""
-        previous = self._loader
-        if previous is not None:
-            previous.remove()
-        seed = self._options.get("seed") or 0
-        rank = dist.get_rank() if dist.is_initialized() else 0
-        self._loader = FrameworkLoader(loader, seed, rank, previous, digest_of=content_digest)
-        self._tolerate_errors()
-
-    def _tolerate_errors(self) -> None:
-        if self._loader is not None and self.is_open and self.own_loop.may_skip:
-            self._loader.tolerate_errors()
-
-    def _find_other_loaders(self, training_loader: Any) -> None:
-        """Track the loaders for evaluation. Unless the training loader is known, it could be taken for one of them."""
-        if training_loader is not None:
-            self._evaluation.find(training_loader)
-
-    def _saved_position(self) -> Mapping[str, Any] | None:
-        if not self.is_resumed:
-            return None
-        saved: Mapping[str, Any] = self._moved_position or self.own_loop.rank_state["place"]
-        return self._tracked.unmoved(saved) if self._is_unplaced else saved
-
-    def _restore_loader(self) -> None:
-        if self._loader is not None and self.is_resumed:
-            self._loader.restore(self.own_loop.rank_state["place"], is_resplit=self.own_loop.split_change is not None)
-
-    def _position_loader(self, epoch: int, done: int, *, is_mid_epoch: bool) -> None:
-        """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
-        if self._loader is None:
-            return
-        if self._is_unplaced:
-            self._end_resumed_step(is_mid_epoch=is_mid_epoch)
-        streams = self.own_loop.streams
-        saved = self._saved_position()
-        if not is_mid_epoch:
-            self._loader.begin(epoch, streams, skip=done)
-            return
-
-        # The epoch's order is drawn again, which moves the generators. `after_fetch` sets them back to the snapshot's.
-        self._is_replaying = True
-        if saved is None:  # the position is from one of the stack's own checkpoints
-            self._restored_rng = streams.read()
-            self._loader.begin(epoch, streams, skip=done)
-        else:
-            streams.write(self._restored_rng)
-            self._loader.enter(epoch, streams, saved, done)
-
-    def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
-        """Make the loader's replay lead to the state after the repeated evaluation."""
-        # Once the replay has begun, the state is whole again only after the next fetch.
-        if is_mid_epoch and self.own_loop.split_change is not None:  # the saved position is that of the earlier split
-            self.own_loop.pass_boundary()
-        elif is_mid_epoch:
-            self.own_loop.boundary()
-        self._moved_position = self._saved_position()
-        self._restored_rng = self.own_loop.streams.read()
-        self._is_unplaced = False
-
-    def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
-        """See `OwnLoopData.resplit`."""
-        return None
-
-    def _mismatch(self) -> str:
-        return self._loader.mismatch() if self._loader else ""
+            self.resume_order.remember()
 
     def _record_batch(self, batch: Any, samples: int | None) -> None:
         self._digest = digest_later(batch)
@@ -650,16 +590,25 @@ class Adapter:
 
     def _release(self) -> None:
         """Leave the trainer as it was."""
-        self._wrapping.close()
-        self._release_loaders()
-
-    def _release_loaders(self) -> None:
-        self._evaluation.remove()
-        if self._loader is not None:
-            self._loader.remove()
+        self.exit_stack.close()
+        self.resume_order.release()
 
 
 _END = object()
+
+
+def _parts_of(setup: TrainingSetup) -> Parts:
+    models, stages = unpack_stages(_by_key(setup.model, "model"))
+    return Parts(
+        models=models,
+        stages=stages or setup.stages,
+        optimizers=_by_key(setup.optimizer, "optimizer"),
+        schedulers=_by_key(setup.scheduler, "scheduler"),
+        scaler=setup.scaler,
+        extras=setup.extras,
+        rank_extras=setup.rank_extras,
+        engines=dict(setup.engines),
+    )
 
 
 def _by_key(value: Any, what: str) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class LegacyLoop(TrainerLoop):
     def _take_over_methods(self) -> None:
         super()._take_over_methods()
         self.original["_run_epoch"] = self._rest_of_epoch
-        self._wrapping.enter_context(replaced(self.trainer, **{HOOK: self._run_epoch}))
+        self.exit_stack.enter_context(replaced(self.trainer, **{HOOK: self._run_epoch}))
 
     def stepped(self) -> None:
         if self._engine is None or self.skips_step:
@@ -86,11 +86,11 @@ class LegacyLoop(TrainerLoop):
         self._is_accumulating = False
         super().stepped()
 
-    def _whole_rank_state(self) -> dict[str, Any]:
+    def rank_state(self) -> dict[str, Any]:
         group = {"groups": self._num_groups, "trained": self._num_trained, "rest": copied(self._rest)}
-        state = super()._whole_rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
+        state = super().rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
         if self._needs_placing:  # the loader has not moved since the restart
-            state["place"] = self._saved_position()
+            state["place"] = self.resume_order.saved_position()
         return state
 
     def _run_epoch(self, *, epoch: int, **given: Any) -> None:
@@ -104,7 +104,7 @@ class LegacyLoop(TrainerLoop):
     def _batches_done(self) -> int:
         self._needs_placing = False
         saved = self.own_loop.rank_state.get("group")
-        if saved is None or self._has_started or not self._is_mid_epoch or self.own_loop.split_change is not None:
+        if saved is None or self.loop_phase.has_started or not self._is_mid_epoch or self.own_loop.split_change is not None:
             done = super()._batches_done()
             self._num_groups = done // self.trainer.args.gradient_accumulation_steps
             self._num_trained = done
@@ -136,7 +136,7 @@ class LegacyLoop(TrainerLoop):
 
     def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, first_group: int, **_: Any) -> None:
         rest_of_epoch(epoch, train_dataloader, first_group, self._num_trained)
-        self._is_replaying = False
+        self.resume_order.is_replaying = False
         if self._is_accumulating and self.trainer.control.should_training_stop:  # no update will use these gradients
             self._end_step()
 
@@ -153,10 +153,10 @@ class LegacyLoop(TrainerLoop):
                 )
         else:
             if self._needs_placing:
-                self._next_step()
+                self.restart_step()
                 self._needs_placing = False
-                self._restored_rng = self.own_loop.streams.read()
-                self._position_loader(self._progress.epoch, self._done, is_mid_epoch=True)
+                self.resume_order.keep_generators()
+                self.resume_order.position_loader(self._progress.epoch, self._done, is_mid_epoch=True)
             batches, self._num_items = super()._get_batch_samples(epoch_iterator, num_batches, *args, **given)
             self._rest = list(batches)
         self._num_groups += 1
@@ -172,13 +172,13 @@ class LegacyLoop(TrainerLoop):
         except TypeError:
             return False
 
-    def _next_step(self) -> None:
+    def restart_step(self) -> None:
         if not self._is_accumulating:
-            super()._next_step()
+            super().restart_step()
 
     def _before_batch(self, batch: Any) -> Any:
         if not self._is_first_of_group:
-            self._next_step()
+            self.restart_step()
         self._is_first_of_group = False
         self._is_accumulating = True
         self._rest = self._rest[1:]

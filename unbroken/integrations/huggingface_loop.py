@@ -16,7 +16,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
-from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
 from unbroken.integrations.best_model import restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
@@ -37,8 +37,6 @@ class TrainerLoop(Adapter):
     package = "transformers"
     untested = (6,)
 
-    _continues_imports = True
-    _saved_attributes = SAVED_BY_NAME
     _wrapped: tuple[str, ...] = WRAPPED
 
     def __init__(
@@ -85,6 +83,10 @@ class TrainerLoop(Adapter):
             origin=Origin(f"checkpoint-{step}", "huggingface", step) if step else None,
             seed=trainer.args.seed,
             has_start_hooks=self._has_start_hooks(),
+            on_open=self._opened,
+            resplit=self._resplit,
+            continues_imports=True,
+            discovery=lambda: Roots(ignored_names=SAVED_BY_NAME),
         )
 
     def holds(self) -> Mapping[str, Any]:
@@ -104,7 +106,7 @@ class TrainerLoop(Adapter):
 
     def require_started(self) -> None:
         """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model on the wrong data."""
-        if not self._has_started:
+        if not self.loop_phase.has_started:
             self.abandon()
             raise Refused(
                 f"{type(self.trainer).__name__}._inner_training_loop does not call self._run_epoch, so its data position cannot be "
@@ -131,17 +133,17 @@ class TrainerLoop(Adapter):
     def _has_start_hooks(self) -> bool:
         return has_user_hooks(self.trainer.callback_handler.callbacks, _START_HOOKS)
 
-    def _open(self) -> None:
-        super()._open()
+    def _opened(self) -> None:
         if (spec := self.own_loop.start_from) is not None:
             self._adopted = trainer_state(spec.source, spec.step)
         if self._adopted:
-            self._expect_rewind()
+            self.expect_rewind()
             if self._has_start_hooks():
-                self._remember()
+                self.resume_order.remember()
         self._restored_control = dict(vars(self.trainer.control))
         self._take_over_methods()
-        self._wrapping.enter_context(watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused))
+        self.exit_stack.callback(self._skipping.close)  # it lies on top of what `wrap` has replaced
+        self.exit_stack.enter_context(watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused))
 
     def _paused(self, control: Any, by: str) -> None:
         state = self.trainer.state
@@ -157,11 +159,7 @@ class TrainerLoop(Adapter):
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         done = self._progress.updates * change.before["accumulation"]
-        return self._tracked.resplit(saved["place"], self._progress.epoch, done)
-
-    def _release(self) -> None:
-        self._skipping.close()  # it lies on top of what `wrap` has replaced
-        super()._release()
+        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, done)
 
     # -- the epochs -------------------------------------------------------------------------------------------------------------
 
@@ -175,7 +173,7 @@ class TrainerLoop(Adapter):
         if self.own_loop.resumes_early:  # even after the last step
             self._train_epoch(self._progress.epoch, given)
         while not self._is_over():
-            if self._has_started:  # those of the first epoch have just run
+            if self.loop_phase.has_started:  # those of the first epoch have just run
                 self._call_epoch_hooks(self._progress.epoch)
             self._train_epoch(self._progress.epoch, given)
         self.trainer.control.should_training_stop = True
@@ -265,23 +263,23 @@ class TrainerLoop(Adapter):
         trainer = self.trainer
         self._done = self._batches_done()
         try:
-            is_mid_epoch = self._is_mid_epoch and not self._has_started
+            is_mid_epoch = self._is_mid_epoch and not self.loop_phase.has_started
             self._repeat_step_end(epoch, given)
             if self._repeated is not None and self._ends_epoch():
                 changed = self._ending_arguments(epoch)
             else:
                 self._place_loader(epoch, is_mid_epoch=is_mid_epoch)
-                self._start()
+                self.enter_loop()
                 changed = self._resuming_arguments(epoch, given)
             self.original["_run_epoch"](**given | changed, epoch=epoch)
         except Exception as error:  # raised again: the others must not wait for this rank
             self.leave(error)
             raise
         finally:
-            self._tracked.restore_rng()
+            self.resume_order.loader.restore_rng()
             self._batches = self._repeated = None
             trainer.args.ignore_data_skip = self._ignores_data_skip
-        self._tracked.end_epoch()
+        self.resume_order.loader.end_epoch()
 
         progress = self._progress
         stops = bool(trainer.control.should_training_stop)
@@ -296,7 +294,7 @@ class TrainerLoop(Adapter):
         return int(self._progress.updates * self.trainer.args.gradient_accumulation_steps + self._omitted)
 
     def _place_loader(self, epoch: int, *, is_mid_epoch: bool) -> None:
-        self._position_loader(epoch, self._done, is_mid_epoch=is_mid_epoch)
+        self.resume_order.position_loader(epoch, self._done, is_mid_epoch=is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
         """Prepare the Trainer's `_run_epoch` for a start after those batches, and return the arguments that change."""
@@ -337,7 +335,7 @@ class TrainerLoop(Adapter):
         if step_end is None:
             return
         if is_last:  # a restart will not start the loader for this epoch
-            self._tracked.end_epoch()
+            self.resume_order.loader.end_epoch()
         self.before_evaluation(**step_end._asdict())
 
     def _repeat_step_end(self, epoch: int, given: dict[str, Any]) -> None:
@@ -361,9 +359,9 @@ class TrainerLoop(Adapter):
     def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
         """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
         trainer = self.trainer
-        self._next_step()
+        self.restart_step()
         if self._done and self._batches is None:
-            self._batches = self._tracked.iterate()
+            self._batches = self.resume_order.loader.iterate()
             trainer.args.ignore_data_skip = self._ignores_data_skip
 
         source = self._batches or epoch_iterator
@@ -381,10 +379,6 @@ class TrainerLoop(Adapter):
             self._omitted = 0
             trainer.control = trainer.callback_handler.on_step_begin(trainer.args, trainer.state, trainer.control)
         return batches
-
-    def _next_step(self) -> None:
-        self._is_in_step = False  # the last fetch of a stream may have found no batch
-        self.before_fetch()
 
     def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
         """Let the Trainer count, log, evaluate and save as in any step, while nothing is computed and nothing moves."""
@@ -412,14 +406,14 @@ class TrainerLoop(Adapter):
 
     def _evaluate(self, *args: Any, **given: Any) -> Any:
         """Skip `eval_on_start` after a restart: it would count against early stopping a second time."""
-        if self.is_resumed and not self._has_started:
+        if self.is_resumed and not self.loop_phase.has_started:
             return {}
         return self.original["_evaluate"](*args, **given)
 
     def _get_eval_dataloader(self, *args: Any, **given: Any) -> Any:
         loader = self.original["get_eval_dataloader"](*args, **given)
         for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
-            self._evaluation.track(f"eval {name}", kept)
+            self.resume_order.evaluation.track(f"eval {name}", kept)
         return loader
 
 

@@ -22,7 +22,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
-from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
+from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
 from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
@@ -184,7 +184,7 @@ class FittedLoop(Adapter):
         _refuse(trainer, [name for owner, names in [*hooks, *used] for name in names if not hasattr(owner, name)])
         for owner, replacements in hooks:
             self.wrap(owner, **replacements)
-        self._wrapping.enter_context(watch_stop_flag(type(trainer), "should_stop", self._paused))
+        self.exit_stack.enter_context(watch_stop_flag(type(trainer), "should_stop", self._paused))
 
     def _paused(self, trainer: Any, by: str) -> None:
         if trainer is self.trainer:
@@ -192,6 +192,7 @@ class FittedLoop(Adapter):
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
+        self._models = OwnModels(trainer)
         (loader,) = self._fit._combined_loader.flattened
         is_fsdp = "FSDPStrategy" in _classes(trainer.strategy)
         setup = TrainingSetup(
@@ -205,7 +206,10 @@ class FittedLoop(Adapter):
             settings=_settings(trainer, loader),
             batches_per_step=trainer.accumulate_grad_batches * trainer.world_size,
             max_steps=_max_steps(trainer, loader),
-            has_start_hooks=False,  # `_resume` decides, from the restored position
+            has_start_hooks=False,  # `_continue_run` decides, from the restored position
+            on_open=self._opened,
+            on_rewind=self._after_hooks,
+            resplit=self._resplit,
         )
         if not trainer.reload_dataloaders_every_n_epochs:  # otherwise the data may depend on the epoch
             setup.dataset = getattr(loader, "dataset", None)
@@ -246,10 +250,10 @@ class FittedLoop(Adapter):
             self._keep_step(validates=validates)
 
     def _keep_step(self, **pending: bool) -> None:
-        if not self._may_keep_step or builtin.uses_leftover_gradients(self.trainer):
+        if self.loop_phase is not LoopPhase.STEP_ENDED or builtin.uses_leftover_gradients(self.trainer):
             return
         if ends_epoch(self.trainer):  # a restart will not start the loader for this epoch
-            self._tracked.end_epoch()
+            self.resume_order.loader.end_epoch()
         self.before_evaluation(**pending)
 
     def _read_counters(self) -> None:
@@ -272,10 +276,10 @@ class FittedLoop(Adapter):
         signals.register_signal_handlers()
         return False
 
-    def _open(self) -> None:
+    def _opened(self) -> None:
         trainer = self.trainer
-        self._models = OwnModels(trainer)
-        super()._open()
+        if self.is_resumed:
+            self._continue_run()
         self._read_counters()
         if trainer.ckpt_path and not self.is_resumed:
             logger.warning(
@@ -283,19 +287,18 @@ class FittedLoop(Adapter):
                 "state and no metric sums, so an unseeded sample order and this epoch's metrics may differ."
             )
 
-    def _resume(self, setup: TrainingSetup) -> None:
-        super()._resume(setup)
+    def _continue_run(self) -> None:
         self._is_resuming = True
         self._was_paused = self.trainer.should_stop and self.continues_pause()
         if self._was_paused:
             self._progress.clear_stop()
         change = self.own_loop.split_change
         if self.own_loop.completed or change is not None:  # at step 0, Lightning's first `iter()` must draw what it drew before
-            self._restore_loader()
+            self.resume_order.restore_loader()
         if change is not None:
             self._progress.resplit(change)
         if self._progress.is_mid and self._has_start_hooks():
-            self._remember()
+            self.resume_order.remember()
         self._progress.step_back()
         if self.own_loop.resumes_early:
             self._progress.allow_epoch()
@@ -323,15 +326,15 @@ class FittedLoop(Adapter):
         is_whole_pass = not (self.trainer.reload_dataloaders_every_n_epochs or isinstance(limit, int) or limit < 1)
         if self._progress.batches and not is_whole_pass:
             return None
-        return self._tracked.resplit(saved["place"], self._progress.epoch, self._progress.batches)
+        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, self._progress.batches)
 
     def _begin_order(self) -> None:
         """Prepare the loader to draw this epoch's order, or to replay the saved one."""
         progress = self._progress
         if self._is_resuming:
-            self._position_loader(progress.epoch, progress.batches, is_mid_epoch=progress.is_mid)
+            self.resume_order.position_loader(progress.epoch, progress.batches, is_mid_epoch=progress.is_mid)
         else:
-            self._position_loader(progress.epoch, progress.adopted, is_mid_epoch=False)
+            self.resume_order.position_loader(progress.epoch, progress.adopted, is_mid_epoch=False)
 
     def _draw_order(self, loader: Any) -> None:
         _set_sampler_epoch(loader, self._progress.epoch)  # Lightning does this only after the workers have started
@@ -343,13 +346,13 @@ class FittedLoop(Adapter):
         if self._is_resuming and self.own_loop.resumes_early:  # the replay must wait for the repeated validation
             return False
         is_first = not self._progress.epoch or self._fit.epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
-        return bool(self._tracked.starts_early and is_first)
+        return bool(self.resume_order.loader.starts_early and is_first)
 
     @property
     def _snapshot_has_order(self) -> bool:
         """Whether the epoch's order had been drawn at the restored snapshot."""
         if not self.own_loop.completed:
-            return self._tracked.starts_early
+            return self.resume_order.loader.starts_early
         return self._progress.batches > 0 or self._is_order_drawn
 
     @property
@@ -360,11 +363,11 @@ class FittedLoop(Adapter):
     # -- in place of Lightning's own --------------------------------------------------------------------------------------------
 
     def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
-        run = ExistingRun(self.directory, self._options, self.trainer.strategy.root_device)
+        run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
         run.go_back_to(lambda: of_lightning(checkpoint_path, self.trainer))
         if checkpoint_path and run.takes_precedence(checkpoint_path):
             checkpoint_path = None
-            self._options = must_resume(self._options)
+            self.run_options = must_resume(self.run_options)
         self.original["resume_start"](checkpoint_path, *args, **given)
 
     def _create_validation_loaders(self) -> None:
@@ -373,13 +376,13 @@ class FittedLoop(Adapter):
         if combined is None:
             return
         for number, loader in enumerate(combined.flattened):
-            self._evaluation.track(f"validation {number}", loader)
+            self.resume_order.evaluation.track(f"validation {number}", loader)
 
     def _run(self) -> None:
         with builtin.keeping_momenta(self.trainer):
             self._open_and_position()
             self.original["run"]()
-        if self._is_resuming and not self._has_started:  # the run was finished already
+        if self._is_resuming and not self.loop_phase.has_started:  # the run was finished already
             self.own_loop.settle()
             restore_for_lightning(self.trainer, self.own_loop, self._models)
             builtin.finalize_finished(self.trainer)
@@ -387,7 +390,7 @@ class FittedLoop(Adapter):
     def _open_and_position(self) -> None:
         fit = self._fit
         self._is_running = True
-        if self._loader is None:
+        if not self.resume_order.has_loader:
             fit.setup_data()  # it calls `_loader_created`, which opens the run
         elif self.open():  # `estimated_stepping_batches` has created the loader before there were optimizers
             starts_elsewhere = self._is_resuming or self.trainer.ckpt_path
@@ -397,7 +400,7 @@ class FittedLoop(Adapter):
                 iter(fit._data_fetcher)
         if self._is_resuming and self.trainer.reload_dataloaders_every_n_epochs and self._progress.epoch:
             self._progress.reload_loader()
-            self._restore_loader()
+            self.resume_order.restore_loader()
 
     def _loader_created(self) -> None:
         """Track a loader that has just been created or reloaded."""
@@ -405,11 +408,11 @@ class FittedLoop(Adapter):
         loaders = self._fit._combined_loader.flattened
         if len(loaders) != 1:
             raise Refused(f"{len(loaders)} training loaders at once are not supported: combine the datasets in one loader")
-        self._track_loader(loaders[0])
+        self.resume_order.track_loader(loaders[0])
         streams = Streams(0, self.trainer.strategy.root_device)
         if not self._is_running:
-            if self._tracked.starts_early:
-                self._tracked.begin(0, streams)
+            if self.resume_order.loader.starts_early:
+                self.resume_order.loader.begin(0, streams)
             return
         if not self.is_open:
             initial = streams.read()
@@ -423,7 +426,7 @@ class FittedLoop(Adapter):
     def _call_epoch_hooks(self) -> None:
         if not self._progress.is_mid:  # the snapshot does not include these hooks, as when a finished run is extended
             self.rewind()
-        is_repeated = self._remembered is not None
+        is_repeated = self.resume_order.has_remembered
         with builtin.repeating_epoch_start(self.trainer) if is_repeated else nullcontext():
             self.original["on_advance_start"]()
 
@@ -431,21 +434,21 @@ class FittedLoop(Adapter):
         """Start an epoch after its hooks. The last step of the previous epoch ends here."""
         self.rewind()
         self._own.begin_pass()
-        if self.own_loop.resumes_early and not self._has_started:
+        if self.own_loop.resumes_early and not self.loop_phase.has_started:
             self._continue_step(fetcher)
             return
         if not self._is_order_drawn:
             self._begin_order()
-        if self._has_started:
+        if self.loop_phase.has_started:
             self.boundary()
         else:
             self._models.begin(is_mid=self._progress.is_mid)
-            self._start()
+            self.enter_loop()
         self.original["on_run_start"](fetcher)
-        if self._resumes_adoption and not self._tracked.starts_early:
+        if self._resumes_adoption and not self.resume_order.loader.starts_early:
             self._begin_order()  # that epoch had its iterator before the snapshot, so undo what `iter()` has just drawn
-        if self._tracked.unskipped:
-            _read_up_to(fetcher, self._tracked.unskipped)
+        if self.resume_order.loader.unskipped:
+            _read_up_to(fetcher, self.resume_order.loader.unskipped)
 
     def _continue_step(self, fetcher: Any) -> None:
         """Repeat the validation or save of the restored step, and then start the rest of its epoch, if there is one."""
@@ -454,11 +457,13 @@ class FittedLoop(Adapter):
             self._is_resuming = False
             return
         self._begin_order()
-        if self._tracked.starts_early and not self._progress.epoch:  # Lightning would keep the iterator that it made at its start
+        if (
+            self.resume_order.loader.starts_early and not self._progress.epoch
+        ):  # Lightning would keep the iterator that it made at its start
             iter(fetcher)
         self.original["on_run_start"](fetcher)
-        if self._tracked.unskipped:
-            _read_up_to(fetcher, self._tracked.unskipped)
+        if self.resume_order.loader.unskipped:
+            _read_up_to(fetcher, self.resume_order.loader.unskipped)
 
     def _advance(self, fetcher: Any) -> None:
         self.original["advance"](fetcher)
@@ -468,7 +473,7 @@ class FittedLoop(Adapter):
         """End an epoch. If `max_steps` has cut it short, keep its metric sums."""
         if self._progress.is_cut:
             self._own.cut_pass()
-        self._tracked.end_epoch()
+        self.resume_order.loader.end_epoch()
         self.original["on_advance_end"]()
 
     def _training_ends(self) -> None:
@@ -486,14 +491,14 @@ class FittedLoop(Adapter):
         self.original["_on_after_fetch"]()
         if self._is_resuming:
             self._is_resuming = False
-            self._is_replaying = self._snapshot_has_order  # otherwise this fetch has made the draws that follow the snapshot
+            self.resume_order.is_replaying = self._snapshot_has_order  # otherwise this fetch has made the draws that follow the snapshot
         self.after_fetch()
         if self.skips_step:
             self._skipped_step.drop_next_batch()
 
     def _log(self, metrics: Mapping[str, Any], step: int | None = None) -> None:
         self.original["log_metrics"](metrics, step=step)
-        if self._has_started:
+        if self.loop_phase.has_started:
             self.own_loop.log(metrics)
 
 

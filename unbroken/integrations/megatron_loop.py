@@ -24,7 +24,6 @@ from unbroken.integrations.megatron_state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
-from unbroken.state.training_state import Parts
 from unbroken.training.config import Options, configure
 from unbroken.training.context import device_of
 from unbroken.training.session.safeguard import guarded
@@ -81,6 +80,8 @@ class MegatronLoop(Adapter):
             origin=job.origin(args, is_loaded=self._has_loaded),
             seed=args.seed,
             has_start_hooks=False,
+            resplit=self._resplit,
+            engines={"": self._engine},
         )
 
     def rank_state(self) -> dict[str, Any]:
@@ -91,11 +92,6 @@ class MegatronLoop(Adapter):
         if change is None or change.before["world_size"] == change.now["world_size"]:  # else this may be another rank's state
             job.write_generators(self.trainer, saved["generators"])
             self._module_state.write(saved["modules"])
-
-    def _parts(self, setup: TrainingSetup) -> Parts:
-        parts = super()._parts(setup)
-        parts.engines[""] = self._engine
-        return parts
 
     def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:
         """The default sampler deals one sequence of samples, so any split continues at the first unused one."""
@@ -151,7 +147,7 @@ class MegatronLoop(Adapter):
             return
         self._engine.create_moments()
         self._read_counters()
-        ExistingRun(self.directory, self._options).go_back_to(lambda: of_megatron(self.trainer.get_args()))
+        ExistingRun(self.directory, self.run_options).go_back_to(lambda: of_megatron(self.trainer.get_args()))
         self.open()
 
     def _go_on_unprotected(self, feature: str, *, says_so: bool) -> None:

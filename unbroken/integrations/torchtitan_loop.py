@@ -83,7 +83,7 @@ class TitanLoop(Adapter):
     def _load(self, step: int = -1) -> bool:
         """Restore the run. Only a new run starts from what torchtitan would load."""
         self._requested_step = step
-        ExistingRun(self.directory, self._options).go_back_to(lambda: of_torchtitan(self.trainer.checkpointer, step))
+        ExistingRun(self.directory, self.run_options).go_back_to(lambda: of_torchtitan(self.trainer.checkpointer, step))
         self.open()
         is_loaded = self.is_resumed or bool(self.original["load"](step=step))
         if self.resume_step() is not None:

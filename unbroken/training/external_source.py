@@ -20,8 +20,6 @@ class ExternalSource(ABC):
     """All DDP wrappers of the loop."""
     max_steps: int | None
     """The step at which the loop ends at the latest, as it counts them."""
-    checks_resume: bool = False
-    """Whether each step's digest covers the state after it. A restart then goes back far enough to compute a step again, if it can."""
     origin: dict[str, Any]
     """The loop's own checkpoint that it starts from, or {}."""
 

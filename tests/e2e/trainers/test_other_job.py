@@ -86,3 +86,14 @@ def test_a_job_that_slurm_has_requeued_is_never_stopped(directory, monkeypatch):
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     with pytest.warns(unbroken.EnvironmentChanged, match="training data"):
         scripts.hugging_face(directory, Keeper, data=corrected())
+
+
+@pytest.mark.long
+def test_I26_a_restart_that_builds_another_split_says_so(directory, monkeypatch, capfd):
+    splits = [torch.utils.data.Subset(rows(num=48), random.Random(seed).sample(range(48), 32)) for seed in (1, 2)]
+    scripts.fail(scripts.accelerate, directory, Keeper, 3, data=splits[0])
+    monkeypatch.setattr("unbroken.training.own_loops.identity.job.opened_so_far", lambda: [("", str(directory))])
+    scripts.fail(scripts.accelerate, directory, Keeper, 5, data=splits[0])
+    assert "WARNING" not in capfd.readouterr().err
+    with pytest.warns(unbroken.EnvironmentChanged, match="another split"):
+        scripts.accelerate(directory, Keeper, data=splits[1])

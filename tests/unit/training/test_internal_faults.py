@@ -21,7 +21,7 @@ HOOK = "unbroken.training.own_loops.own_loop:OwnLoop._record"
 UNPROTECTING = [
     CAPTURE,
     HOOK,
-    "unbroken.training.own_loops.follow:content_digest",
+    "unbroken.integrations.follow:content_digest",
     "unbroken.training.recovery.journal_client:JournalClient.step",
     "unbroken.training.session.session:Session.boundary",
     "unbroken.agent.heartbeat:Heartbeat.done",

@@ -21,7 +21,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.data.split import SplitChange
-from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import Sampler, carried_tensors
@@ -41,7 +41,6 @@ from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
-from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.trainings import training
@@ -131,6 +130,10 @@ class LoopRun(Adapter):
             wrapper=found.wrappers or None,
             extras=dict(found.other_scalers),
             settings={"loader": "loops", "world_size": world_size},
+            on_rewind=self._after_hooks,
+            resplit=self._resplit,
+            mismatch=self._mismatch,
+            discovery=self._discovery,
             batches_per_step=world_size,
             dataset=next((loader.dataset for loader in self._known.loaders.values()), None),
         )
@@ -138,13 +141,12 @@ class LoopRun(Adapter):
     def holds(self) -> Mapping[str, Any]:
         return {"script": self._found.held(self._referenced)}
 
-    def _roots(self) -> Roots:
+    def _discovery(self) -> Roots:
         """Leave out what the loop's position holds."""
         known = self._known
         in_position = {id(known.objects[path]) for path in (*known.holders, *known.with_state)}
         return Roots(
-            self.holds(),
-            ignored_ids=in_position | {id(self)},
+            ignored_ids=in_position,
             follows_code=False,
             discarded=lambda: self._found.discarded(self._referenced),
         )
@@ -300,7 +302,7 @@ class LoopRun(Adapter):
     def _fail(self, error: BaseException) -> None:
         """Leave without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
-            if self._is_in_step and self._updates() > self._saved_updates:
+            if self.loop_phase is LoopPhase.IN_STEP and self._updates() > self._saved_updates:
                 self.boundary()  # an error after the update is from the logging or the evaluation, so no batch is skipped for it
             self.leave(error)
             self.own_loop.interrupt()
@@ -332,7 +334,7 @@ class LoopRun(Adapter):
         level.top_streams = self.own_loop.streams.read()
 
     def _begin_step(self) -> None:
-        if self._is_in_step:
+        if self.loop_phase is LoopPhase.IN_STEP:
             return
         self.before_fetch()
         LOADERS.step = self.own_loop.completed + 1

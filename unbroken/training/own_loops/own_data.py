@@ -77,7 +77,6 @@ class OwnLoopData(ExternalSource):
     """The source of the initial state, if the loop has loaded one itself."""
     max_steps: int | None = None
     """The step at which the loop ends at the latest, as it counts them. It is only reported."""
-    checks_resume: bool = False
     held: HeldRecord | None = None
     job: JobCheck | None = None
     pause: dict[str, str] = dataclasses.field(default_factory=dict)

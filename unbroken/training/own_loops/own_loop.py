@@ -324,6 +324,8 @@ class OwnLoop:
 
     def hold(self) -> Rewind:
         """Remember the training state, to undo the effects of code that runs a second time after a restart."""
+        if self._held is not None:
+            self._held.scan({})
         rewind = _LoopRewind(self._state, self._session.generation.current_source())
         skipping = unsynced(self._wrappers)
 
@@ -700,7 +702,7 @@ class OwnLoop:
         """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
         self._logs.close()
         has_not_trained = self._unchecked is not None and self.completed > 0 and not (self._is_inside or self.resumes_early)
-        has_trainer = self._data.job is not None
+        has_trainer = self._data.job is not None and self._data.job.may_refuse
         if has_not_trained and has_trainer and not self._data.pause and self._session.is_active and self._session.exchange.rank == 0:
             logger.warning(
                 f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
@@ -708,6 +710,8 @@ class OwnLoop:
             )
         with self.safeguard.guard():
             self._session.close()
+        if self._held is not None:
+            self._held.close()
 
     def abandon(self) -> None:
         """Close without another snapshot. Earlier snapshots still become durable. Idempotent."""

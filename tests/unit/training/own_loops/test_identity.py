@@ -54,9 +54,11 @@ def verdict(before, now):
         (tokens(), [row | {"label": 1 - row["label"]} for row in tokens()], "replaced"),
         (tokens(), shuffled(tokens(), 1), "shuffled"),
         (shuffled(tokens(), 1)[:160], shuffled(tokens(), 2)[:160], "shuffled"),
-        (Subset(tokens(), shuffled(range(200), 1)[:20]), Subset(tokens(), shuffled(range(200), 2)[:20]), "same"),
+        (Subset(tokens(), shuffled(range(200), 1)[:20]), Subset(tokens(), shuffled(range(200), 2)[:20]), "shuffled"),
         (TensorDataset(floats()), TensorDataset(floats() * (1 + 1e-3)), "same"),
         (TensorDataset(floats()), TensorDataset(floats(1)), "replaced"),
+        (TensorDataset(floats()), TensorDataset(floats().index_fill(0, torch.tensor([7]), 3)), "edited"),
+        (TensorDataset(floats()), TensorDataset(floats().index_fill(0, torch.arange(8), 3)), "edited"),
         (Files("/scratch/17"), Files("/scratch/18"), "same"),
         (Files("/data"), Files("/data", seed=1), "shuffled"),
         (Files("/data"), Files("/data", flipped=7), "edited"),
@@ -69,10 +71,10 @@ def test_rows_are_compared_where_they_are_stored(before, now, expected):
 
 
 @pytest.mark.long
-def test_a_table_is_compared_apart_from_its_shuffle(tmp_path):
+def test_a_table_is_compared_with_its_shuffle(tmp_path):
     import datasets
 
-    assert verdict(table(tokens()).shuffle(1), table(tokens()).shuffle(2)) == "same"
+    assert verdict(table(tokens()).shuffle(1), table(tokens()).shuffle(2)) == "shuffled"
     assert verdict(table(tokens()).shuffle(1).flatten_indices(), table(tokens()).shuffle(2).flatten_indices()) == "shuffled"
     assert verdict(table(tokens()), table(tokens(1))) == "replaced"
     table(tokens(num=2000)).to_json(tmp_path / "rows.jsonl")
@@ -107,6 +109,7 @@ def test_new_draws_are_never_taken_for_another_model():
         (drawn(0) + drawn(1, 0.05), "same"),  # a checkpoint of this run
         (drawn(0) + drawn(2, 0.05), "other"),  # another fine-tuning of the same model
         (drawn(2, 5), "other"),
+        (5 * drawn(0) + drawn(1), "other"),
     ],
 )
 def test_weights_are_compared_with_the_first_start_and_the_training_since(now, expected):

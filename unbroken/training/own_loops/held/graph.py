@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from unbroken.data.order_state import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.encoder import is_dense
@@ -31,6 +32,9 @@ from unbroken.training.own_loops.held.roots import Roots, frame_of, names_in, to
 
 MAX_DEPTH = 32
 """Of the recursion. Deeper objects are visited afterwards."""
+
+MAX_BORROWED_BYTES = 1 << 30
+"""A larger variable whose memory is not torch's own is data, perhaps a mapped file. Hashing it would read all of it."""
 
 DATA_CLASSES = (Dataset, DataLoader, Sampler)
 CONTAINERS = (Kind.DICT, Kind.SEQUENCE, Kind.TUPLE)
@@ -269,6 +273,9 @@ class HeldGraph(ObjectGraph):
         if any(leaf.untyped_storage().data_ptr() in self._trained_memory for leaf in leaves):  # a view, as in a `state_dict()`
             del self.tensors[path]
             return
+        if self.owners[path].is_variable and any(map(_may_be_mapped, leaves)):
+            del self.tensors[path]
+            leaves = []
         if not leaves and (torch.is_tensor(value) or value.flags.writeable):
             self.unexplored.append(path)
         owner: Owner | None = self.owners[path]
@@ -394,6 +401,9 @@ class HeldGraph(ObjectGraph):
         own = top_level_variables(frame.f_code) if variables is frame.f_globals else set(variables)
         self._of_loop = {(id(variables), name) for name in own}
         self._variables = {name: variables[name] for name in sorted(own) if name in variables and not name.startswith(("__", "@"))}
+        for value in self._variables.values():
+            if kind_of(value) is Kind.DATA:
+                self.ignored_ids |= ids_below(value)
         for name, value in self._variables.items():
             self.add(name, value, key=name)
 
@@ -440,6 +450,10 @@ def _is_visited_later(value: Any) -> bool:
     if kind_of(value) is Kind.OBJECT:
         return not cls.__dictoffset__ or not (origins.is_open_class(cls) or issubclass(cls, LRScheduler))
     return cls is FunctionType or (kind_of(value) in CONTAINERS and cls not in (*DICTS.values(), *SEQUENCES.values()))
+
+
+def _may_be_mapped(tensor: torch.Tensor) -> bool:
+    return tensor.nbytes > MAX_BORROWED_BYTES and not tensor.untyped_storage().resizable()
 
 
 def _is_or_has_tensor(value: Any) -> bool:

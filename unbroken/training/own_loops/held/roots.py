@@ -24,7 +24,7 @@ class Roots(NamedTuple):
         discarded: Returns those tensors among the objects that the script no longer refers to.
     """
 
-    objects: Mapping[str, Any]
+    objects: Mapping[str, Any] = {}
     ignored_names: Set[str] = frozenset()
     ignored_ids: Set[int] = frozenset()
     loop: CodeType | None = None

@@ -51,6 +51,7 @@ class Selection:
         self._is_attached = is_attached
         self._first_states = {path: state_of(value) for path, value in graph.with_state.items()}
         self._first_shapes = {path: value.shape for path, value in graph.tensors.items() if graph.leaves(path)}
+        self._first_marks = {path: _mark_of(value) for path, value in {**graph.optimizers, **graph.with_gradients}.items()}
         self._given_up: dict[str, Fate] = {}
         self._lengths: dict[str, int] = {}
         self._growths: Counter[str] = Counter()
@@ -103,6 +104,7 @@ class Selection:
         for change in changes:
             self._restored.add((change.path, change.key))
             self._first_states.pop(change.path, None)
+            self._first_marks.pop(change.path, None)
             if change.path not in graph.holders:
                 continue
             before = graph.holders[change.path].before
@@ -122,9 +124,18 @@ class Selection:
                 found += self._changes_of(path)
         found = [candidate for candidate in found if candidate[0] in graph.holders]
         found += [(path, None, path, one) for path, one in graph.with_state.items() if state_of(one) != self._first_states.get(path)]
-        found += [(path, None, path, optimizer) for path, optimizer in graph.optimizers.items()]
-        gradients = ((path, parameter.grad) for path, parameter in graph.with_gradients.items())
-        return found + [(path, "grad", f"{path.rpartition(' ')[0]}.grad", gradient) for path, gradient in gradients if gradient is not None]
+        for path, optimizer in graph.optimizers.items():
+            if self._has_moved(path, optimizer):
+                found.append((path, None, path, optimizer))
+        for path, parameter in graph.with_gradients.items():
+            if self._has_moved(path, parameter):
+                found.append((path, "grad", f"{path.rpartition(' ')[0]}.grad", parameter.grad))
+        return found
+
+    def _has_moved(self, path: str, value: Any) -> bool:
+        if path in self._first_marks and self._first_marks[path] != _mark_of(value):
+            del self._first_marks[path]
+        return path not in self._first_marks
 
     def _changes_of(self, path: str) -> Iterator[tuple[str, str | None, str, Any]]:
         graph = self.graph
@@ -188,7 +199,7 @@ class Selection:
             return "left" if one.name in self.encoder.unsaved or one.handles[0] is not one.value else "of the process"
         if one.tensors:
             return "left" if is_collection or self._is_cache(one, owner) else "saved"
-        had_tensor = one.name in self._first_shapes
+        had_tensor = one.name in self._first_shapes or one.change.path in self.graph.with_gradients
         return "saved" if had_tensor or kind in (Kind.GENERATOR, Kind.OPTIMIZER) else None
 
     def _is_training_state(self, one: Encoded, owner: Owner, *, has_tensors: bool, is_incomplete: bool) -> bool:
@@ -228,6 +239,16 @@ class Selection:
 
     def _owner_of(self, one: Encoded) -> Owner:
         return self.graph.owners.get(one.change.path, self.graph.owners[""])
+
+
+def _mark_of(value: Any) -> list[Any]:
+    """Return something that changes when an optimizer steps, or a parameter gets a gradient."""
+    if torch.is_tensor(value):
+        parts = [value.grad]
+    else:
+        tables = (table for table in (*value.param_groups, *getattr(value, "state", {}).values()) if isinstance(table, dict))
+        parts = [part for table in tables for name, part in table.items() if name != "params"]
+    return [(id(part), part._version) if torch.is_tensor(part) else repr(part) for part in parts]
 
 
 def _is_kept(before: Mapping[Any, Any], key: Any, value: Any) -> bool:

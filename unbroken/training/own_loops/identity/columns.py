@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, Subset
 from xxhash import xxh3_64_intdigest
 
 from unbroken.state.tensors import host_bytes
@@ -19,7 +19,7 @@ MIN_ROWS = 8
 MAX_DEPTH = 4
 MAX_FIELDS = 16
 _INTEGERS = {int, bool}
-_BATCH_ROWS = 1024
+_NUM_INDICES = 64
 
 
 class Column(NamedTuple):
@@ -61,6 +61,31 @@ def row_hash(value: Any) -> tuple[int, bool]:
     parts: list[Any] = []
     has_floats = _add(value, parts, 0)
     return xxh3_64_intdigest(b"".join(parts)), has_floats
+
+
+def exact_hash(value: Any) -> int:
+    """Hash all bits of a row's first numbers."""
+    if isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value, key=str)]
+    if type(value) in (list, tuple):
+        return xxh3_64_intdigest(repr(list(map(exact_hash, value[:MAX_FIELDS]))).encode())
+    is_tensor = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_meta
+    if is_tensor or (isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f"):
+        flat = value.reshape(-1)
+        return xxh3_64_intdigest(repr(flat[:: len(flat) // MAX_FIELDS | 1].tolist()).encode())
+    return xxh3_64_intdigest(repr(value).encode()) if isinstance(value, float) else 0
+
+
+def indices_of(data: Any, depth: int = 0) -> Iterator[list[int]]:
+    """Yield the first indices of each `Subset` in a data set, and of each table that is shuffled or split."""
+    if is_table(data):
+        if getattr(data, "_indices", None) is not None:
+            yield data._indices.column(0).slice(0, _NUM_INDICES).to_pylist()
+    elif depth <= MAX_DEPTH:
+        if isinstance(data, Subset):
+            yield list(map(int, data.indices[:_NUM_INDICES]))
+        for _, child in _children(data, is_outermost=not depth):
+            yield from indices_of(child, depth + 1)
 
 
 def _children(data: Any, *, is_outermost: bool) -> list[tuple[Any, Any]]:

@@ -12,7 +12,7 @@ import msgspec
 from torch.utils.data import TensorDataset
 
 from unbroken.core.ports import Clock
-from unbroken.training.own_loops.identity.columns import Column, columns_of, is_table, row_hash
+from unbroken.training.own_loops.identity.columns import Column, columns_of, exact_hash, indices_of, is_table, row_hash
 
 MAX_COLUMNS = 8
 NUM_SAMPLES = 32
@@ -26,30 +26,39 @@ Verdict = Literal["same", "shuffled", "unclear", "replaced", "edited"]
 
 
 class ColumnSketch(msgspec.Struct, array_like=True):
-    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all rows were read."""
+    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all rows were read.
+
+    Floats are hashed coarsely there. `exact` has the hashes of the same samples with all their bits.
+    """
 
     length: int
     has_floats: bool
     samples: list[int]
     total: int | None
+    exact: list[int] = []
 
 
 class Sketch(msgspec.Struct, array_like=True):
-    """`selected_from` describes a source with another number of rows, which the data is a selection or a repacking of."""
+    """`selected_from` describes a source with another number of rows, which the data is a selection or a repacking of.
+
+    `indices` is a hash of the first indices of each `Subset`, shuffle or split.
+    """
 
     columns: dict[str, ColumnSketch] = {}
     selected_from: str = ""
+    indices: int | None = None
 
 
 class DataSketcher:
     """Reads a data set once. Keeps the hashes of all rows, to find the earlier samples in another order."""
 
-    def __init__(self, dataset: Any, clock: Clock) -> None:
+    def __init__(self, dataset: Any, clock: Clock, *, reads_all: bool = True) -> None:
+        self._reads_all = reads_all
         self._clock, self._deadline_s = clock, clock.monotonic() + READING_S
         self._hashes: dict[str, set[int]] = {}
         self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
         columns = {column.name: self._read(column) for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length}
-        self.sketch = Sketch(columns, _source_of(dataset))
+        self.sketch = Sketch(columns, _source_of(dataset), row_hash(list(indices_of(dataset)))[0] & _MASK)
 
     def judge(self, created: Sketch) -> Verdict:
         """Compare with the sketch of the run's first start."""
@@ -58,7 +67,7 @@ class DataSketcher:
         kept = {name: _share_equal(one.samples, now[name].samples) for name, one in before.items()}
         changed = [name for name, one in before.items() if _differs(one, now[name], kept[name])]
         if not changed:
-            return "same"
+            return "same" if created.indices in (None, self.sketch.indices) else "shuffled"
 
         # Only a column whose rows differ from each other shows where a row has gone.
         keys = [name for name, one in before.items() if len(set(one.samples)) >= 0.75 * len(one.samples)]
@@ -76,7 +85,9 @@ class DataSketcher:
     def _read(self, column: Column) -> ColumnSketch:
         positions = sorted({number * column.length // NUM_SAMPLES for number in range(NUM_SAMPLES)})
         samples, floats = zip(*(row_hash(column.row(position)) for position in positions), strict=True)
-        return ColumnSketch(column.length, any(floats), [sample & _MASK for sample in samples], self._read_all(column))
+        exact = [exact_hash(column.row(position)) & _MASK for position in positions] if any(floats) else []
+        total = self._read_all(column) if self._reads_all else None
+        return ColumnSketch(column.length, any(floats), [sample & _MASK for sample in samples], total, exact)
 
     def _read_all(self, column: Column) -> int | None:
         began_s, hashes = self._clock.monotonic(), []
@@ -91,7 +102,9 @@ class DataSketcher:
 
 
 def _differs(before: ColumnSketch, now: ColumnSketch, kept: float) -> bool:
-    if before.has_floats:  # a few rows may round the other way
+    # Other hardware changes the last bits of most rows, and a few then round the other way. An edit leaves the others as they were.
+    may_round = before.has_floats and _share_equal(before.exact, now.exact) < kept
+    if may_round:
         return kept < 0.25
     return kept < 1 or (None not in (before.total, now.total) and before.total != now.total)
 

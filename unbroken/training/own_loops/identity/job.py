@@ -2,7 +2,7 @@
 
 The first rank samples the script's weights and data before the run is opened, and keeps the result in its rank state. A later launch
 compares its own. It stops only on evidence that no unseeded or self-resuming script explains, and never after an automatic restart.
-Otherwise it warns.
+Otherwise it warns. A restart compares only the sampled rows.
 """
 
 from __future__ import annotations
@@ -40,11 +40,13 @@ class Job(NamedTuple):
         dataset: The training data, or None.
         data_name: A name that selects the data, if the framework has one.
         model_source: Where the model was loaded from, if it says so.
+        may_refuse: Whether another job is stopped. `follow` only warns, because its scripts may change their data on purpose.
     """
 
     dataset: Any = None
     data_name: str = ""
     model_source: str = ""
+    may_refuse: bool = True
 
 
 class Identity(msgspec.Struct, omit_defaults=True):
@@ -82,14 +84,15 @@ class JobCheck:
         self, job: Job, directory: str, read_weights: Callable[[], list[Item]], clock: Clock, *, continues: bool, has_loaded: bool
     ) -> None:
         self._job, self._directory, self._read_weights, self._clock = job, directory, read_weights, clock
+        self.may_refuse = job.may_refuse
         self._is_restart = any(without_time(folder) == without_time(directory) for _, folder in opened_so_far() or ())
         self._now, self._sketcher, self.stored = Identity(), None, b""
         self._continues, self._has_compared = continues, False
         if dist.is_initialized() and dist.get_rank():
             return
         try:
-            self._sketcher = None if self._is_restart else data.DataSketcher(job.dataset, clock)
-            rows = data.Sketch() if self._sketcher is None else self._sketcher.sketch
+            self._sketcher = data.DataSketcher(job.dataset, clock, reads_all=not self._is_restart)
+            rows = self._sketcher.sketch
             self._now = Identity({} if has_loaded else weights.sketch_weights(read_weights()), rows, job.data_name, job.model_source)
         except Exception as error:  # noqa: BLE001  a data set may be any object, and the job would run without this check
             logger.warning(f"WARNING: the initial weights and the data cannot be compared with the run's: {describe(error)}")
@@ -110,27 +113,36 @@ class JobCheck:
             return ()
         continues = self._continues
         is_restart = any(exchange.share(self._is_restart, bool))  # a spare's launcher has not opened the run yet
-        is_compared = exchange.rank == 0 and bool(stored) and not is_restart
-        found = exchange.share(self._findings(_decode(stored)) if is_compared else Findings(), Findings)[0]
+        found = Findings()
+        if exchange.rank == 0 and stored:
+            found = self._findings_of_restart(_decode(stored)) if is_restart else self._findings(_decode(stored))
+        found = exchange.share(found, Findings)[0]
         self.end()
         is_requeue = environment("SLURM_RESTART_COUNT", "0") != "0"
-        if found.certain and not (continues or any(exchange.share(is_requeue, bool))):
+        if found.certain and self.may_refuse and not (is_restart or continues or any(exchange.share(is_requeue, bool))):
             raise Refused(f"{self._directory} holds step {step} of another job: {' and '.join(found.certain)}. {WAYS_ON.format(step=step)}")
 
-        is_accepted = continues and bool(found.certain or found.possible)
+        is_accepted = continues and not is_restart and bool(found.certain or found.possible)
         if exchange.rank != 0:
             self.stored = b""
         elif stored and not is_accepted:
             self.stored = stored
         if exchange.rank == 0 and (found.certain or found.possible):
             advice = "" if continues else " If this is another job, stop it and use a new run folder."
+            if is_restart:
+                advice = " Give the script's shuffles and splits a fixed seed, and leave its data unchanged."
             differences = " and ".join([*found.certain, *found.possible])
             logger.warning(f"WARNING: since this run was created, {differences}. It continues from step {step}.{advice}")
-        return tuple(found.certain)
+        return tuple(found.certain) if self.may_refuse else ()
 
     def end(self) -> None:
         """Free the hashes of the rows, once the run is open."""
         self._sketcher, self._has_compared = None, True
+
+    def _findings_of_restart(self, created: Identity) -> Findings:
+        """The weights are restored, but the set-up has built the data again, perhaps with a seed from the clock."""
+        is_same = self._sketcher is None or self._sketcher.judge(created.rows) == "same"
+        return Findings() if is_same else Findings(certain=["a restart has built other training data, or another split of it"])
 
     def _findings(self, created: Identity) -> Findings:
         now, found = self._now, Findings()
@@ -141,7 +153,7 @@ class JobCheck:
             of_weights = weights.judge_weights(created.initial_weights, now.initial_weights, trained, has_other_source=has_other_source)
         if of_weights == "other":
             found.certain.append("the initial weights differ")
-        elif of_weights == "drawn again":
+        elif of_weights == "drawn again" and self.may_refuse:
             found.possible.append("the initial weights differ, as if they were drawn with another seed or none")
 
         of_data = "same" if self._sketcher is None else self._sketcher.judge(created.rows)

@@ -69,6 +69,10 @@ def judge_weights(created: Sketch, now: Sketch, trained: Sketch, *, has_other_so
     is_rescaled = 2 * sum(_is_rescaled(before[name], after[name]) for name in changed) > len(changed)
     if not (is_related or is_rescaled or has_other_source):
         return "drawn again"
+    if 2 * sum(_is_rescaled(before[name], after[name]) and not _is_rescaled(before[name], reached[name]) for name in changed) > len(
+        changed
+    ):
+        return "other"  # the run's own training has kept the scale
     # Among unrelated weights, both differences would contain `old`, and so always look alike.
     progress = _cosine(new - old, pooled(reached) - old) if is_related else _cosine(new, pooled(reached))
     return "same" if progress > MIN_PROGRESS else "other"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from types import FrameType
@@ -23,12 +23,13 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.frames import is_break
 from unbroken.core.log import logger
 from unbroken.core.trial import trial_in_force
-from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
+from unbroken.data.order_state import ids_below
 from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.batch import current as current_batch
+from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
@@ -36,11 +37,10 @@ from unbroken.training.own_loops.batch_digest import PendingDigest, content_dige
 from unbroken.training.own_loops.carried import CarriedVariables
 from unbroken.training.own_loops.controls import Controls
 from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
+from unbroken.training.own_loops.held.roots import calling_code
 from unbroken.training.own_loops.own_anomalies import Overflows
-from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
 from unbroken.training.own_loops.updates import Updates
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.rewind import Rewind
 
 MAX_ITERATIONS = 2000
 """No script is expected to accumulate the gradients of so many iterations."""
@@ -121,6 +121,25 @@ class _Position:
         self.done = 0
 
 
+class _ScriptAdapter(Adapter):
+    """The adapter whose stack is the script. `FollowedRun` turns the script's iteration into its events."""
+
+    may_train_unprotected = False
+
+    def __init__(
+        self, directory: str | os.PathLike[str], setup: TrainingSetup, rank_state: Callable[[], dict[str, Any]], options: dict[str, Any]
+    ) -> None:
+        super().__init__(None, directory, **options)
+        self._setup = setup
+        self._read_rank_state = rank_state
+
+    def describe(self) -> TrainingSetup:
+        return self._setup
+
+    def rank_state(self) -> dict[str, Any]:
+        return self._read_rank_state()
+
+
 class FollowedRun(Controls):
     """The run that `unbroken.follow` returns. All ranks must run the same number of iterations, except inside DDP's `join()`."""
 
@@ -129,7 +148,7 @@ class FollowedRun(Controls):
         parts.extras["loop"] = self._position
         self._training_loader = loader
         self._loader = None if loader is None else PlainLoader(loader, self._digest_now)
-        self._evaluation = EvaluationLoaders()
+        self._script_loop = calling_code()
         self._updates = Updates()
         self._is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
 
@@ -141,7 +160,6 @@ class FollowedRun(Controls):
         self._num_epochs: int | None = None
         self._epoch_streams: dict[str, Any] = {}
         """The generators before the script's code at the start of the epoch."""
-        self._rewind: Rewind | None = None
         self._is_exhausted = False
 
         # The step in progress.
@@ -156,9 +174,10 @@ class FollowedRun(Controls):
         self._was_denied = False
         """Whether it has passed `updated=False` in this iteration."""
 
-        self._loop = self._open(directory, parts, options)
+        self._adapter = self._open(directory, parts, options)
+        self._loop = self._adapter.own_loop
+        self._evaluation = self._adapter.resume_order.evaluation
         self._resumes_mid_epoch = self._position.done > 0  # before another batch split can round it down to 0
-        self._restored_streams: dict[str, Any] | None = None
         self._overflows = Overflows(parts.scaler)
         self._evaluation.find(loader)
         if self._loop.may_skip and self._loader is not None:
@@ -168,19 +187,36 @@ class FollowedRun(Controls):
             self._resume(parts)
         self._watch_updates(parts)
 
-    def _open(self, directory: str | os.PathLike[str], parts: Parts, options: dict[str, Any]) -> OwnLoop:
+    def _open(self, directory: str | os.PathLike[str], parts: Parts, options: dict[str, Any]) -> Adapter:
         world_size = dist.get_world_size() if dist.is_initialized() else 1
-        data = OwnLoopData({"loader": "plain", "world_size": world_size}, world_size, self._rank_state, resplit=self._resplit)
+        setup = TrainingSetup(
+            model=parts.models,
+            stages=parts.stages,
+            optimizer=parts.optimizers,
+            scheduler=parts.schedulers,
+            scaler=parts.scaler,
+            extras=parts.extras,
+            rank_extras=parts.rank_extras,
+            settings={"loader": "plain", "world_size": world_size},
+            batches_per_step=world_size,
+            dataset=getattr(self._training_loader, "dataset", None),
+            has_start_hooks=False,  # `_begin_epoch` decides
+            resplit=self._resplit,
+            refuses_other_job=False,
+            discovery=lambda: Roots(loop=self._script_loop, ignored_ids=ids_below(self._training_loader)),
+        )
         if self._loader is not None:
-            data.given = {**data.given, **self._loader.metadata()}
-            data.inexact = self._loader.inexact
-            data.mismatch = self._loader.mismatch
+            setup.settings = {**setup.settings, **self._loader.metadata()}
+            setup.inexact = self._loader.inexact
+            setup.mismatch = self._loader.mismatch
+        adapter = _ScriptAdapter(directory, setup, self._rank_state, options)
         try:
-            return OwnLoop(directory, parts=parts, data=data, **options)
+            adapter.open()
         except BaseException:  # raised again: the loader must be as it was
             if self._loader is not None:
                 self._loader.close()
             raise
+        return adapter
 
     def _warn_of_missing_wrapper(self, parts: Parts) -> None:
         has_peers = dist.is_initialized() and dist.get_world_size() > 1
@@ -198,7 +234,6 @@ class FollowedRun(Controls):
         if loop.completed:
             for optimizer in parts.optimizers.values():
                 vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
-        self._restored_streams = loop.streams.read()
 
     def _watch_updates(self, parts: Parts) -> None:
         loop = self._loop
@@ -245,7 +280,7 @@ class FollowedRun(Controls):
             return
         if self._is_exhausted:
             raise RuntimeError("run.batches() was called twice in one epoch: write the outer loop as `for epoch in run.epochs(n)`")
-        self._undo_repeated_code()
+        self._adapter.rewind()
         position = self._position
         length = self._loader.length
         batches = self._loader.iterate(position.epoch, position.done, self._loop.streams)
@@ -340,7 +375,7 @@ class FollowedRun(Controls):
         self._is_accumulating = False
         self._add_batch_digest()
         self._loop.unit(self._digest, self._samples, mean_loss)
-        self._loop.step()
+        self._adapter.end_step()
         return True
 
     def close(self) -> None:
@@ -349,22 +384,20 @@ class FollowedRun(Controls):
         Without `lose_at_most`, a write that takes more than 10 s is awaited only when the process exits.
         """
         self._updates.close()
-        self._loop.close()
-        self._evaluation.remove()
+        self._loop.close()  # its last snapshot needs the loaders
+        self._adapter.close()
         if self._loader is not None:
             self._loader.close()
 
     def _enter(self) -> bool:
         """Start the loop. Returns False if the script had left it for good, and the launcher restarted it because of a later failure."""
-        if self._restored_streams is not None:  # whatever the script has drawn since `follow` was drawn before the checkpoint, too
-            self._loop.streams.write(self._restored_streams)
-            self._restored_streams = None
+        self._script_loop = calling_code()
         self._evaluation.find(self._training_loader)
-        if self._loop.is_resumed:
-            self._evaluation.restore(self._loop.rank_state)
         if (trial := trial_in_force()) is not None and self._is_first_rank:
             self._carried = CarriedVariables(sys._getframe(1), self._saved_dicts, trial.carried_file)
-        self._loop.enter()
+        if self._adapter.loop_phase.has_started:  # the script has left an earlier loop
+            self._loop.enter()
+        self._adapter.enter_loop()  # it undoes the draws since `follow`, which came before the checkpoint too
         if not attempt():  # a new launch continues the run
             self._position.has_left = False
         return not self._position.has_left
@@ -378,7 +411,8 @@ class FollowedRun(Controls):
         self._resumes_mid_epoch = False
         if is_repeated:
             # The snapshot includes that code. It must draw what it drew before, and its changes are undone afterwards.
-            self._rewind = self._loop.hold()
+            self._adapter.resume_order.keep_generators()
+            self._adapter.resume_order.remember()
             if self._epoch_streams:
                 self._loop.streams.write(self._epoch_streams)
         self._epoch_streams = self._loop.streams.read()
@@ -386,7 +420,7 @@ class FollowedRun(Controls):
     def _end_epoch(self) -> None:
         self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
         self._finish_iteration()
-        self._undo_repeated_code()
+        self._adapter.rewind()
         if self._loader is not None:
             self._loader.end_epoch()
         self._position.next_epoch()
@@ -406,8 +440,7 @@ class FollowedRun(Controls):
             return
         if self._carried is not None:
             self._carried.write()
-        self._loop.boundary()
-        self._loop.begin()
+        self._adapter.restart_step()
         self._updates.begin_step()
         self._is_accumulating = True
         self._iterations = 0
@@ -428,7 +461,7 @@ class FollowedRun(Controls):
     def _drop(self, batches: list[Any]) -> None:
         self._is_accumulating = False
         self._loop.drop(batches)
-        self._loop.step()
+        self._adapter.end_step()
 
     def _compute(self) -> None:
         self._iterations += 1
@@ -458,12 +491,6 @@ class FollowedRun(Controls):
             self._digest = text_digest(self._digest, str(self._batch_digest))[:32]
             self._batch_digest = ""
 
-    def _undo_repeated_code(self) -> None:
-        if self._rewind is not None:
-            self._rewind.apply()
-            self._evaluation.restore(self._loop.rank_state)
-            self._rewind = None
-
     def _finish(self) -> None:
         if self._loop.joins.defer(self._finish):
             return
@@ -477,7 +504,7 @@ class FollowedRun(Controls):
         if not is_break(frame):
             self._loop.interrupt()
             return
-        self._undo_repeated_code()
+        self._adapter.rewind()
         self._finish_iteration()
         if self._is_exhausted:
             self._position.next_epoch()
@@ -487,7 +514,7 @@ class FollowedRun(Controls):
 
     def _rank_state(self) -> dict[str, Any]:
         state = {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
-        return state | self._updates.state() | self._evaluation.state()
+        return state | self._updates.state()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
         if self._loader is None:

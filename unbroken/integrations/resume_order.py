@@ -1,0 +1,163 @@
+"""The order in which an adapter restores the loaders and the random number generators. An exact resume depends on it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch.distributed as dist
+
+from unbroken.data.evaluation import EvaluationLoaders
+from unbroken.data.framework import FrameworkLoader
+from unbroken.training.own_loops.batch_digest import content_digest
+from unbroken.training.own_loops.own_loop import OwnLoop
+from unbroken.training.rewind import Rewind
+
+
+class ResumeOrder:
+    """`Adapter` calls this from its events. A subclass needs it only if its stack creates or reads the loader at unusual moments.
+
+    Attributes:
+        evaluation: The other loaders, whose workers are resumed too.
+        is_replaying: Whether the loader is repeating the start of an epoch. The generators are its own until `after_fetch`.
+    """
+
+    def __init__(self, seed: Callable[[], int]) -> None:
+        self.evaluation = EvaluationLoaders()
+        self.is_replaying = False
+        self._seed = seed
+        self._loader: FrameworkLoader | None = None
+        self._may_skip = False
+        self._restored_rng: dict[str, Any] = {}
+        self._remembered: Rewind | None = None
+        self._is_unplaced = False
+        """Whether training has gone on after `Adapter.resume_step`, and the loader is not positioned yet."""
+        self._moved_position: Mapping[str, Any] | None = None
+
+    def connect(self, loop: OwnLoop) -> None:
+        """Call once the run is open."""
+        self._loop = loop
+        self._may_skip = loop.may_skip
+        self._tolerate_errors()
+
+    def release(self) -> None:
+        """Leave the loaders as they were."""
+        self.evaluation.remove()
+        if self._loader is not None:
+            self._loader.remove()
+
+    # -- repeated code ----------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_remembered(self) -> bool:
+        """Whether `remember` has been called, and `Adapter.rewind` has not followed yet."""
+        return self._remembered is not None
+
+    def remember(self) -> None:
+        """Copy the small state, so that `Adapter.rewind` undoes what code that runs a second time does to it."""
+        self._remembered = self._loop.hold()
+
+    def undo(self) -> bool:
+        """Return to the remembered state. Returns False if there is none."""
+        if self._remembered is None:
+            return False
+        self._remembered.apply()
+        self._remembered = None
+        return True
+
+    def keep_generators(self) -> None:
+        """Make the present state of the generators the one that the resume ends in."""
+        self._restored_rng = self._loop.streams.read()
+
+    def restore_generators(self) -> None:
+        """Undo all draws since `keep_generators`."""
+        self._loop.streams.write(self._restored_rng)
+
+    # -- the training loader ----------------------------------------------------------------------------------------------------
+
+    @property
+    def has_loader(self) -> bool:
+        """Whether a training loader is tracked."""
+        return self._loader is not None
+
+    def state(self) -> dict[str, Any]:
+        """Return the loaders' part of the rank's state."""
+        if self._loader is None:
+            return self.evaluation.state()
+        return {"place": self.saved_position() if self._is_unplaced else self._loader.state()} | self.evaluation.state()
+
+    def postpone(self) -> None:
+        """Let training go on before the loader is positioned. Snapshots keep its saved position until then."""
+        self._is_unplaced = True
+
+    def after_fetch(self) -> None:
+        """See `Adapter.after_fetch`."""
+        if self._loader is None:
+            return
+        self._loader.restore_rng()
+        if self.is_replaying:
+            self.is_replaying = False
+            self._loader.catch_up(self._loop.streams, self._restored_rng, self.saved_position())
+
+    @property
+    def loader(self) -> FrameworkLoader:
+        """The tracked training loader."""
+        assert self._loader is not None, "describe() must return a loader, and open() must have succeeded"
+        return self._loader
+
+    def track_loader(self, loader: Any) -> None:
+        """Track the training loader, or one that replaces it."""
+        previous = self._loader
+        if previous is not None:
+            previous.remove()
+        rank = dist.get_rank() if dist.is_initialized() else 0
+        self._loader = FrameworkLoader(loader, self._seed(), rank, previous, digest_of=content_digest)
+        self._tolerate_errors()
+
+    def _tolerate_errors(self) -> None:
+        if self._loader is not None and self._may_skip:
+            self._loader.tolerate_errors()
+
+    def saved_position(self) -> Mapping[str, Any] | None:
+        """Return the loader's position in the snapshot, or None in a new run."""
+        if not self._loop.is_resumed:
+            return None
+        saved: Mapping[str, Any] = self._moved_position or self._loop.rank_state["place"]
+        return self.loader.unmoved(saved) if self._is_unplaced else saved
+
+    def restore_loader(self) -> None:
+        """Restore the state of the samplers and the dataset."""
+        if self._loader is not None and self._loop.is_resumed:
+            self._loader.restore(self._loop.rank_state["place"], is_resplit=self._loop.split_change is not None)
+
+    def position_loader(self, epoch: int, done: int, *, is_mid_epoch: bool) -> None:
+        """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
+        if self._loader is None:
+            return
+        if self._is_unplaced:
+            self._end_resumed_step(is_mid_epoch=is_mid_epoch)
+        streams = self._loop.streams
+        saved = self.saved_position()
+        if not is_mid_epoch:
+            self._loader.begin(epoch, streams, skip=done)
+            return
+
+        # The epoch's order is drawn again, which moves the generators. `after_fetch` sets them back to the snapshot's.
+        self.is_replaying = True
+        if saved is None:  # the position is from one of the stack's own checkpoints
+            self._restored_rng = streams.read()
+            self._loader.begin(epoch, streams, skip=done)
+        else:
+            streams.write(self._restored_rng)
+            self._loader.enter(epoch, streams, saved, done)
+
+    def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
+        """Make the loader's replay lead to the state after the repeated evaluation."""
+        # Once the replay has begun, the state is whole again only after the next fetch.
+        if is_mid_epoch and self._loop.split_change is not None:  # the saved position is that of the earlier split
+            self._loop.pass_boundary()
+        elif is_mid_epoch:
+            self._loop.boundary()
+        self._moved_position = self.saved_position()
+        self._restored_rng = self._loop.streams.read()
+        self._is_unplaced = False
