@@ -17,6 +17,7 @@ from transformers import Trainer, TrainingArguments
 import unbroken
 from tests.rigs.forked_ranks import serve
 from unbroken.integrations.huggingface import UnbrokenCallback
+from unbroken.state.model_state import ModelState
 from unbroken.training.own_loops.own_loop import content_digest
 
 STEPS, WIDTH = 6, 192
@@ -121,6 +122,33 @@ def with_trainer(folder, is_protected, seed=0):
     return of_all_ranks(content_digest(list(model.parameters())))
 
 
+def count_walks(folder, bits):
+    """Return the steps after which a model of 32 quantized layers was walked. Step 4 replaces a constant."""
+    if bits == 4:
+        layers = [bitsandbytes.nn.Linear4bit(64, 64, bias=False, compress_statistics=True) for _ in range(32)]
+    else:
+        layers = [bitsandbytes.nn.Linear8bitLt(64, 64, bias=False, has_fp16_weights=False) for _ in range(32)]
+    model = nn.Sequential(*layers, nn.Linear(64, 64)).to("cpu")
+    optimizer = torch.optim.SGD(model[-1].parameters(), lr=0.1)
+    run = unbroken.follow(folder, model=model, optimizer=optimizer, rescue=True, snapshot_every="1 steps", lose_at_most="1h")
+    walked, items = set(), ModelState.items
+    ModelState.items = lambda self: walked.add(run.completed) or items(self)
+    for index in run.steps(8):
+        model(torch.randn(2, 64)).sum().backward()
+        optimizer.step()
+        if index == 3:
+            holder, name = (layers[5].weight.quant_state, "offset") if bits == 4 else (layers[5].state, "SCB")
+            setattr(holder, name, 2 * getattr(holder, name))
+        run.step(0.0)
+    return str(sorted(walked - {0, 8}))
+
+
+def dispatch(folder, **options):
+    if "bits" in options:
+        return count_walks(folder, **options)
+    return (with_trainer if "is_protected" in options else train)(folder, **options)
+
+
 def of_all_ranks(digest):
     digests = [None] * dist.get_world_size()
     dist.all_gather_object(digests, digest)
@@ -134,4 +162,4 @@ def gather_bytes(self, output_tensor, input_tensor, group, async_op=False, gathe
 if __name__ == "__main__":
     DefaultAllGather.__call__ = gather_bytes  # Gloo has no float8
     torch.compile = lambda function, **_: function  # torchao would compile its optimizers for each shape
-    serve(lambda folder, **options: (with_trainer if "is_protected" in options else train)(folder, **options))
+    serve(dispatch)

@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.errors import Damaged
+from unbroken.core.pickles import describe_pickle
 from unbroken.diagnosis.stacks import Frame, script_line
 
 MAX_GROUPS = 16
@@ -122,8 +123,6 @@ def parse(dumped: bytes, lines: Mapping[int, str] | None = None) -> Recording:
 
 def parse_dump_file(dumped: bytes) -> Recording:
     """Summarize the file that NCCL's watchdog writes before an abort. It is a pickle, and is parsed as data."""
-    from unbroken.checkpoint.importing.pickles import describe_pickle
-
     try:
         described = describe_pickle(dumped, "the flight recorder").get("entries") or ()
         fields = [{name: entry.get(name) for name in _Entry.__struct_fields__} for entry in described]
@@ -152,8 +151,6 @@ def _summary(entries: list[_Entry], lines: Mapping[int, str]) -> Recording:
 
 def unfinished_lines(dump: Callable[[bool, bool, bool], bytes]) -> dict[int, str]:
     """Return the script's line of each unfinished call, by record id. Only the pickled dump has stacks, and it is parsed as data."""
-    from unbroken.checkpoint.importing.pickles import describe_pickle
-
     return _lines_of(describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ())
 
 

@@ -23,7 +23,7 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.finite import PACKED
 from unbroken.core.log import logger
-from unbroken.state import module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers, zero3
+from unbroken.state import fp8_scales, module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers, zero3
 from unbroken.state.compatibility import RANK_WEIGHTS, Fit
 from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
@@ -79,6 +79,7 @@ class ModelState:
     @unchanging()
     def __init__(self, models: Mapping[str, nn.Module], device: torch.device) -> None:
         self.models, self.device = models, device
+        fp8_scales.allow_loading()
         self.extended = True
         self.summed: set[str] = set()
         self.first_ranks_buffers: dict[str, torch.Tensor] = {}
@@ -203,6 +204,13 @@ class ModelState:
     def custom_state(self) -> dict[str, Any]:
         """Return what each model's own save code adds to its `state_dict()`."""
         return {key: entries for key, model in self._with_state_dict.items() if (entries := module_hooks.added_entries(model))}
+
+    def quantized_layers(self) -> list[nn.Module]:
+        """Return the layers of bitsandbytes, if their quantization constants are all that any module's own code adds to the state."""
+        layers = [module for model in self._with_state_dict.values() for module in module_hooks.with_save_code(model)]
+        if self._with_extra_state() or not all(map(module_hooks.saves_only_constants, layers)):
+            return []
+        return layers
 
     def check(self, pieces: Pieces, fit: Fit) -> None:
         """Add the differences between the checkpoint and the models to `fit`. Changes nothing."""

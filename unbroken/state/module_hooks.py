@@ -24,6 +24,27 @@ def has_load_code(model: nn.Module) -> bool:
     return _is_customised(model, *_LOAD)
 
 
+def with_save_code(model: nn.Module) -> list[nn.Module]:
+    """Return the modules that override a save method or have a save hook."""
+    return [module for _, module in names.modules(model) if _origins(module, *_SAVE)]
+
+
+def saves_only_constants(module: nn.Module) -> bool:
+    """Return True for a 4-bit or 8-bit layer of bitsandbytes that has no other save code."""
+    return _origins(module, *_SAVE) == {"bitsandbytes.nn.modules"}
+
+
+def constants_marker(layer: nn.Module) -> list[Any]:
+    """Return a value that changes when such a layer's constants are replaced or written. Unlike `state_dict()`, it reads no device."""
+    weight = vars(layer.weight)
+    values = [weight.get("SCB"), getattr(vars(layer).get("state"), "SCB", None)]
+    state = weight.get("quant_state")
+    while state is not None:
+        values += vars(state).values()
+        state = state.state2
+    return [(id(value), value.data_ptr(), value._version) if isinstance(value, torch.Tensor) else id(value) for value in values]
+
+
 def added_entries(model: nn.Module) -> dict[str, Any]:
     """Return the entries of `state_dict()` that are not parameters, buffers or `get_extra_state()` values."""
     if not _is_customised(model, *_SAVE):
@@ -55,9 +76,12 @@ def _storage(tensor: torch.Tensor) -> int:
 
 
 def _is_customised(model: nn.Module, methods: tuple[str, ...], registries: tuple[str, ...]) -> bool:
-    for _, module in names.modules(model):
-        code = [getattr(module, name) for name in methods]
-        code += [getattr(hook, "hook", hook) for name in registries for hook in getattr(module, name).values()]
-        if not all(str(getattr(function, "__module__", "")).startswith(_IGNORED) for function in code):
-            return True
-    return False
+    return any(_origins(module, methods, registries) for _, module in names.modules(model))
+
+
+def _origins(module: nn.Module, methods: tuple[str, ...], registries: tuple[str, ...]) -> set[str]:
+    """Return the Python modules that define a module's custom methods and hooks."""
+    code = [getattr(module, name) for name in methods]
+    code += [getattr(hook, "hook", hook) for name in registries for hook in getattr(module, name).values()]
+    origins = {str(getattr(function, "__module__", "")) for function in code}
+    return {origin for origin in origins if not origin.startswith(_IGNORED)}

@@ -16,7 +16,7 @@ import torch
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.records import Piece
-from unbroken.state import environment, sharded, tensors, wrappers, zero3
+from unbroken.state import environment, module_hooks, sharded, tensors, wrappers, zero3
 from unbroken.state.flatten import Item
 from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS
@@ -33,7 +33,6 @@ _LOCAL_TENSOR = attrgetter("_local_tensor")
 _PARTITION = attrgetter("ds_tensor")
 _CONTAINERS = (dict, list, tuple)
 _ENDS_OF_NAME_LISTS = tuple(f"/{name}" for name in NAME_LISTS)
-_READ_FROM_MODULES = ("module_state", "cache")
 
 
 class Values(NamedTuple):
@@ -67,8 +66,10 @@ class Outline:
         self._classified: list[Piece] = []
         self._members: dict[str, Member] = {}
 
-        # No marker shows what get_extra_state() or a custom state_dict() would return.
-        self._has_module_code = any(item.piece.kind in _READ_FROM_MODULES for item in model)
+        # No marker shows what get_extra_state() or a custom state_dict() would return, except in the layers of bitsandbytes.
+        kinds = {item.piece.kind for item in model}
+        self._quantized = state.models.quantized_layers() if "module_state" in kinds else []
+        self._has_module_code = "cache" in kinds or ("module_state" in kinds and not self._quantized)
         self._modules = [module for one in state.parts.models.values() for module in one.modules()]
         self._registries = [registry for one in self._modules for registry in (one._parameters, one._buffers, one._modules)]
         self._entries = self._registered()  # kept alive, so that no other object gets one of their ids
@@ -151,6 +152,7 @@ class Outline:
             list(map(torch.Tensor.data_ptr, map(_PARTITION, self._partitioned))),
             [id(leaf) for one in self._subclassed for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()],
             [one.data_ptr() == other.data_ptr() for one, other in self._tied],
+            list(map(module_hooks.constants_marker, self._quantized)),
             len(state.models.first_ranks_buffers),
             len(state.models.summed),
             [list(map(id, group["params"])) for group in groups],

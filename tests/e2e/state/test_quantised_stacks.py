@@ -60,3 +60,8 @@ def test_the_trainers_8_bit_optimizer_resumes_with_a_head_per_rank(jobs, tmp_pat
     expected = jobs.run(tmp_path / "plain", 3, is_protected=False)
     assert len(set(expected.split())) == 3
     assert resumed(jobs, tmp_path / "run", 3, is_protected=True) == expected
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_a_model_of_bitsandbytes_is_walked_again_only_when_a_constant_changes(jobs, tmp_path, bits):
+    assert jobs.run(tmp_path, 1, bits=bits) == "[1, 4]"

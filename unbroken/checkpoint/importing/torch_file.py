@@ -18,10 +18,10 @@ from typing import Any, BinaryIO
 import torch
 
 from unbroken.checkpoint.importing.files import printable, size_of
-from unbroken.checkpoint.importing.pickles import Elsewhere, Global, Made, Table, describe_pickle, everything, inner
 from unbroken.checkpoint.importing.values import ARRAYS, BUILDERS, SCALARS, STORAGE_DTYPES, TENSORS, ValueBuilder
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.limits import MAX_JSON_BYTES
+from unbroken.core.pickles import Elsewhere, Global, Made, Table, describe_pickle, everything, inner
 from unbroken.state import tensors
 
 MAGIC = b"PK\x03\x04"

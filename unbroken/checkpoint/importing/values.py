@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from unbroken.checkpoint.importing.pickles import Elsewhere, Global, Made, Table
+from unbroken.core.pickles import Elsewhere, Global, Made, Table
 from unbroken.state.tensors import DTYPES
 
 _STORAGES = {

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.rigs.hostile import PICKLES, unfolding
-from unbroken.checkpoint.importing.pickles import Global, Made, Table, describe_pickle, everything
 from unbroken.core.errors import Damaged
+from unbroken.core.pickles import Global, Made, Table, describe_pickle, everything
 
 
 def plain(value: Any) -> Any:
