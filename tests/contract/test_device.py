@@ -13,6 +13,7 @@ import sys
 import weakref
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -32,6 +33,8 @@ from unbroken.state.finite import fault_of
 from unbroken.state.rng import Streams
 from unbroken.state.tensors import DTYPES
 from unbroken.store.packs import loading
+from unbroken.training.bad_steps import BadSteps
+from unbroken.training.config import configure
 from unbroken.training.step.live_buffers import tensor_bytes
 from unbroken.training.step.metrics import Metrics
 from unbroken.worker.forkserver import preloading
@@ -242,6 +245,21 @@ def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, 
                 run.step()
                 run.log(last=loss.detach())
     assert commits(directory / "whole")[-1].state_root == commits(directory / "halves")[-1].state_root
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize(("sticky", "suspects"), [("device-side assert triggered", [3]), ("unspecified launch failure", [])])
+def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(kind, sticky, suspects, tmp_path, monkeypatch):
+    def query():
+        raise RuntimeError(f"CUDA error: {sticky}")
+
+    torch.zeros(1, device=kind)
+    steps, found = BadSteps(str(tmp_path), configure("1s", "auto", {"skip_bad_steps": 1})), []
+    monkeypatch.setattr(torch.accelerator, "current_stream", lambda: SimpleNamespace(query=query))
+    monkeypatch.setattr(steps, "suspect", lambda step, message: found.append(step))
+    steps.computing = 3
+    steps.failed(RuntimeError("CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"))
+    assert found == suspects
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)

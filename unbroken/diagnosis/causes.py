@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.failures import HANGS, CauseKind, Failure
-from unbroken.diagnosis.error_rules import NO_SPACE, SHARED_MEMORY
+from unbroken.diagnosis.error_rules import LOCKED_MEMORY, NO_SPACE, SHARED_MEMORY
 
 Record = TypeVar("Record")
 
@@ -36,6 +36,8 @@ REMEDIES: dict[CauseKind, str] = {
 
 _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
     ("host_memory", SHARED_MEMORY, "Enlarge /dev/shm (in Docker, with --shm-size), or use fewer DataLoader workers."),
+    ("host_memory", LOCKED_MEMORY, "Raise the limit on locked memory: `ulimit -l unlimited`, or in Docker --ulimit memlock=-1."),
+    ("node", "support bf16/gpu", "If that node's GPUs have bfloat16, check their driver with `unbroken preflight`. Else turn bf16 off."),
     ("storage", NO_SPACE, "The disk or your quota is full: free space there, or write somewhere else."),
     ("storage", "SIGBUS", "A memory-mapped file failed. Check the data's file system, and the free space in /dev/shm."),
     ("node", "system not yet initialized", "Check that NVIDIA's Fabric Manager runs on that node, in the driver's version."),

@@ -22,6 +22,11 @@ class Rule(NamedTuple):
 SHARED_MEMORY = r"of shared memory|insufficient shared memory|shared memory segment|(write to|allocate).*</torch_|/dev/shm/.*(space|size)"
 SHARED_MEMORY += r"|No space left.*/dev/shm/"
 NO_SPACE = r"No space left on device|Disk quota exceeded|Not enough disk space|PytorchStreamWriter failed writing"
+NO_SPACE += r"|unexpected pos \d+ vs \d+"  # torch.save
+LOCKED_MEMORY = r"ibv_(reg_\w*mr\w*|create_[cq][qp]) failed.*Cannot allocate memory"
+
+KERNEL_ASSERTION = re.compile(r"(thread: \[[\d,]+\] A|Device-side a)ssertion `.{0,500}[`'] failed")
+"""What a kernel prints under CUDA and under ROCm."""
 
 _RUNTIME = r"(CUDA|HIP|Cuda|cuda|CUDA driver|Triton) (?:[eE]rror|failure)"
 _FABRIC = r"[NRHX]CCL|nccl[A-Z]|oneCCL|[gG]loo"
@@ -30,13 +35,17 @@ _MEMORY = (
     # Triton's limit is that of a kernel, and the loader's message is about the libraries' order.
     Rule("script", r"out of resource: shared memory|in static TLS block"),
     Rule("host_memory", rf"^(\w+\.)*_?(Array|Arrow)?MemoryError|DefaultCPUAllocator|std::bad_alloc|OUT_OF_HOST_MEMORY|{SHARED_MEMORY}"),
+    Rule("host_memory", rf"{LOCKED_MEMORY}|Failed to CUDA host alloc"),
     Rule("device_memory", r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY|hipErrorOutOfMemory|\bEL0004\b"),
+    Rule("device_memory", r"Failed to CUDA (c|m)alloc|HSA_STATUS_ERROR_OUT_OF_RESOURCES"),
     Rule("device_memory", r"RESOURCE_EXHAUSTED", context=r"^(?!(google|grpc)\.)"),
 )
 
 _DEVICE = (
     Rule("device", r"uncorrectable (ECC|NVLink) error|(cuda|hip)Error(ECC|Nvlink)(Unc|NotC)orrectable", broken="device"),
-    Rule("device", r"CUDA_ERROR_(ECC|NVLINK)_UNCORRECTABLE|fallen off the bus|GPU is lost|GPU_IS_LOST|GPU requires reset", broken="device"),
+    Rule("device", r"CUDA_ERROR_(ECC|NVLINK)_UNCORRECTABLE|GPU requires reset", broken="device"),
+    # NCCL opens every GPU of the node through NVML, so hiding a lost one does not help.
+    Rule("device", r"fallen off the bus|GPU is lost|GPU_IS_LOST", broken="node"),
     Rule("device", r"HBM MULTI BIT ECC ERROR|\bUCE ERROR|(Memory access fault by GPU|HW Exception by GPU).*\bECC\b", broken="device"),
     Rule("node", r"Driver/library version mismatch|NVML_ERROR_LIB_RM_VERSION_MISMATCH", broken="node"),
     # These also occur while a node boots, or on every node if the job's image or variables are wrong.
@@ -44,6 +53,8 @@ _DEVICE = (
     Rule("node", r"(?i)no (CUDA|HIP|XPU) (GPUs|devices) are available|no (CUDA|ROCm)-capable device|no GPUs found|Found no NVIDIA driver"),
     Rule("node", r"driver version is insufficient|driver on your system is too old|CUDA driver initialization failed|CUDA unknown error"),
     Rule("node", r"Unexpected error from (cuda|hip)GetDeviceCount|Failed to initialize the HCCP process"),
+    Rule("node", r"nvml(Init|DeviceGet)\w*\(\d*\) failed|Your setup doesn't support bf16/gpu|Cuda failure (1 )?'invalid argument'"),
+    Rule("script", KERNEL_ASSERTION.pattern),
     Rule("script", r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$", context=r"CUDA|HIP|[cC]uda|block: \["),
     Rule("script", r"invalid (argument|configuration|device (ordinal|function)|resource handle)|no kernel image", context=_RUNTIME),
     Rule("script", r"too many resources|not (supported|permitted)|unsupported toolchain|during capture|initialization error", _RUNTIME),
@@ -67,6 +78,7 @@ _COLLECTIVES = (
 _AMBIGUOUS = (
     # A faulty kernel causes these as a faulty device does. That includes Level Zero's DEVICE_LOST, which any reset of the engine gives.
     Rule("device", r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda failure|ncclUnhandledCudaError"),
+    Rule("device", r"\b(CUDA|HIP) Error: "),  # Transformer Engine
     Rule("device", r"\b(ECC|NVLink|Xid)\b|_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|CUDA_ERROR_[A-Z]|miopenStatus|DEVICE_LOST"),
     Rule("device", r"(Memory access fault|HW Exception) by GPU|HSA_STATUS_ERROR|(UR|ZE)_RESULT_ERROR_|Segmentation fault from GPU"),
     Rule("device", r"NPU function error|ACL stream synchronize failed|SUSPECT MEM ERROR|\bE[EZ]9999\b|process exits for this inner error"),
@@ -80,7 +92,8 @@ RULES = (*_MEMORY, *_DEVICE, *_COLLECTIVES, *_AMBIGUOUS)
 
 PLAIN = re.compile(
     r"(\w+\.)*(Key|Index|Lookup|Value|Type|Name|UnboundLocal|Attribute|Assertion|ZeroDivision|Syntax|Import|ModuleNotFound|NotImplemented"
-    r"|Unicode\w*|JSONDecode|Parser|Validation)Error\b(?!: ProcessGroupNCCL is only supported with GPUs)|(\w+\.)*ArrowInvalid\b"
+    r"|Unicode\w*|JSONDecode|Parser|Validation)Error\b(?!: ProcessGroupNCCL is only supported with GPUs)"
+    r"(?!: Your setup doesn't support bf16/gpu)|(\w+\.)*ArrowInvalid\b"
 )
 """Types whose text is about the program's own values, whatever it quotes."""
 

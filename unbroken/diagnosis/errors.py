@@ -20,8 +20,11 @@ MAX_TEXT_CHARS = 8000
 
 _LOADER_FILES = ("/torch/utils/data/", "/unbroken/data/", "-packages/datasets/", "-packages/torchdata/")
 _SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
-_QUOTED = re.compile(r"""(?<!\w)(?<!failure )(?<!t error )(?<!r error )b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)""")
-"""A quoted value. NCCL quotes CUDA's error after "Cuda failure", and httpx the status after "Client error" or "Server error"."""
+_QUOTED = re.compile(
+    r"""(?<!\w)(?<!failure )(?<!failure \d )(?<!failure \d\d )(?<!failure \d\d\d )(?<!t error )(?<!r error )"""
+    r"""b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)"""
+)
+"""A quoted value. NCCL quotes CUDA's error after "Cuda failure [N]", and httpx the status after "Client error" or "Server error"."""
 
 _ERRNO = re.compile(r"[\w.]+: \[Errno (\d+)\] [^:\n]*(: \S)?")
 _GENERIC = re.compile(r"(RuntimeError|Exception|SystemExit)\b")
@@ -48,6 +51,13 @@ def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
         if (reading := read_text(link.text)) and reading.kind == "device":
             return reading
     return Reading("data" if is_in(stack, *_LOADER_FILES) else "script")
+
+
+def with_assertion(reading: Reading, output: str) -> Reading:
+    """Blame the script for an ambiguous error of the device if a kernel has printed a failed assertion. All later calls fail then."""
+    if reading.kind in ("device", "unknown") and not reading.broken and (found := rules.KERNEL_ASSERTION.search(output)):
+        return Reading("script", line=found[0])
+    return reading
 
 
 def kind_of(message: str, stack: Stack = ()) -> CauseKind:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from unbroken.diagnosis.errors import Reading, read_error
+from unbroken.diagnosis.errors import Reading, read_error, with_assertion
 from unbroken.diagnosis.tracebacks import HEADER, parse_links, parse_traceback
 
 MAX_LINES = 25
@@ -19,6 +19,7 @@ _FRAME = re.compile(r"frame #\d+:|\s+File \"|    |\s*$|Exception raised from |(C
 _WARNING = re.compile(r"\[[WI]\d* |.*(Warning: |\bWARNING\b|NCCL INFO)")
 _REPORT = re.compile(
     rf"{re.escape(HEADER)}|terminate called |\[[EF]\d* [^\]]*\]|^[EF]\d{{4}} [^\]]*\]|(Memory access fault|HW Exception) by GPU"
+    r"|Device-side assertion `"
     r"|HSA_STATUS_ERROR|Segmentation fault from GPU|^(CUDA|HIP) error|^Failed: (Cuda|NCCL) error|ERROR: Unexpected bus error|\|CCL_ERROR\|"
 )
 _PREAMBLE = re.compile(r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\]]*\] )*")
@@ -26,6 +27,11 @@ _PREAMBLE = re.compile(r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\
 
 def read_output(output: str) -> Reading | None:
     """Return what the last fatal error in the output says, or None if there is none. Its kind is "unknown" if no rule knows it."""
+    reading = _read_last_report(output)
+    return None if reading is None else with_assertion(reading, output)
+
+
+def _read_last_report(output: str) -> Reading | None:
     lines = [_PREFIX.sub("", line) for line in output.splitlines()]
     lines = [line for line in lines if not _WARNING.match(line)]
     recent = [number for number, line in enumerate(lines) if not _FRAME.match(line)][-MAX_LINES:]

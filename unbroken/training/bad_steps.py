@@ -37,6 +37,7 @@ from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import RunConfig
 from unbroken.training.recovery.collective import on_rank_0
 from unbroken.training.step.exchange import Exchange
+from unbroken.training.stream_probe import sticky_error
 from unbroken.worker.link import LAUNCH_FILE, Ask, Skippable, tell
 
 MAX_KEPT_BYTES = 256 << 20
@@ -108,7 +109,10 @@ class BadSteps:
         if not (step and self._limit) or not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
         message = original_error(f"{type(error).__name__}: {error}")
-        if kind_of_exception(error) in SKIPPABLE and not re.search(SHARED_MEMORY, message):
+        kind = kind_of_exception(error)
+        if kind == "device" and (sticky := sticky_error()) is not None:  # cuBLAS has its own words for a kernel's failed assertion
+            kind = kind_of_exception(sticky)
+        if kind in SKIPPABLE and not re.search(SHARED_MEMORY, message):
             self.suspect(step, message)
 
     def suspect(self, step: int, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Ask from another thread whether an accelerator has finished the training stream's work."""
+"""Ask whether an accelerator has finished the training stream's work, or has failed, without waiting for it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 
+from unbroken.compat.pytorch import current_accelerator
 from unbroken.snapshot.capture.device_copy import enter_side_thread
 
 
@@ -26,3 +27,15 @@ def stream_probe(device: torch.device) -> Callable[[], bool] | None:
             return False
 
     return has_queued_work
+
+
+def sticky_error() -> RuntimeError | None:
+    """Return the error that every call raises once a kernel has failed, or None. It has no link to the exception being handled."""
+    device = current_accelerator()
+    if device is None or not torch.get_device_module(device).is_initialized():
+        return None
+    try:
+        torch.accelerator.current_stream().query()
+    except RuntimeError as error:
+        return RuntimeError(str(error))
+    return None

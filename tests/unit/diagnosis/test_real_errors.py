@@ -24,6 +24,8 @@ from unbroken.worker.last_words import OUTPUT_SUFFIX, RECORDER_SUFFIX
 HINT = "\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
 CUDA = "torch.AcceleratorError: CUDA error: {}" + HINT
 NCCL = "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:77, {}, NCCL version 2.27.5\n{}: words.\nLast error:\n{}"
+NCCL_CUDA = NCCL.format("unhandled cuda error", "ncclUnhandledCudaError", "{}")
+NCCL_SYSTEM = NCCL.format("unhandled system error", "ncclSystemError", "{}")
 REMOTE = "remote process exited or there was a network error"
 IB = "NET/IB: Got completion from peer 192.0.2.7<41233> with status=12 opcode=129"
 LINK_DOWN = NCCL.format(REMOTE, "ncclRemoteError", IB)
@@ -39,9 +41,14 @@ MESSAGES = {
         CUDA.format("uncorrectable NVLink error detected during the execution"),
         NCCL.format("unhandled cuda error", "ncclUnhandledCudaError", "Cuda failure 'uncorrectable ECC error encountered'"),
         "RuntimeError: copy:Copy.cpp:60 NPU function error: HBM MULTI BIT ECC ERROR.time is 1, error code is 507054",
+        NCCL_CUDA.format("Cuda failure 214 'uncorrectable ECC error encountered'"),
+    ],
+    ("device", "node"): [
         "pynvml.NVMLError_GpuIsLost: GPU is lost",
+        NCCL_SYSTEM.format("nvmlDeviceGetHandleByIndex(3) failed: GPU is lost"),
     ],
     ("device", ""): [
+        "RuntimeError: common/gemm/cublaslt_gemm.cu:412 in function cublas_gemm: CUDA Error: unspecified launch failure",
         CUDA.format("an illegal memory access was encountered"),
         CUDA.format("unspecified launch failure"),
         CUDA.format("Invalid access of peer GPU memory over nvlink or a hardware error"),
@@ -53,12 +60,18 @@ MESSAGES = {
     ],
     ("node", ""): [
         NO_FABRIC_MANAGER,
+        NCCL_CUDA.format("Cuda failure 'invalid argument'"),
+        NCCL_SYSTEM.format("nvmlDeviceGetHandleByIndex(3) failed: Unknown Error"),
+        "ValueError: Your setup doesn't support bf16/gpu.",
         "RuntimeError: No CUDA GPUs are available",
         CUDA.format("system has unsupported display driver / cuda driver combination"),
         "ValueError: ProcessGroupNCCL is only supported with GPUs, no GPUs found!",
     ],
     ("node", "node"): ["RuntimeError: Failed to initialize NVML: Driver/library version mismatch"],
     ("device_memory", ""): [
+        NCCL_CUDA.format("Cuda failure 2 'out of memory'"),
+        NCCL_CUDA.format("Failed to CUDA calloc 10485760 bytes"),
+        "Queue 0x7f aborting with error : HSA_STATUS_ERROR_OUT_OF_RESOURCES: The runtime failed to allocate the necessary resources.",
         CUDA.format("out of memory"),
         "RuntimeError: level_zero backend failed with error: 39 (UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY)",
     ],
@@ -71,12 +84,13 @@ MESSAGES = {
     ],
     ("network", ""): [
         LINK_DOWN,
-        NCCL.format("unhandled system error", "ncclSystemError", "Call to ibv_reg_mr failed with error Cannot allocate memory"),
+        NCCL.format("unhandled system error", "ncclSystemError", "Call to ibv_modify_qp failed with error Connection timed out"),
         "RuntimeError: HCCL function error: HcclAllreduce, error code is 9\nEI0006: Getting socket times out.",
         "RuntimeError: oneCCL: atl_ofi.cpp:1036 prov_ep_handle_cq_err: EXCEPTION: fi_cq_readerr: err: 5",
     ],
     ("peer", ""): [NCCL.format(REMOTE, "ncclRemoteError", "socketProgress: Connection closed by remote peer n2<41233>")],
     ("storage", ""): [
+        "RuntimeError: [enforce fail at inline_container.cc:672] . unexpected pos 1660160 vs 1660052",
         *(
             f"OSError: {OSError(number, os.strerror(number), '/data/a')}"
             for number in (errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC, errno.EROFS, errno.ECONNABORTED)
@@ -307,3 +321,21 @@ def test_an_outage_is_no_mistake_whatever_its_type(tmp_path, status, expected):
 )
 def test_the_remedy_fits_the_error(tmp_path, error, remedy):
     assert remedy in Cause.of(ended(tmp_path, {0: error}), "n1").remedy
+
+
+def test_a_failed_registration_names_the_limit_on_locked_memory(tmp_path):
+    failure = ended(tmp_path, {1: NCCL_SYSTEM.format("Call to ibv_reg_mr_iova2 failed with error Cannot allocate memory")})
+    assert failure.kind == "host_memory" and "ulimit -l" in Cause.of(failure, "n1").remedy
+
+
+@pytest.mark.parametrize("last", ["", "Queue 0x7f aborting with error : HSA_STATUS_ERROR_EXCEPTION: a hardware exception\n"])
+def test_an_abort_after_an_assertion_on_rocm_is_the_scripts(tmp_path, last):
+    output = "Loss.hip:250: nll_loss_forward: Device-side assertion `t >= 0 && t < n_classes' failed.\n" + last
+    assert ended(tmp_path, {1: (ABORT, output)}).kind == "script"
+
+
+@pytest.mark.parametrize(("error", "kind"), [("CUBLAS_STATUS_NOT_INITIALIZED", "script"), ("uncorrectable ECC error", "device")])
+def test_a_printed_assertion_explains_a_later_error_unless_that_proves_a_fault(tmp_path, error, kind):
+    printed = "Indexing.cu:1141: indexSelect: block: [9,0,0], thread: [31,0,0] Assertion `srcIndex < srcSelectDimSize` failed.\n"
+    (tmp_path / f"1.json{OUTPUT_SUFFIX}").write_text(printed)
+    assert ended(tmp_path, {1: CUDA.format(error)}).kind == kind

@@ -16,7 +16,7 @@ from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
 from unbroken.diagnosis.collectives import Recording, parse_dump_file
-from unbroken.diagnosis.errors import Reading, kind_of, original_error, read_error
+from unbroken.diagnosis.errors import Reading, kind_of, original_error, read_error, with_assertion
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
 from unbroken.diagnosis.last_output import read_output
@@ -198,7 +198,8 @@ def _about_exit(failure: Failure, code: int, path: str) -> Failure:
 
 def _read_exception(path: str) -> Reading:
     trace = _extra(path, "py_callstack")
-    return read_error(read_error_file(path)[0], parse_traceback(trace), trace)
+    reading = read_error(read_error_file(path)[0], parse_traceback(trace), trace)
+    return with_assertion(reading, _beside(path, OUTPUT_SUFFIX)[0])
 
 
 def _read_exit(code: int, path: str) -> Reading:
