@@ -2,26 +2,65 @@
 
 from __future__ import annotations
 
+import glob
+import os
 import time
 
 import torch
 from msgspec.structs import replace
 
-from unbroken.compat.pytorch import current_accelerator
+from unbroken.compat.pytorch import current_accelerator, device_count
+from unbroken.core.devices import VARIABLES, listed
 from unbroken.core.errors import describe
+from unbroken.core.ports import whole_environment
 from unbroken.health.job.preflight import DeviceResult
 
 REPEATS = 5
 QUICK_BYTES = 32 << 20
+NVIDIA_FILES = "/dev/nvidia[0-9]*"
+
+
+def usable_accelerator() -> str | None:
+    """Return the type of this node's accelerators, or None if it has none.
+
+    Raises:
+        RuntimeError: It has some, but their runtime does not start. torch alone would then fall back to the CPU.
+    """
+    if (available := current_accelerator(check_available=True)) is not None:
+        return available.type
+    built = current_accelerator()
+    if built is not None and (evidence := _evidence_of(built.type)):
+        raise RuntimeError(f"{built.type} does not start, although {evidence}. Check the driver, and that it supports this build of torch")
+    return None
+
+
+def _evidence_of(kind: str) -> str:
+    """Return why this node should have a usable device of a kind, or "". A variable that hides all devices asks for the CPU."""
+    variables = whole_environment()
+    if lists := [name for name in VARIABLES if VARIABLES[name] == kind and name in variables]:
+        return f"{lists[0]} lists devices" if all(listed(variables[name]) for name in lists) else ""
+    if count := device_count():  # from the management library, which needs no context
+        return f"the driver lists {count} devices"
+    files = glob.glob(NVIDIA_FILES) if kind == "cuda" else []
+    return next((f"{path} exists" for path in files if os.access(path, os.R_OK | os.W_OK)), "")
 
 
 def own_device(local_rank: int) -> torch.device:
-    """Select and return the device that a worker with this local rank uses by convention."""
-    accelerator = current_accelerator(check_available=True)
-    if accelerator is None:
+    """Select and return the device that a worker with this local rank uses by convention. Raises RuntimeError if it does not start."""
+    kind = usable_accelerator()
+    if kind is None:
         return torch.device("cpu")
     torch.accelerator.set_device_index(local_rank)
-    return torch.device(accelerator.type, local_rank)
+    return torch.device(kind, local_rank)
+
+
+def check_own_device(node: str, rank: int, local_rank: int) -> DeviceResult:
+    """Run `check_device` on `own_device`. A device that does not start has failed."""
+    try:
+        device = own_device(local_rank)
+    except RuntimeError as error:
+        return DeviceResult(node, rank, f"{current_accelerator()}:{local_rank}", error=describe(error))
+    return check_device(node, rank, device)
 
 
 def check_device(node: str, rank: int, device: torch.device, *, is_quick: bool = False) -> DeviceResult:

@@ -11,9 +11,8 @@ import torch
 from msgspec.structs import replace
 from torch.distributed.rendezvous import rendezvous
 
-from unbroken.cluster.device_check import check_device
+from unbroken.cluster.device_check import check_own_device
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.compat.pytorch import current_accelerator
 from unbroken.core.hosts import node_name
 from unbroken.core.many_keys import get_many
 from unbroken.core.ports import environment
@@ -57,9 +56,8 @@ def main() -> None:
     store, rank, world_size = next(rendezvous("env://", timeout=TIMEOUT))
     local, index, num_nodes = (int(environment(name)) for name in ("LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"))
     node = node_name(gather(LAUNCH, {}, read_file(find_file()))["health_node"].value, environment("MASTER_ADDR"), index, num_nodes)
-    accelerator = current_accelerator(check_available=True)
     torch.set_num_threads(1)
-    result = check_device(node, rank, torch.device(accelerator.type, local) if accelerator else torch.device("cpu"))
+    result = check_own_device(node, rank, local)
     store.set(f"devices/{rank}", msgspec.json.encode(result))
     if local == 0:
         devices = _gather(store, "devices", world_size, DeviceResult)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.core.failures import Move
 
@@ -23,17 +24,27 @@ VARIABLES = {
 }
 """The environment variables that list visible devices, and torch's device type for each."""
 
+_HIP = "HIP_VISIBLE_DEVICES"  # ROCm obeys this one if CUDA's is set too
+_ASCEND = "ASCEND_RT_VISIBLE_DEVICES"
+
 
 class Devices(Struct, frozen=True):
     """The visible devices, in order of local rank. Empty if ranks have no device of their own, as on a CPU or when they share one.
 
     Attributes:
         foreign: Further devices, which stay visible but get no rank.
+        mirrors: Further variables that list the same devices, and change with `variable`.
     """
 
     variable: str = ""
     names: tuple[str, ...] = ()
     foreign: tuple[str, ...] = ()
+    mirrors: tuple[str, ...] = ()
+
+    @property
+    def has_fixed_order(self) -> bool:
+        """True if the runtime accepts only an ascending list. Devices can then be left out, but not exchanged."""
+        return _ASCEND in (self.variable, *self.mirrors)
 
     def of(self, local_rank: int) -> str | None:
         """The device of a worker."""
@@ -41,18 +52,23 @@ class Devices(Struct, frozen=True):
 
     def moved(self, moves: Sequence[Move], launcher: str) -> Devices:
         """Return these devices as the moves leave them."""
-        names = after_moves(self.names, moves, launcher)
+        names = after_moves(self.names, moves, launcher, has_fixed_order=self.has_fixed_order)
+        if self.has_fixed_order:
+            return replace(self, names=names)
         last_moves = {move.part.device: move for move in moves if move.part.launcher == launcher}
         idle = [name for name, move in last_moves.items() if move.stays_visible and name not in names]
-        return Devices(self.variable, names, (*idle, *self.foreign))
+        return replace(self, names=names, foreign=(*idle, *self.foreign))
 
     def environment(self) -> dict[str, str]:
         """Return the variables that make exactly these devices visible to a worker."""
-        return {self.variable: ",".join((*self.names, *self.foreign))}
+        return dict.fromkeys((self.variable, *self.mirrors), ",".join((*self.names, *self.foreign)))
 
 
-def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str) -> tuple[str, ...]:
-    """Return a node's devices as the moves leave them. A spare takes the replaced device's position, so no other rank moves."""
+def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str, *, has_fixed_order: bool = False) -> tuple[str, ...]:
+    """Return a node's devices as the moves leave them. A spare takes the replaced device's position, so no other rank moves.
+
+    With `has_fixed_order`, the later ranks move up by one device instead.
+    """
     order = list(names)
     for move in moves:
         old, new = move.part.device, move.to.device if move.to is not None else ""
@@ -64,7 +80,7 @@ def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str) ->
             order = [new if name == old else name for name in order if name != new]
         else:
             order.remove(old)
-    return tuple(order)
+    return tuple(sorted(order, key=names.index) if has_fixed_order else order)
 
 
 def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: int, kind: str = "") -> Devices:
@@ -73,10 +89,14 @@ def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: 
     If no variable lists them, assume the first `num_workers` and no spares, because other jobs may use the rest. `num_accelerators` counts
     the devices of `kind` that torch finds. The result is empty if no variable can hide that kind of device.
     """
-    for variable in VARIABLES:
-        if variable in environment:
-            names = _listed(environment[variable])
-            return Devices(variable, names) if len(names) >= num_workers and len(set(names)) == len(names) else Devices()
+    lists = {variable: listed(environment[variable]) for variable in VARIABLES if variable in environment}
+    if lists:
+        variable = _HIP if _HIP in lists else next(iter(lists))
+        names = lists.pop(variable)
+        if len(names) < num_workers or len(set(names)) < len(names):
+            return Devices()
+        mirrors = tuple(other for other in lists if lists[other] == names or VARIABLES[other] == VARIABLES[variable])
+        return Devices(variable, names, mirrors=mirrors)
     hiding = [variable for variable, hidden in VARIABLES.items() if hidden == kind]
     if num_accelerators < num_workers or not hiding:
         return Devices()
@@ -84,7 +104,7 @@ def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: 
     return Devices(hiding[0], names[:num_workers], names[num_workers:])
 
 
-def _listed(value: str) -> tuple[str, ...]:
+def listed(value: str) -> tuple[str, ...]:
     """Return the entries before the first one that hides the rest, which for CUDA is a negative number."""
     names: list[str] = []
     for name in (word.strip() for word in value.split(",")):

@@ -11,7 +11,11 @@ ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_
 
 
 class Warmed(Struct, frozen=True, kw_only=True):
-    """The fork server's ready message: modules left out, with reasons. `spoiled_by` is a module that made forking unsafe."""
+    """The fork server's ready message: modules left out, with reasons. `spoiled_by` is a module that made forking unsafe.
+
+    With `knows_devices`, a preloaded module has read, or a standby may read, which devices are visible.
+    """
 
     dropped: dict[str, str]
     spoiled_by: str = ""
+    knows_devices: bool = False

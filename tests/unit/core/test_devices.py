@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from unbroken.cluster.leader.job_state import NodeState
+from unbroken.cluster.leader.placement import place_of_worker, room_for
 from unbroken.core.devices import Devices, after_moves, visible
 from unbroken.core.failures import Move, Place
 
@@ -46,3 +48,20 @@ def test_a_move_changes_the_list_of_its_own_node(kind, to, launcher, expected):
 
 def test_devices_without_a_rank_stay_visible():
     assert Devices("CUDA_VISIBLE_DEVICES", ("1", "0"), ("2",)).environment() == {"CUDA_VISIBLE_DEVICES": "1,0,2"}
+
+
+TO_SPARE = Move(kind="set_aside", part=Place("host", "1", "a"), to=Place("host", "4", "a"), stays_visible=True)
+
+
+def test_ascend_gets_an_ascending_list_and_no_exchange():
+    devices = visible({"ASCEND_RT_VISIBLE_DEVICES": "0,1,2,3,4,10"}, 4, 0)
+    assert devices.moved([TO_SPARE], "a").environment() == {"ASCEND_RT_VISIBLE_DEVICES": "0,2,3,4,10"}
+    node = NodeState(id="a", host="host", workers=4, devices=devices.names, has_fixed_order=devices.has_fixed_order)
+    assert place_of_worker(node, 1, [TO_SPARE]).device == "2"
+    assert not room_for(0, [node], [], (), min_nodes=1).other_devices
+
+
+@pytest.mark.parametrize("cuda", ["0,1,4", "0"])
+def test_rocm_gets_the_moved_list_in_both_of_its_variables(cuda):
+    devices = visible({"CUDA_VISIBLE_DEVICES": cuda, "HIP_VISIBLE_DEVICES": "0,1,4"}, 2, 0)
+    assert devices.moved([TO_SPARE], "a").environment() == {"CUDA_VISIBLE_DEVICES": "0,4,1", "HIP_VISIBLE_DEVICES": "0,4,1"}

@@ -65,7 +65,12 @@ class Launcher:
         self._detected_s: float | None = None
         self._pause_until_s = math.inf
 
-        meeting.publish(stays=self._keeps_survivors, devices=pool.devices.names, can_test=self._idle.tester is not None)
+        meeting.publish(
+            stays=self._keeps_survivors,
+            devices=pool.devices.names,
+            has_fixed_order=pool.devices.has_fixed_order,
+            can_test=self._idle.tester is not None,
+        )
         rules, launch = meeting.endpoint.rules, pool.links.launch
         launch.has_spares = rules.has_spares or len(pool.devices.names) > meeting.node.workers
         launch.moves_ranks = rules.max_nodes > 1 or len(pool.devices.names) > 1

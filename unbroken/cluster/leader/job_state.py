@@ -90,6 +90,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         role: Its `--role`.
         workers, min_workers: The most and the fewest workers that it may have.
         devices: All of its devices, before any of the job's `moves`.
+        has_fixed_order: See `Devices.has_fixed_order`.
         index: The node index that it has or asks for; None accepts any.
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.
@@ -121,6 +122,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     role: str = ""
     min_workers: int = 1
     devices: tuple[str, ...] = ()
+    has_fixed_order: bool = False
     index: int | None = None
     config: dict[str, str] = field(default_factory=dict)
     address: str = ""

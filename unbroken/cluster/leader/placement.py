@@ -22,7 +22,7 @@ def place_of(state: NodeState, device: str = "") -> Place:
 
 def place_of_worker(state: NodeState, local_rank: int, moves: Sequence[Move]) -> Place:
     """Return a worker's device, or its node if it has no device of its own."""
-    devices = after_moves(state.devices, moves, state.id)
+    devices = _devices_of(state, moves)
     return place_of(state, devices[local_rank] if local_rank < len(devices) else "")
 
 
@@ -31,7 +31,7 @@ def with_workers(states: Sequence[NodeState], moves: Sequence[Move]) -> list[Nod
     changed = {move.part.launcher for move in moves if move.part.device}
 
     def fitted(state: NodeState) -> NodeState:
-        return replace(state, workers=min(state.workers, len(after_moves(state.devices, moves, state.id))))
+        return replace(state, workers=min(state.workers, len(_devices_of(state, moves))))
 
     return [fitted(state) if state.id in changed else state for state in states]
 
@@ -45,7 +45,7 @@ def room_for(index: int, members: Sequence[NodeState], spares: Sequence[NodeStat
     """Describe the alternatives to the node with this index. `spares` are in order of preference."""
     members = with_workers(members, moves)
     state, out = members[index], excluded_nodes(moves)
-    devices = after_moves(state.devices, moves, state.id)
+    devices = _devices_of(state, moves)
     suspects = [move.part for move in excluded(moves) if move.kind == "set_aside"]
 
     idle_devices = [place_of(state, name) for name in devices[state.workers :]]
@@ -59,7 +59,7 @@ def room_for(index: int, members: Sequence[NodeState], spares: Sequence[NodeStat
     return Room(
         moves=moves,
         spare_devices=tuple(idle_devices),
-        other_devices=tuple(place_of(state, name) for name in devices[: state.workers]),
+        other_devices=() if state.has_fixed_order else tuple(place_of(state, name) for name in devices[: state.workers]),
         spare_nodes=tuple(idle_nodes[:MAX_CHOICES]),
         other_nodes=tuple(place_of(other) for other in others if (other.workers, other.role) == (state.workers, state.role)),
         may_lose_device=bool(devices) and state.workers > state.min_workers,
@@ -86,6 +86,10 @@ def moved(job: JobState, move: Move | None, undone: Collection[Move] = ()) -> Jo
     if move.to is not None and not move.to.device:  # a suspect that has ranks again is an ordinary member
         moves = [old for old in moves if old.part != move.to or old.kind == "exchange"]
     return _exchange_nodes(replace(job, moves=(*moves, move)), move)
+
+
+def _devices_of(state: NodeState, moves: Sequence[Move]) -> tuple[str, ...]:
+    return after_moves(state.devices, moves, state.id, has_fixed_order=state.has_fixed_order)
 
 
 def _exchange_nodes(job: JobState, move: Move) -> JobState:

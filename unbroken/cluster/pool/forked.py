@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import send_handle
@@ -70,6 +70,9 @@ class ForkServer:
         self._learned: dict[str, imports.Import] = {}
         self._inherited = imports.variables(dict(os.environb))
         """The checksums of the variables that this node gives to the server and the workers alike."""
+        self._devices: dict[str, str] = {}
+        self._fallback: tuple[subprocess.Popen[bytes] | ForkedProcess, Connection] | None = None
+        """The last server that did not know the visible devices, if the present one does."""
         self._reported: set[str] = set()
         self._modules = tuple(modules)
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
@@ -97,7 +100,7 @@ class ForkServer:
     @property
     def pids(self) -> list[int]:
         """The server, its successor with any fork of that, and the standby processes. All of them outlive a restart."""
-        servers = (self._process, self._successor.process if self._successor else None)
+        servers = (self._process, self._successor.process if self._successor else None, self._fallback[0] if self._fallback else None)
         probes = descendants(self._successor.process.pid) if self._successor else ()
         return [*(server.pid for server in servers if server is not None), *probes, *self.standby]
 
@@ -111,6 +114,7 @@ class ForkServer:
 
         `Extend` describes `argv` and `per_worker`. Modules that are unsafe to preload are left to the workers, and reported to `say`.
         """
+        per_worker = tuple(name for name in per_worker if name not in self._devices)
         for name in per_worker:
             self._inherited.pop(name, None)
         if self._successor is not None and self._successor.connection.poll():
@@ -128,8 +132,27 @@ class ForkServer:
             self.import_log = ""
         ours, theirs = Pipe()
         with theirs, contextlib.suppress(ServerLost):  # the next `fork` reports it
-            request = Extend(entries=tuple(entries), argv=argv, per_worker=per_worker, is_careful=self._is_careful)
+            request = Extend(entries=tuple(entries), argv=argv, per_worker=per_worker, is_careful=self._is_careful, devices=self._devices)
             self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
+
+    def use_devices(self, devices: Mapping[str, str]) -> None:
+        """Set the variables that list the visible devices of all later workers.
+
+        Libraries such as DeepSpeed count the devices at import. After a change, they are dropped and learned again from the next workers.
+        """
+        if devices == self._devices:
+            return
+        self._devices = dict(devices)
+        self._inherited |= imports.variables({os.fsencode(name): os.fsencode(value) for name, value in devices.items()})
+        self._drop_successor()
+        self._log_offset = imports.read(self.import_log, self._log_offset)[1]
+        self._pending.clear()
+        self._tried.clear()
+        if self._fallback is not None:
+            self._stop()
+            self._process, self._connection = self._fallback
+            self._fallback = None
+            self._is_ready = True
 
     @property
     def num_learned(self) -> int:
@@ -152,6 +175,10 @@ class ForkServer:
         """Stop the server, its successor and the standby processes. Workers keep running."""
         self._drop_successor()
         self._stop()
+        if self._fallback is not None:
+            self._process, self._connection = self._fallback
+            self._fallback = None
+            self._stop()
 
     def _hear_successor(self, successor: _Successor, say: Callable[[str], None]) -> None:
         """Switch to a successor that is ready. If an import was unsafe, queue them all again for a careful one."""
@@ -161,6 +188,9 @@ class ForkServer:
             name = successor.entries[0].name
             warmed = Warmed(dropped={name: "or a later import ended the fork server"}, spoiled_by=name)
         if not warmed.spoiled_by:
+            if warmed.knows_devices and self._fallback is None and self._process is not None and self._connection is not None:
+                self._fallback = self._process, self._connection
+                self._process = self._connection = None
             self._stop()
             self._process, self._connection, self._is_ready, self._successor = successor.process, successor.connection, True, None
             self._report(warmed.dropped, say)

@@ -22,7 +22,7 @@ from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import ERROR_FILE, Assignment, Logs, arguments, variables
 from unbroken.compat.torchrun import newer_option, start_process
-from unbroken.core.devices import Devices
+from unbroken.core.devices import VARIABLES, Devices
 from unbroken.core.errors import Refused
 from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock, whole_environment
@@ -110,6 +110,7 @@ class WorkerPool:
         self._exported: dict[str, str] = {}
         self._envs: dict[int, dict[str, str]] = {}
         self._team: Team | None = None  # keeps its store open
+        self._share_devices()
 
     @property
     def living(self) -> dict[int, Process]:
@@ -252,6 +253,12 @@ class WorkerPool:
         self.devices = devices
         self._exported |= self.devices.environment()
         self.clear_standbys()
+        self._share_devices()
+
+    def _share_devices(self) -> None:
+        """Tell the fork server which devices all workers see."""
+        if self.setup.server is not None and not newer_option(self.setup.config, "virtual_local_rank"):
+            self.setup.server.use_devices({name: value for name, value in self._inherited().items() if name in VARIABLES})
 
     def prepare_restart(self) -> None:
         """Warm up what the next start needs. Call it when nothing is urgent."""

@@ -25,6 +25,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.attachment import ATTACHMENT
+from unbroken.core.devices import VARIABLES
 from unbroken.core.os import die_with_parent, num_threads
 from unbroken.core.preload import ONE_THREAD
 from unbroken.worker.forkserver.early_environment import variables_read
@@ -70,6 +71,8 @@ _raised_in_worker: set[str] = set()
 _set_by_imports: set[tuple[str, int]] = set()
 """Variables with the checksums that libraries gave them in the worker. One such as a session id gets another value here."""
 
+_device_lists_read: set[str] = set()
+
 _recorded_as: dict[bytes, bytes] = {}
 """Variables that may differ from the recording worker's, with their values there."""
 
@@ -105,6 +108,11 @@ def repeat_safe(entries: Sequence[Import], on_offence: Callable[[Offence], NoRet
     if by_rank or _need_rank:
         _need_rank.extend([entry for entry in entries if entry.name in _skipped and entry not in _need_rank])
     return {name: reason for name, reason in reasons.items() if name not in by_rank}
+
+
+def knows_devices() -> bool:
+    """Return True if a preloaded module has read which devices are visible, as `torch.cuda.device_count()` does."""
+    return bool(_device_lists_read)
 
 
 def needs_local_rank() -> bool:
@@ -250,6 +258,7 @@ class _Checker:
     def _difference(self, before: _State, seen: _Seen | None, *, is_complete: bool) -> str:
         """Return why workers must not inherit the module that has just loaded, or ""."""
         read = self._read - SERVER_ONLY.keys() - _SET_BY_ATTACHING
+        _device_lists_read.update(read & VARIABLES.keys())
         context = next((_seen[name] for name in reversed(self._stack) if name in _seen), None)
         if read and context is not None:
             ours = variables(before.environment | _recorded_as)

@@ -78,13 +78,15 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
     """A request to fork a successor that repeats a worker's imports. The descriptor of its connection follows.
 
     `argv` is that worker's command line, and `per_worker` names the variables that the launcher sets for each worker. A
-    careful successor tries each import in a fork first, which takes twice as long.
+    careful successor tries each import in a fork first, which takes twice as long. `devices` has the variables that list the
+    visible devices of all workers.
     """
 
     entries: tuple[imports.Import, ...]
     argv: tuple[str, ...]
     per_worker: tuple[str, ...]
     is_careful: bool = False
+    devices: dict[str, str] = {}
 
 
 class Park(Struct, frozen=True, kw_only=True, tag=True):
@@ -201,7 +203,7 @@ def _succeed(leave: Callable[[], None], request: Extend, connection: Connection,
     sys.argv = list(request.argv[request.argv[0] == "-m" :])
     for name in request.per_worker:  # a scheduler may have given the launcher a RANK too
         os.environ.pop(name, None)
-    os.environ.update(preloading.SERVER_ONLY)
+    os.environ.update(preloading.SERVER_ONLY | request.devices)
     before, skipped = dict(os.environ), {}
 
     def give_up(offence: preloading.Offence) -> NoReturn:
@@ -214,7 +216,9 @@ def _succeed(leave: Callable[[], None], request: Extend, connection: Connection,
         else:
             preloading.repeat_all(request.entries, give_up)
     _exported.update(os.environ.items() - before.items())
-    connection.send_bytes(msgspec.json.encode(Warmed(dropped=skipped)))
+    connection.send_bytes(
+        msgspec.json.encode(Warmed(dropped=skipped, knows_devices=preloading.knows_devices() or preloading.needs_local_rank()))
+    )
     _serve(connection, os.getppid(), on_interrupt)
     os._exit(0)
 

@@ -48,7 +48,7 @@ class Job:
 
     def tick(self) -> bool:
         """Return True when there is nothing left to learn."""
-        self.server.learn(self._argv, ("RANK", "LOCAL_RANK"), self.said.append)
+        self.server.learn(self._argv, ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES"), self.said.append)
         return not self.server._pending and self.server._successor is None
 
     def learn(self) -> None:
@@ -228,3 +228,17 @@ def test_the_lazy_modules_of_transformers_are_preloaded(job: Job) -> None:
     job.learn()
     assert not job.said
     assert job.run("import sys; print({'transformers.trainer', 'transformers.models.gpt2.modeling_gpt2'} <= set(sys.modules))") == "True"
+
+
+@pytest.mark.parametrize("first_list", ["0,1,2", ""])
+def test_a_library_that_counts_devices_is_preloaded_and_learned_again_after_a_move(job: Job, first_list: str) -> None:
+    job.install(odd="import os; devices = os.getenv('CUDA_VISIBLE_DEVICES', '')")
+    job._env.pop("CUDA_VISIBLE_DEVICES", None)
+    for listed in (first_list, "0,2"):
+        variables = {"CUDA_VISIBLE_DEVICES": listed} if listed else {}
+        job._env |= variables
+        job.server.use_devices(variables)
+        for preloaded in ("", "odd\n"):
+            assert job.run(f"{WARM}; import odd; print([odd.devices])") == f"{preloaded}{[listed]}"
+            job.learn()
+    assert not job.said
