@@ -11,6 +11,7 @@ from unbroken.core.boxes import Box
 from unbroken.training.step.clipping import integer_norm
 from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.gather import Place, ShardGatherer
+from unbroken.training.step.routing import route
 
 pytestmark = pytest.mark.long
 
@@ -34,6 +35,8 @@ def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_device
 
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setattr("unbroken.training.step.exchange.BROADCAST_BYTES", 1000)
     monkeypatch.setattr("unbroken.training.step.exchange.STAGING_BYTES", 1000)
     store = dist.HashStore()
 
@@ -42,6 +45,7 @@ def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
         exchange.connect("requeue")
         for attempt in range(2):
             with exchange.temporary_part([0, 2] if rank != 1 else [1]) as group:
+                assert group.device.type == "cpu"
                 data = bytearray([rank + attempt] * 2500)
                 group.broadcast_bytes(memoryview(data), group.world_size - 1)
                 found.append(set(exchange.share(list(data), list[int])[rank]))
@@ -50,3 +54,27 @@ def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
 
     with ThreadPoolExecutor(3) as pool:
         assert list(pool.map(received, range(3))) == [[{2}, {3}], [{1}, {2}], [{2}, {3}]]
+
+
+@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicator(kind, monkeypatch):
+    from standin.collectives import log
+
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")  # the threads would not restore it in order
+    store, size = dist.HashStore(), 18
+    log.clear()
+
+    def received(rank):
+        exchange = Exchange(torch.device(kind, 0), 120, is_light=True)
+        exchange._root_store, exchange.rank, exchange.world_size = store, rank, size
+        exchange.connect("light")
+        found = route(exchange, {(rank + 7) % size: rank}, int), exchange.part(list(range(rank % 9, size, 9))).share(rank, int)
+        exchange.share(None, None)
+        exchange.abandon()
+        return found
+
+    with ThreadPoolExecutor(size) as pool:
+        assert list(pool.map(received, range(size)))[8] == ({1: 1}, [8, 17])
+    assert len({group for group, _, _ in log}) == size
+    assert "all-to-all" not in {kind for _, kind, _ in log}

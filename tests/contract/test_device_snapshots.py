@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
 
 import unbroken
@@ -21,7 +22,7 @@ from tests.rigs.waiting import wait_until
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot.capture import device_copy
-from unbroken.snapshot.capture.copying import Replicas, fingerprints
+from unbroken.snapshot.capture.copying import Capture, Replicas, fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.state.tree import flatten, rebuild
@@ -206,3 +207,80 @@ def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(device: t
     before = {sampler.read() for _ in range(3)}
     weights[1].data.add_(1)
     assert sampler.read() == sampler.read_again() == Sampler(weights).read() not in before
+
+
+def test_slots_are_pinned_in_chunks_that_no_copy_spans(device, registrations, monkeypatch):
+    monkeypatch.setattr(device_copy, "PIN_BYTES", 64 << 10)
+    worker = Worker(device)
+    with closing(worker.agent), closing(worker.snapshots):
+        for step, overlap in enumerate([False, True]):
+            worker.take(step, overlap=overlap)
+            assert worker.snapshots.settle() and worker.newest() == (step, [[1.0], [1.0]])
+    assert len(registrations.threads) >= 10
+
+
+@pytest.mark.defaults
+def test_no_automatic_snapshot_waits_for_its_slot_to_be_pinned(device, tmp_path, monkeypatch):
+    go, pin, pinned = threading.Event(), device_copy.pin, []
+
+    def pin_the_first_slot_only(*args):
+        if pinned:
+            go.wait(WAIT_S)
+        pinned.append(pin(*args))
+        return pinned[-1]
+
+    def after(job, step):
+        if step == 3:
+            go.set()
+            pages = job.run._loop._session.checkpointer._snapshots._pages.values()
+            wait_until(lambda: not any(one.is_queued for one in pages), "all slots are pinned")
+
+    monkeypatch.setattr("unbroken.snapshot.capture.pinning.pin", pin_the_first_slot_only)
+    monkeypatch.setattr("unbroken.training.session.memory_schedule.is_affordable", lambda *_: True)
+    trailed_job.train(tmp_path / "run", after=after, device=device, snapshot_every="auto")
+    assert trailed_job.captured(tmp_path / "run")[:2] == [0, 4]
+
+
+def capture_of(tensors):
+    items = [item for item in flatten(tensors, "/weights", kind="parameter") if torch.is_tensor(item.data)]
+    targets = {item.piece: memoryview(bytearray(item.nbytes)) for item in items}
+    return Capture(items, targets), list(targets.values())
+
+
+def test_all_kernels_are_queued_before_the_first_copy(device):
+    class Order(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            names.append(func.overloadpacket.__name__)
+            return func(*args, **(kwargs or {}))
+
+    names, weights = [], [torch.ones(70_000, device=device) for _ in range(3)]
+    with Order():
+        capture, _ = capture_of(weights)
+    capture.finish()
+    assert "sum" in names and not {"mul", "sum"} & set(names[names.index("copy_") :])
+
+
+@pytest.mark.parametrize("size", [9001, 70_001])
+def test_I18_weights_that_are_swapped_between_their_fingerprint_and_their_copy_are_noticed(device, size, monkeypatch):
+    weight, submit = torch.ones(size, dtype=torch.bfloat16, device=device), device_copy.DeviceCopy.submit
+    capture_of([weight])[0].finish()
+    monkeypatch.setattr(device_copy.DeviceCopy, "submit", lambda self: (weight.neg_(), submit(self), weight.neg_()))
+    with pytest.raises(device_copy.ChangedDuringCopy):
+        capture_of([weight])[0].finish()
+
+
+def test_a_tensor_that_is_not_contiguous_is_read_block_by_block(device):
+    values = torch.randn(3, 211, 5, 67).bfloat16()
+    tensor, expected = values.to(device).permute(0, 3, 1, 2), values.permute(0, 3, 1, 2).reshape(-1).view(torch.uint8)
+    capture, (target,) = capture_of([tensor])
+    assert capture.finish() == capture_of([tensor.contiguous()])[0].finish()
+    assert target == expected.numpy().tobytes()
+    assert torch.equal(device_copy.host_range(tensor, 1001, 300_003), expected[1001:300_003])
+
+
+def test_a_stream_that_is_no_context_manager_as_in_torch_2_6_can_be_entered(device, monkeypatch):
+    old, entered = SimpleNamespace(device=device), []
+    monkeypatch.setattr(device_copy, "_side_stream", lambda device: old)
+    monkeypatch.setattr(torch.accelerator, "set_stream", entered.append)
+    with device_copy.beside_training(device):
+        assert entered == [old]

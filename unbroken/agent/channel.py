@@ -20,6 +20,7 @@ import unbroken
 from unbroken.agent.warm import claim_warm
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.interfaces import SELECTORS
 from unbroken.core.limits import CONNECT_TIMEOUT_S, MAX_MESSAGE_BYTES, REPLY_TIMEOUT_S
 from unbroken.core.messages import Message, Welcome
 from unbroken.core.os import is_alive, peer_credentials, start_module, try_lock, wait_any
@@ -289,7 +290,7 @@ def agent_environment() -> dict[str, str]:
     PYTHONSAFEPATH keeps files in the working directory from standing in for modules. NumPy's BLAS gets no threads of its own: they would
     not yield to training.
     """
-    env = {name: value for name, value in whole_environment().items() if not name.startswith(_FOREIGN_PREFIXES)}
+    env = {name: value for name, value in whole_environment().items() if name in SELECTORS or not name.startswith(_FOREIGN_PREFIXES)}
     package = str(Path(unbroken.__file__).resolve().parent.parent)
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (package, env.get("PYTHONPATH", ""))))
     env["PYTHONSAFEPATH"] = "1"

@@ -34,6 +34,7 @@ from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, UnbrokenError
 from unbroken.core.events import GAVE_UP, HEALTH, UNPROTECTED
 from unbroken.core.hosts import own_node_name, require_job_size
+from unbroken.core.lag import LAG
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
 from unbroken.core.records import EventRecord, StepRecord
@@ -203,6 +204,8 @@ class Coordinator(NodeAgent):
         for event in events:
             if event.name == UNPROTECTED.name:
                 self._registry.note_unprotected(event.facts)
+            elif event.name == LAG:
+                self._registry.lags.note(event.facts, self._registry.generation)
             else:  # the follower's monotonic clock means nothing here
                 self._registry.write_events([structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))])
 
@@ -323,6 +326,9 @@ class Coordinator(NodeAgent):
     def _note(self, client: Client, note: m.Note) -> None:
         if note.name == UNPROTECTED.name:
             self._registry.note_unprotected(note.facts)
+            return
+        if note.name == LAG:
+            self._registry.lags.note(note.facts, self._registry.generation)
             return
         if note.name == GAVE_UP.name:
             self._registry.end_restart()

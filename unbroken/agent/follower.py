@@ -23,6 +23,7 @@ from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
 from unbroken.core.events import UNPROTECTED
 from unbroken.core.hosts import own_node_name
+from unbroken.core.lag import LAG
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
 from unbroken.health.network.routes import Routes
@@ -200,7 +201,7 @@ class Follower(NodeAgent):
         self._post(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
-        if note.name == UNPROTECTED.name:  # the others are about restarts, which the launcher of node 0 journals
+        if note.name in (UNPROTECTED.name, LAG):  # the others are about restarts, which the launcher of node 0 journals
             self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 
     def _status(self, client: Client, message: m.Status) -> None:

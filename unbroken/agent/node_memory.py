@@ -18,7 +18,8 @@ from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.write_gate import WriteGate
 from unbroken.core.errors import Damaged, UnbrokenError, describe
 from unbroken.core.events import PEER_COPY_FAILED
-from unbroken.core.hosts import address_towards
+from unbroken.core.hosts import address_towards, is_loopback
+from unbroken.core.interfaces import named_interface
 from unbroken.core.messages import Join, SnapshotPart
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.ports import Clock, environment
@@ -67,6 +68,7 @@ class NodeMemory:
         self._snapshots: dict[SnapshotId, _Snapshot] = {}
         self._lock = threading.Lock()
         self._server: SnapshotServer | None = None
+        self._named_host = ""  # this node's address on the interface that the job has named
         self._secret = b""
         self.secret_file = ""
         self.layouts = Layouts()
@@ -98,6 +100,8 @@ class NodeMemory:
             if self._server is not None:
                 self._server.close()
             self._server = SnapshotServer(address_towards(invitation.host), secret, self.source)
+            named = None if is_loopback(invitation.host) else named_interface()
+            self._named_host = "" if named is None else named.address
             self._secret, self.secret_file = secret, invitation.secret_file
 
     def update(self, table: SlotTable) -> list[SnapshotId]:
@@ -116,9 +120,9 @@ class NodeMemory:
         if (found := self._snapshots.get(snapshot)) is None:
             return ()
         host, port, layout = (self._server.host, self._server.port, found.layout_id) if self._server else ("", 0, "")
-        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, port=port, layout_id=layout)
+        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, faster_host=self._named_host, port=port, layout_id=layout)
         # A copy omits replicated pieces, so it does not have the layout of its original.
-        return (own, *(replace(part, host=host, port=port, is_copy=True, layout_id="") for part in found.copies))
+        return (own, *(replace(own, ranks=part.ranks, domain=part.domain, is_copy=True, layout_id="") for part in found.copies))
 
     def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
         """Return the part of a snapshot that holds this rank. Raises Damaged if it is gone or corrupt."""
@@ -150,7 +154,7 @@ class NodeMemory:
 
     def start_copy(self, order: CopyPart, routes: Routes) -> None:
         """Copy another node's part of a snapshot in the background."""
-        parts = tuple(replace(part, faster_host=routes.address(part.ranks[0], "")) for part in (*order.parts, *order.ends))
+        parts = tuple(routes.routed(part, part.ranks[0]) for part in (*order.parts, *order.ends))
         self.copies_from = parts[order.source].ranks[0] if order.total else None
         for snapshot, found in self._snapshots.items():
             if snapshot.point < order.keeps_from and found.copies:

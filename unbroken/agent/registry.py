@@ -24,6 +24,7 @@ from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import unprotected
 from unbroken.core.errors import StoreError, describe
 from unbroken.core.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
+from unbroken.core.lag import LagTable
 from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.rank_ranges import name_ranks
@@ -88,6 +89,7 @@ class SnapshotRegistry:
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
         self._unprotected: Unprotected | None = None
+        self.lags = LagTable()
         self._unprotected_in = -1  # the generation that reported it
         self._has_lost_rank = False
         self._has_closed = False
@@ -334,6 +336,7 @@ class SnapshotRegistry:
             "last_committed": self._last_committed,
             "last_milestone": self._last_milestone,
             "draining": self._draining.step if self._draining is not None else None,
+            **self.lags.facts(self.generation),
             "removing": self._folder.remover.is_busy,
             "slots_bytes": self.table.total_bytes + self.table.memory.copy_bytes,
         } | ({} if self._unprotected is None else {unprotected.STATUS_KEY: structs.asdict(self._unprotected)})

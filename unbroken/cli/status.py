@@ -193,6 +193,9 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
         out.print(styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow"))
     if status.unprotected is not None:
         out.print(styled(str(status.unprotected), "bold red"))
+    if status.lag is not None:
+        tier = status.nearest_tier
+        out.print(styled(str(status.lag), "bold yellow", "" if tier is None else f". Steps at risk: {tier.at_risk_steps:,}"))
     for move in status.excluded:
         out.print(styled(move.standing, "bold yellow", f": {move.reason}"))
     out.print(", ".join(progress))

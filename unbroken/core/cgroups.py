@@ -41,6 +41,18 @@ def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
     )
 
 
+def cpu_seconds(root: str = ROOT, membership: str = MEMBERSHIP) -> float | None:
+    """Return the CPU time that the group with the tightest quota has used, or None if there is no quota or no count."""
+    quotas = {folder: quota for folder in _upwards(*_groups(root, membership)["cpu"]) if (quota := _processors(folder))}
+    if not quotas:
+        return None
+    folder = min(quotas, key=quotas.__getitem__)
+    if microseconds := _field(os.path.join(folder, "cpu.stat"), "usage_usec"):
+        return microseconds / 1e6
+    nanoseconds = _number(os.path.join(folder, "cpuacct.usage"))
+    return None if nanoseconds is None else nanoseconds / 1e9
+
+
 def oom_kills(root: str = ROOT, membership: str = MEMBERSHIP, vmstat: str = "/proc/vmstat") -> int:
     """Count the processes that the kernel's OOM killer has ended in this group or, if the group does not say, on the host."""
     for folder in _upwards(*_groups(root, membership)["memory"]):

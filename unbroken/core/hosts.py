@@ -11,6 +11,7 @@ import struct
 from dataclasses import dataclass
 
 from unbroken.core.errors import Refused
+from unbroken.core.interfaces import named_interface
 from unbroken.core.limits import MAX_NODES, MAX_RANKS
 from unbroken.core.log import logger
 from unbroken.core.os import hostname
@@ -165,6 +166,31 @@ def gloo_interface(first: str, peer: str) -> str | None:
     if name == "lo" and peer and not is_loopback(first):
         return interface_towards(peer) or name
     return name
+
+
+def own_ipv4(towards: str) -> int:
+    """Return the address that is used to reach a host, as a number. It is 0 for loopback, or if there is none. Sends no packet."""
+    with contextlib.suppress(OSError, UnicodeError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((towards, 1))
+        address = ipaddress.IPv4Address(probe.getsockname()[0])
+        return 0 if address.is_loopback else int(address)
+    return 0
+
+
+def interface_between_hosts(master: str, peer: int) -> str | None:
+    """Return the interface for a Gloo group beside an accelerator's backend, or None to leave the choice to Gloo.
+
+    Args:
+        master: MASTER_ADDR. On that node, the name may resolve to loopback.
+        peer: The highest `own_ipv4` of all ranks.
+    """
+    if not master:
+        return None
+    if not is_loopback(master) and (named := named_interface()) is not None:
+        return named.name
+    if not own_ipv4(master) and 0 < peer < 1 << 32:
+        return interface_towards(str(ipaddress.IPv4Address(peer)))
+    return interface_towards(master)
 
 
 def interface_towards(host: str) -> str | None:

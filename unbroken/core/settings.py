@@ -40,6 +40,7 @@ OTHER_VARIABLES = frozenset(
         *("ATTACHMENT", "ATTACH_PLUGINS", "WORKER_THREADS"),
         *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE", "FAILURE_DOMAIN", "PEER_TLS", "DASHBOARD_TOKEN"),
         "NODE_NAME",
+        "DEFAULT_GLOO_IFNAME",
     )
 )
 """UNBROKEN_* variables that are not settings."""

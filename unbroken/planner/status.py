@@ -11,6 +11,7 @@ from msgspec import Struct
 from unbroken.core.board import Board, Waiting
 from unbroken.core.events import CLOSED, COPIED, GAVE_UP, START, STOPPED, UNPROTECTED
 from unbroken.core.failures import Move
+from unbroken.core.lag import Lag
 from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
@@ -43,6 +44,7 @@ class Status(Struct, frozen=True, kw_only=True):
         hosts, node_names: Those of the first nodes.
         tiers: May have "memory", "disk" and "copy".
         step_age_s: The time since the last step ended.
+        lag: Why a running job's memory snapshots or step records stay behind.
         late: Who holds up a running job.
         gave_up: Why the launcher has stopped restarting.
         finished: The state is "stopped" because the script has reached its end.
@@ -66,6 +68,7 @@ class Status(Struct, frozen=True, kw_only=True):
     node_names: list[str] = []
     tiers: dict[str, TierStatus] = {}
     unprotected: Unprotected | None = None
+    lag: Lag | None = None
     step_age_s: float | None = None
     late: Late | None = None
     gave_up: Surrender | None = None
@@ -75,6 +78,11 @@ class Status(Struct, frozen=True, kw_only=True):
     waiting: Waiting | None = None
     excluded: tuple[Move, ...] = ()
     shortages: tuple[str, ...] = ()
+
+    @property
+    def nearest_tier(self) -> TierStatus | None:
+        """The tier that a failure without a rescue goes back to."""
+        return self.tiers.get("memory") or self.tiers.get("disk")
 
     @property
     def text(self) -> str:
@@ -94,6 +102,7 @@ class _Progress(Struct):
     nodes: int = 0
     hosts: list[str] = []
     node_names: list[str] = []
+    lag: Lag | None = None
     stepped_s: float | None = None
     shortages: tuple[str, ...] = ()
     late: Late | None = None
@@ -218,6 +227,7 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
             if saved is not None
         },
         unprotected=_unprotected(attempt, progress, durable),
+        lag=progress.lag if state == "running" else None,
         step_age_s=None if stepped_s is None else max(0.0, now_s - stepped_s),
         late=progress.late if state in ("running", "recovering") else None,
         gave_up=gave_up,

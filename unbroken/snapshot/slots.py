@@ -333,10 +333,12 @@ def pick(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot
 
     Empty slots are used first. The oldest READY slot is used only if another READY one remains.
     """
+    return next((slot for slot in writable(slots, is_awaited) if slot.claim()), None)
+
+
+def writable(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool]) -> list[Slot]:
+    """Return the slots that `pick` would try, in its order."""
     waiting = [slot for slot in slots if not slot.is_ready and not slot.held]
     ready = sorted((slot for slot in slots if slot.is_ready), key=lambda slot: (slot.point, slot.stamp[0], slot.milestone))
     overwritable = [slot for slot in ready if not slot.held and not is_awaited(slot)] if len(ready) > 1 else []
-    for slot in [*waiting, *overwritable]:
-        if slot.claim():
-            return slot
-    return None
+    return [*waiting, *overwritable]

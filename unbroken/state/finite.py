@@ -29,6 +29,8 @@ def fault_of(tensor: torch.Tensor) -> str:
         return ""
     if value.device.type == "cpu" or value.element_size() == 1:  # float8 has no isfinite
         return fault(name_of(value.dtype), host_bytes(value))
+    if not value.is_complex():  # a mask of a large tensor may not fit on the device
+        value = torch.stack([value.amin(), value.amax()])
     if bool(value.isfinite().all()):
         return ""
     return "NaN" if bool(value.isnan().any()) else "inf"

@@ -158,7 +158,7 @@ class RunContext:
         """Meet all ranks of the launch in a new process group, and agree on the run folder."""
         self._owns_world |= join_world(self.device, self.config.collective_timeout)
         use_exit_codes()
-        self.exchange = Exchange(self.device, self.config.collective_timeout)
+        self.exchange = Exchange(self.device, self.config.collective_timeout, is_light=self.is_followed)
         # Several runs in one process, as in a notebook, must not meet each other's addresses in the store.
         number = _openings[attempt()]
         _openings[attempt()] += 1

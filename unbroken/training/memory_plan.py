@@ -11,7 +11,8 @@ from torch.nn.parameter import is_lazy
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Replicas, is_frozen, left_to_others, plan_slot
-from unbroken.snapshot.capture.device_copy import BLOCK_BYTES, WORK_BLOCKS
+from unbroken.snapshot.capture.device_copy import work_bytes
+from unbroken.snapshot.capture.reserve import RESERVE_BYTES
 from unbroken.snapshot.slots import HEADROOM, slot_bytes
 from unbroken.state import sharded, tensors
 from unbroken.state.engine import Engine
@@ -32,7 +33,7 @@ class RankMemory(Struct, frozen=True, kw_only=True):
         slot_bytes: Each of its snapshot slots, without spare room.
         frozen_bytes: Its slot for frozen tensors.
         buffer_bytes: Gradient buffers in host memory.
-        device_bytes: Gradient buffers and temporaries on its accelerator.
+        device_bytes: Gradient buffers, temporaries and the reserve for a rescue on its accelerator.
         growth_bytes: Host memory that training itself will still allocate for gradients and optimizer state.
         copy_bytes: The memory that another node needs for its copies of this rank's snapshots.
     """
@@ -150,14 +151,15 @@ def rank_memory(
     others = left_to_others(state, rank, replicas)
     frozen = [item for item in items if is_frozen(item) and item.piece not in others]
     index = plan_slot(state, elsewhere=others | {item.piece for item in frozen})
-    largest = max((item.nbytes for item in items if not _is_on_host(item)), default=0)
+    uses_device = not all(map(_is_on_host, items))
+    on_device = [item.nbytes for item in state if not _is_on_host(item)]
     trained = [item for item in items if item.piece.kind == "parameter"]
     copied = [] if remote is None else [item for item in state if item.piece not in others and not _has_replica(item, remote)]
     return RankMemory(
         slot_bytes=slot_bytes(index) + len(future) * _INDEX_BYTES_PER_MOMENT,
         frozen_bytes=slot_bytes(plan_slot(frozen)) if frozen else 0,
-        buffer_bytes=0 if largest else gradient_bytes,
-        device_bytes=gradient_bytes + WORK_BLOCKS * min(largest, BLOCK_BYTES) if largest else 0,
+        buffer_bytes=0 if uses_device else gradient_bytes,
+        device_bytes=gradient_bytes + RESERVE_BYTES + work_bytes(on_device) if uses_device else 0,
         growth_bytes=sum(item.nbytes for item in (*future, *trained) if _is_on_host(item)),
         copy_bytes=sum(item.nbytes * (1 if is_frozen(item) else NUM_SLOTS) for item in copied),
     )

@@ -10,6 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
+from unbroken.core.lag import LagCause
 from unbroken.core.log import terminal_safe
 from unbroken.health.network.links import LinkState
 from unbroken.planner.formulas import HOUR_S
@@ -84,6 +85,10 @@ def _of_status(view: View, status: Status, nodes: list[Node]) -> Iterator[Metric
     at_risk_s = {tier: (status.step - step) * step_s for tier, step in snapshots.items() if step_s}
     yield _labelled("snapshot_step", "The step of the newest snapshot in a tier.", "tier", snapshots)
     yield _labelled("at_risk_seconds", "The work that resuming from a tier would repeat.", "tier", at_risk_s)
+    lag_s = dict.fromkeys(get_args(LagCause), 0.0)
+    if status.lag is not None:
+        lag_s[status.lag.cause] = min(at_risk_s.values(), default=0.0)
+    yield _labelled("lag_seconds", "The work at risk while memory snapshots or step records stay behind, by cause.", "cause", lag_s)
 
 
 def _of_history(history: History) -> Iterator[Metric]:

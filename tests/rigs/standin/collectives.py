@@ -39,6 +39,9 @@ BUFFER_BYTES = 10 << 20
 connected: set[tuple[int, str]] = set()
 """The kinds of collective that each group of this process has run. Each holds `BUFFER_BYTES`."""
 
+log: list[tuple[int, str, int]] = []
+"""The group, the kind and the result's size of each collective."""
+
 
 class Work(dist.Work):
     """Keeps the tensors of a collective alive until a stream has waited for it."""
@@ -166,6 +169,7 @@ class Collectives(dist.ProcessGroup):
         if self._aborted.is_set():
             raise dist.DistBackendError("the communicator was aborted")
         self._num_collectives += 1
+        log.append((id(self), kind, out.nbytes))
         connected.add((id(self._gloo), kind))
         self._stream = self._stream or torch.Stream(out.device)
         self._stream.wait_stream(torch.accelerator.current_stream(out.device))

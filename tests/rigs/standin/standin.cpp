@@ -108,6 +108,14 @@ bool is_pinned(const void* data) {
   return data < start + size;
 }
 
+// CUDA refuses a copy that leaves the pinned range in which it begins.
+bool leaves_pinned_range(const void* data, size_t size_bytes) {
+  const std::lock_guard<std::mutex> held(pinned_lock);
+  const auto* first = static_cast<const char*>(data);
+  const auto [start, size] = *std::prev(pinned.upper_bound(first));
+  return first + size_bytes > start + size;
+}
+
 // Asynchronous copies between the device and pinned memory, oldest first.
 
 struct Copy {
@@ -423,6 +431,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
   const auto &host = to.is_cpu() ? to : from, &device = to.is_cpu() ? from : to;
   const auto stream = key_of(stream_of(device.device()));
   const bool is_direct = is_pinned(host.const_data_ptr());
+  TORCH_CHECK(!(is_direct && host.is_contiguous() && leaves_pinned_range(host.const_data_ptr(), host.nbytes())), "invalid argument");
   (is_direct ? pinned_bytes : unpinned_bytes) += to.nbytes();
   if (non_blocking && is_direct) {
     if (!to.is_cpu()) target.copy_(source);

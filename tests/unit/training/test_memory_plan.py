@@ -59,7 +59,7 @@ def test_a_frozen_base_on_the_meta_device_counts_once_for_eight_replicas() -> No
     future, replicas = future_moments([AdamW(adapters)]), Replicas(tuple(range(8)), tuple(range(8)))
     plan = plan_memory([rank_memory(items, future, rank=rank, replicas=replicas, gradient_bytes=GIB) for rank in range(8)], 512 * GIB)
     assert plan.host_bytes == pytest.approx((14 + 2 * 3) * GIB, rel=0.01)
-    assert plan.device_bytes == GIB + (160 << 20)
+    assert 52 << 20 < plan.device_bytes - GIB <= 64 * 10**6
 
 
 @pytest.mark.parametrize(("available", "in_memory", "on_disk"), [(100, 50, 0), (70, 40, 10), (60, 20, 30), (30, 0, 50), (0, 0, 50)])

@@ -16,7 +16,7 @@ from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.limits import LEAF_BYTES, MAX_MESSAGE_BYTES, PACK_BYTES
 from unbroken.core.messages import Begin, SnapshotPart
-from unbroken.core.order.schedule import Schedule
+from unbroken.core.order.schedule import Schedule, stages_of
 from unbroken.core.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key, shard_piece
 from unbroken.core.records import Generation, ManifestRef, Piece, StoredPiece
 from unbroken.snapshot.capture.copying import Replicas, layout_of
@@ -189,3 +189,20 @@ def test_each_node_writes_its_share_and_the_coordinator_gets_no_tensors(job):
     print(f"share {max(written.values()) / GB:.1f} GB, task {sent} B, receipts: at most {max(received)} B, {sum(received)} B in all")
     assert max(received) <= MB and sum(received) <= state_bytes / 20_000
     assert max(sent, len(msgspec.json.encode(begin))) <= MAX_MESSAGE_BYTES / 2
+
+
+def attached_device_bytes(items, world_size):
+    found = rank_memory(items, [], rank=0, replicas=Replicas((0,), (0,)), gradient_bytes=0).device_bytes
+    groups = [stage.size for stage in stages_of(world_size)]
+    print(f"state {sum(item.nbytes for item in items) / GB:.1f} GB, tensors {found / MB:.1f} MB, Gloo groups of {groups}")
+    return found
+
+
+@pytest.mark.matrix(quick=1)
+def test_attaching_takes_at_most_64_mb_of_tensors_on_a_device(job):
+    assert attached_device_bytes(job.items(0), job.nodes * PER_NODE) <= 64 * MB
+
+
+def test_attaching_takes_at_most_64_mb_beside_a_share_of_25_gb():
+    items = [tensor_item(f"/model/parameters/{number}", meta(6_250_000), "parameter") for number in range(1000)]
+    assert attached_device_bytes(items, 100_000) <= 64 * MB

@@ -22,11 +22,11 @@ from unbroken.cluster.leader.job_state import JobState, Member, NodeState, membe
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import serve
 from unbroken.core.hosts import gloo_interface
+from unbroken.core.interfaces import DEFAULT_GLOO_VARIABLE, GLOO_VARIABLE
 from unbroken.core.ports import Clock
 from unbroken.core.restart_policy import Options
 
 _MEMBERS = "unbroken/members"
-_GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
 
 
 class Meeting(ABC):
@@ -74,13 +74,14 @@ class Meeting(ABC):
 
     def choose_interface(self, job: JobState) -> None:
         """Give Gloo an interface that the other nodes can reach, unless the user has chosen one."""
-        if os.environ.get(_GLOO_VARIABLE, self._interface) != self._interface:
+        if os.environ.get(GLOO_VARIABLE, self._interface) != self._interface:
             return
         self._interface = gloo_interface(job.store[0], job.peer)
-        if self._interface is None:
-            os.environ.pop(_GLOO_VARIABLE, None)
-        else:
-            os.environ[_GLOO_VARIABLE] = self._interface
+        for name in (GLOO_VARIABLE, DEFAULT_GLOO_VARIABLE):
+            if self._interface is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = self._interface
 
 
 class JobOfOne(Meeting):

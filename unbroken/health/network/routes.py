@@ -6,7 +6,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from unbroken.core.messages import SnapshotPart
 from unbroken.health.files import job_directory, read_json
 
 
@@ -35,6 +37,10 @@ class Routes(Struct, frozen=True):
     def address(self, peer: int, default: str) -> str:
         """Return the peer's address on the best interface. Fall back to `default` if it fails: the peer may have been replaced."""
         return self.addresses.get(peer, default)
+
+    def routed(self, part: SnapshotPart, peer: int) -> SnapshotPart:
+        """Give a peer's part the address to try first, unless it has one on the interface that the job has named."""
+        return replace(part, faster_host=part.faster_host or self.address(peer, ""))
 
 
 def routes_path(directory: Path, first_rank: int) -> Path:

@@ -12,10 +12,13 @@ import functools
 import hashlib
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from itertools import pairwise
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from unbroken.compat.pytorch import on_stream
@@ -24,14 +27,18 @@ from unbroken.core.limits import DRAIN_TIMEOUT_S
 from unbroken.core.records import Piece
 from unbroken.snapshot.slots import checksum
 
-BLOCK_BYTES = 32 << 20
+BLOCK_BYTES = 8 << 20
 WORK_BLOCKS = 5
 """Temporary device memory, in blocks: the 64-bit products of one block on each of two streams, and one copy."""
+
+PIN_BYTES = 128 << 20
+"""Memory is pinned in chunks that end at multiples of this address. The driver holds a lock meanwhile, which stalls other CUDA calls."""
 
 DeviceOutOfMemory = torch.OutOfMemoryError
 
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
 ROW_WORDS = 16 << 10
+_ALLOCATION_BYTES = 512  # the least that torch's allocator gives out
 _PORTABLE = 1  # cudaHostRegisterPortable
 _CAPTURE_MODE_RELAXED = 2
 
@@ -54,12 +61,33 @@ def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None
     if not hasattr(module, "cudart"):
         return None
     runtime, address = module.cudart(), torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
-    code = int(runtime.cudaHostRegister(address, len(memory), _PORTABLE))
-    if code == 0:
-        return functools.partial(runtime.cudaHostUnregister, address)
-    with contextlib.suppress(RuntimeError):  # this thread's next kernel launch reports and clears the error
-        torch.ones(1, device=device)
-    raise PinningFailed(f"cudaHostRegister returned error {code}")
+    with contextlib.ExitStack() as pinned:
+        for start, end in _chunks(address, len(memory)):
+            if code := int(runtime.cudaHostRegister(address + start, end - start, _PORTABLE)):
+                with contextlib.suppress(RuntimeError):  # this thread's next kernel launch reports and clears the error
+                    torch.ones(1, device=device)
+                raise PinningFailed(f"cudaHostRegister returned error {code}")
+            pinned.callback(runtime.cudaHostUnregister, address + start)
+        return pinned.pop_all().close
+
+
+def copy_to_host(source: torch.Tensor, target: memoryview, *, non_blocking: bool = False) -> None:
+    """Copy bytes from a device to memory that `pin` may have pinned. CUDA refuses a copy that spans two pinned chunks."""
+    host = torch.frombuffer(target, dtype=torch.uint8)
+    if len(source) != len(host):
+        raise ValueError("a tensor was resized before it was copied")
+    for start, end in _chunks(host.data_ptr(), len(host)):
+        host[start:end].copy_(source[start:end], non_blocking=non_blocking)
+
+
+def _chunks(address: int, size_bytes: int) -> Iterable[tuple[int, int]]:
+    return pairwise([0, *range(PIN_BYTES - address % PIN_BYTES, size_bytes, PIN_BYTES), size_bytes])
+
+
+def work_bytes(sizes: Sequence[int]) -> int:
+    """Return the most device memory that snapshots of tensors of these sizes take at once: blocks, keys and two sets of row sums."""
+    sums_bytes = sum(size // (ROW_WORDS // 2) + 2 * _ALLOCATION_BYTES for size in sizes)
+    return WORK_BLOCKS * min(max(sizes), BLOCK_BYTES) + 8 * ROW_WORDS + 2 * sums_bytes
 
 
 def enter_side_thread(device: torch.device) -> None:
@@ -83,7 +111,7 @@ def beside_training(device: torch.device | None) -> Iterator[None]:
     if device is None:
         yield
         return
-    with _stream_lock, _side_stream(device):
+    with _stream_lock, on_stream(_side_stream(device)):
         yield
 
 
@@ -93,21 +121,27 @@ class DeviceCopy:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._sums: dict[Piece, list[torch.Tensor]] = {}
+        self._now: list[tuple[Piece, torch.Tensor, memoryview]] = []
         self._later: list[tuple[Piece, torch.Tensor, memoryview]] = []
 
     def fingerprint(self, piece: Piece, tensor: torch.Tensor) -> None:
         """Queue the fingerprint on the current stream."""
-        self._sums[piece] = [sums for block in torch.split(flat_bytes(tensor), BLOCK_BYTES) for sums in _row_sums(block)]
+        self._sums[piece] = [sums for block in _blocks(tensor) for sums in _row_sums(block)]
 
     def copy(self, piece: Piece, tensor: torch.Tensor, target: memoryview, *, later: bool) -> None:
-        """Queue the copy on the current stream, or leave it to `finish`. A later copy needs a fingerprint."""
+        """Have `submit` queue the copy on the current stream, or leave it to `finish`. A later copy needs a fingerprint."""
         if later:
             self._later.append((piece, tensor.detach(), target))  # the reference keeps the allocator from reusing the memory
         else:
-            torch.frombuffer(target, dtype=torch.uint8).copy_(flat_bytes(tensor), non_blocking=True)
+            self._now.append((piece, tensor, target))
 
     def submit(self) -> None:
-        """End the queueing."""
+        """Queue the copies, after all kernels. With one hardware queue, a kernel that waits for a copy would hold up those of training."""
+        for _, tensor, target in self._now:
+            start = 0
+            for block in [flat_bytes(tensor)] if _is_dense(tensor) else _blocks(tensor):
+                copy_to_host(block, target[start : start + len(block)], non_blocking=True)
+                start += len(block)
         follow_training(self._device)
 
     def finish(self) -> dict[Piece, bytes]:
@@ -122,12 +156,14 @@ class DeviceCopy:
                 sums = {piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later}
             finally:
                 stream.synchronize()
-            expected, copied = _fingerprints(self._sums), _fingerprints(sums)
+            expected, copied = _read_sums(self._sums), _read_sums(sums)
+        changed = [piece for piece, found in copied.items() if not np.array_equal(found, expected[piece])]
+        changed += [piece for piece, _, target in self._now if piece in expected and not _has_sums(target, expected[piece])]
+        self._now.clear()
         self._later.clear()
-        for piece, found in copied.items():
-            if found != expected[piece]:
-                raise ChangedDuringCopy(f"{piece.pointer} was modified outside optimizer.step() while it was being copied")
-        return expected
+        if changed:
+            raise ChangedDuringCopy(f"{changed[0].pointer} was modified outside optimizer.step() while it was being copied")
+        return {piece: checksum(values.data) for piece, values in expected.items()}
 
 
 class BackgroundCopy:
@@ -196,6 +232,54 @@ def flat_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
 
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
+
+
+def _blocks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield a tensor's logical bytes in blocks of whole rows. Those that must be rearranged or aligned first are smaller."""
+    if _is_dense(tensor):
+        flat = flat_bytes(tensor)
+        is_aligned = not (flat.storage_offset() % 4 or len(flat) % 4)
+        yield from torch.split(flat, BLOCK_BYTES if is_aligned else BLOCK_BYTES // 2)
+        return
+    num_elements = BLOCK_BYTES // 2 // tensor.itemsize
+    for start in range(0, tensor.numel(), num_elements):
+        block = torch.empty(min(num_elements, tensor.numel() - start), dtype=tensor.dtype, device=tensor.device)
+        _read_elements(tensor.detach(), start, block)
+        yield block.view(torch.uint8)
+
+
+def host_range(tensor: torch.Tensor, start: int, end: int) -> torch.Tensor:
+    """Return a range of a tensor's logical bytes in host memory. It takes at most one block on a device."""
+    if tensor.is_cpu or _is_dense(tensor):
+        return flat_bytes(tensor)[start:end].cpu()
+    first = start // tensor.itemsize
+    host = torch.empty(-(-end // tensor.itemsize) - first, dtype=tensor.dtype, device="cpu")
+    for part in torch.split(host, BLOCK_BYTES // 2 // tensor.itemsize):
+        block = torch.empty_like(part, device=tensor.device)
+        _read_elements(tensor.detach(), first + int(part.storage_offset()), block)
+        part.copy_(block)
+    return host.view(torch.uint8)[start % tensor.itemsize :][: end - start]
+
+
+def _read_elements(tensor: torch.Tensor, start: int, out: torch.Tensor) -> None:
+    """Fill a vector with a tensor's elements from the logical position `start`, without a temporary."""
+    rows = tensor if tensor.dim() else tensor[None]
+    width = rows[0].numel()
+    while len(out):
+        row, offset = divmod(start, width)
+        if offset or len(out) < width:
+            count = min(len(out), width - offset)
+            _read_elements(rows[row], offset, out[:count])
+        else:
+            whole = rows[row : row + len(out) // width]
+            count = whole.numel()
+            out[:count].view(whole.shape).copy_(whole)
+        start += count
+        out = out[count:]
+
+
 def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
     if block.storage_offset() % 4 or len(block) % 4:
         block = torch.cat([block, block.new_zeros(-len(block) % 4)])
@@ -209,17 +293,32 @@ def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
 
 def _copy_with_sums(tensor: torch.Tensor, target: memoryview) -> list[torch.Tensor]:
     sums: list[torch.Tensor] = []
-    host = torch.frombuffer(target, dtype=torch.uint8)
-    for live, out in zip(torch.split(flat_bytes(tensor), BLOCK_BYTES), torch.split(host, BLOCK_BYTES), strict=True):
+    start = 0
+    for live in _blocks(tensor):
         block = live.clone()  # the sums must describe exactly the bytes that reach the host
-        out.copy_(block, non_blocking=True)
+        copy_to_host(block, target[start : start + len(block)], non_blocking=True)
         sums += _row_sums(block)
+        start += len(block)
     return sums
 
 
-def _fingerprints(sums: Mapping[Piece, list[torch.Tensor]]) -> dict[Piece, bytes]:
+def _read_sums(sums: Mapping[Piece, list[torch.Tensor]]) -> dict[Piece, NDArray[np.int64]]:
     if not sums:
         return {}
     on_host = torch.cat([part for parts in sums.values() for part in parts]).cpu()
     rows = torch.split(on_host, [sum(map(len, parts)) for parts in sums.values()])
-    return {piece: checksum(values.numpy().data) for piece, values in zip(sums, rows, strict=True)}
+    return {piece: values.numpy() for piece, values in zip(sums, rows, strict=True)}
+
+
+def _has_sums(copy: memoryview, sums: NDArray[np.int64]) -> bool:
+    """Check one row of each block of a copy, counted from its end.
+
+    A copy runs some time after its fingerprint. This finds weights that the script has swapped in between, and swapped back since.
+    """
+    words = np.frombuffer(copy if len(copy) >= 4 * ROW_WORDS else bytes(copy) + bytes(3), np.uint8)
+    width = min(len(words) // 4, ROW_WORDS)
+    num_rows = len(words) // (4 * width)
+    rows = words[: 4 * width * num_rows].view(np.int32).reshape(num_rows, width)
+    stride = -(BLOCK_BYTES // (4 * ROW_WORDS))
+    keys = row_keys(torch.device("cpu")).numpy()[:width]
+    return np.array_equal(rows[::stride] @ keys, sums[:num_rows][::stride])

@@ -26,10 +26,15 @@ _pinned: WeakValueDictionary[tuple[int, int, int], SlotPages] = WeakValueDiction
 
 
 class SlotPages:
-    """The pages of one slot. `prepare` may be called from several threads; the first does the work and the others wait for it."""
+    """The pages of one slot. `prepare` may be called from several threads; the first does the work and the others wait for it.
+
+    Attributes:
+        is_queued: A thread has yet to pin the pages, so a snapshot would wait for that.
+    """
 
     def __init__(self, slot: Slot, device: torch.device | None) -> None:
         self._slot, self._device = slot, None if slot.is_on_disk else device
+        self.is_queued = False
         self._lock = threading.Lock()
         self._unpin: Callable[[], object] | None = None
         self._has_tried_to_pin = self._is_mapped = self._is_closed = False
@@ -96,13 +101,19 @@ def pin_in_background(pages: Sequence[SlotPages], device: torch.device) -> None:
     """Pin the slots in order, in a thread."""
 
     def run() -> None:
-        enter_side_thread(device)
         for one in pages:
-            with contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
+            with contextlib.suppress(UnbrokenError, OSError, RuntimeError):  # the snapshot that needs the slot reports it
+                enter_side_thread(device)
                 one.pin()
+            one.is_queued = False
 
-    with contextlib.suppress(RuntimeError):  # no thread starts while Python exits, so the last snapshot pins its own slot
+    for one in pages:
+        one.is_queued = True
+    try:
         threading.Thread(target=run, name="unbroken-pin", daemon=True).start()
+    except RuntimeError:  # no thread starts while Python exits, so the last snapshot pins its own slot
+        for one in pages:
+            one.is_queued = False
 
 
 def allocate_in_background(slots: Sequence[Slot]) -> None:

@@ -16,12 +16,13 @@ import torch
 
 from unbroken.compat.pytorch import on_stream
 from unbroken.core.records import Piece
-from unbroken.snapshot.capture.device_copy import ROW_WORDS, DeviceCopy, enter_side_thread, flat_bytes, row_keys
+from unbroken.snapshot.capture.device_copy import ROW_WORDS, DeviceCopy, copy_to_host, enter_side_thread, flat_bytes, row_keys
 from unbroken.snapshot.slots import checksum
 from unbroken.state.tensors import host_bytes
 
 BLOCK_BYTES = 4 << 20
-"""A reserve holds one block, and its 64-bit products: 12 MiB."""
+RESERVE_BYTES = 3 * BLOCK_BYTES
+"""A reserve holds one block, and its 64-bit products."""
 
 _ROW_BYTES = 4 * ROW_WORDS
 _HIGH_PRIORITY = -1
@@ -70,13 +71,12 @@ class Reserve:
         """Copy a tensor to `target`, if there is one. Returns the fingerprint that `DeviceCopy` gives it."""
         is_plain = tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
         source = flat_bytes(tensor if is_plain else _on_host(tensor))  # putting it in order on the device would take memory
-        host = None if target is None else torch.frombuffer(target, dtype=torch.uint8)
         sums = []
         for start in range(0, len(source), BLOCK_BYTES):
             part = source[start : start + BLOCK_BYTES]
             block = self._block[: len(part)].copy_(part)  # the sums must describe exactly the bytes that reach the host
-            if host is not None:
-                host[start : start + len(part)].copy_(block)
+            if target is not None:
+                copy_to_host(block, target[start : start + len(part)])
             sums.append(self._row_sums(len(part)))
         return checksum(b"".join(sums))
 

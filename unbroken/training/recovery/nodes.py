@@ -176,7 +176,7 @@ class Nodes:
         parts = self._exchange.share(here if self._exchange.rank == first else (), tuple[SnapshotPart, ...])
         routes = Routes.load(self._directory, self._lineage, first)
         order = routes.prefer([*range(first + 1, len(parts)), *range(first)])  # each node starts with another peer
-        others = [replace(part, faster_host=routes.address(node, "")) for node in order for part in parts[node]]
+        others = [routes.routed(part, node) for node in order for part in parts[node]]
         if plan.source == "memory" and not complete_set([*parts[first], *others], plan.stored_world_size):
             return InMemory()
         return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret)

@@ -24,7 +24,7 @@ from unbroken.snapshot.capture.copying import Capture, Replicas, SlotLayout, beg
 from unbroken.snapshot.capture.device_copy import BackgroundCopy, DeviceOutOfMemory
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background, pin_in_background
-from unbroken.snapshot.slots import Hashes, Slot, pick
+from unbroken.snapshot.slots import Hashes, Slot, pick, writable
 from unbroken.state.tree import Item
 from unbroken.training.memory_plan import MemoryPlan, must_give_back, spare_bytes
 from unbroken.training.memory_plan import on_disk as plan_on_disk
@@ -98,6 +98,11 @@ class Snapshots:
         self.slot_bytes = 0
         self._memory_check_s = 0.0
 
+    @property
+    def generation(self) -> int:
+        """The generation that the snapshots belong to."""
+        return self._generation
+
     def move(self, link: AgentClient, generation: int) -> None:
         """Switch to a new agent, which supplies new slots at the next `take`."""
         self.close()
@@ -160,6 +165,12 @@ class Snapshots:
         is_copying = self._background is not None and not self._background.result.done()
         is_copying |= self._trailing is not None and not self._trailing.work.result.done()
         return not (is_copying or self._is_newest_on_its_way()) and self._has_slot(self._is_needed)
+
+    def is_pinning(self) -> bool:
+        """Return True if a memory-only snapshot would wait for its slot to be pinned."""
+        if not any(pages.is_queued for pages in self._pages.values()):
+            return False
+        return any(self._pages[slot].is_queued for slot in writable(self._slots, self._is_needed)[:1])
 
     def is_writing(self) -> bool:
         """Return True while the agent persists one of this rank's snapshots, or is about to."""
@@ -351,7 +362,7 @@ class Snapshots:
     def _prepare_pages(self) -> None:
         self._pages = {slot: SlotPages(slot, self._device) for slot in self._slots}
         if self._device is not None and self._slots:
-            free_first = sorted(self._slots, key=lambda slot: slot.is_ready)  # the order in which snapshots will use them
+            free_first = sorted(self._slots, key=lambda slot: (slot.is_ready, slot.held))  # the order in which snapshots will use them
             pin_in_background([self._pages[slot] for slot in free_first], self._device)
 
     def _close_slots(self) -> None:

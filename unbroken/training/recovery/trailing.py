@@ -15,7 +15,7 @@ from msgspec import structs
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece, SlotIndex
-from unbroken.snapshot.capture.copying import SlotLayout
+from unbroken.snapshot.capture.copying import SlotLayout, is_frozen
 from unbroken.snapshot.capture.device_copy import beside_training, follow_training
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import SlotPages
@@ -32,6 +32,7 @@ class Recorded(Protocol):
 
     step: int
     watched: list[Item]
+    audit: Mapping[str, Hashes]
 
     def keep(self) -> Callable[[], list[Item]]: ...
 
@@ -116,7 +117,14 @@ class TrailingSnapshot:
         yield from self._read(reading)
         failpoint("trail.copied")
         fingerprints = {piece.pointer: found for piece, found in reading.fingerprints.items()}
-        yield from self._confirm(fingerprints, {piece.pointer: one.fingerprint for piece, one in staged.items()})
+        constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
+        # A frozen weight that a replica stores needs no second reading while it has the value of the audit.
+        for item in filter(is_frozen, items):
+            pointer = item.piece.pointer
+            audited = self._recorded.audit.get(pointer)
+            if audited and destination.memory(item.piece) is None and fingerprints.get(pointer) == audited.fingerprint:
+                constant[pointer] = fingerprints.pop(pointer)
+        yield from self._confirm(fingerprints, constant)
         if self._device is not None:
             yield True  # the update need not wait while the host hashes what has arrived
 
@@ -128,7 +136,7 @@ class TrailingSnapshot:
             self._digest(complete)
         self._pages.enlarge()
 
-    def _confirm(self, copied: Mapping[str, bytes], staged: Mapping[str, bytes]) -> Work:
+    def _confirm(self, copied: Mapping[str, bytes], constant: Mapping[str, bytes]) -> Work:
         """Raise unless these fingerprints are those of the boundary.
 
         A script may swap other weights in through `.data`, and swap them out again before the evidence is read. The weights are
@@ -141,7 +149,7 @@ class TrailingSnapshot:
         for piece, found in again.fingerprints.items():
             if found != copied[piece.pointer]:
                 raise Discarded(f"{piece.pointer} was written while it was being copied")
-        self._recorded.require_unchanged(touched, {**copied, **staged})
+        self._recorded.require_unchanged(touched, {**copied, **constant})
 
     def _touched(self) -> set[str]:
         began_s = time.thread_time()

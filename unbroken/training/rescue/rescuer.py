@@ -168,6 +168,7 @@ class _Duty:
         except Exception as error:  # noqa: BLE001  a snapshot reports what is wrong with the state
             self._refuse(_reason(error))
             self._tell_refusal()
+        checkpointer.memory.refusal = self._refusal
         if self.has_guardian:
             with contextlib.suppress(UnbrokenError):
                 self.link.send(Recorded())

@@ -8,10 +8,12 @@ import warnings
 from unbroken.core import rescues
 from unbroken.core.errors import EnvironmentChanged, StoreError
 from unbroken.core.events import ROLLBACK
-from unbroken.core.hosts import own_node_name
+from unbroken.core.hosts import interface_towards, is_loopback, own_node_name
+from unbroken.core.interfaces import named_interface, requested_interfaces
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
+from unbroken.core.ports import environment
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
 from unbroken.health.doctor.findings import Finding, size
 from unbroken.health.doctor.requirements import Needs, judge_disk
@@ -100,6 +102,8 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.info(_summary(context, memory))
     else:
         _log_details(context, plan, memory, disk)
+    if len(context.nodes.groups) > 1:
+        logger.info(describe_peer_network())
     if config.is_paced:
         logger.info(f"Losing the memory snapshots costs up to {config.interval.seconds:g} s of work, plus one write. {PACED}")
     if strange := told_strange_variables():
@@ -115,11 +119,27 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.warning(f"exact resume is limited: {getattr(context.source, 'limit', '') or GRADES[context.source.grade]}")
 
 
+def describe_peer_network() -> str:
+    """Name the interface on which this node serves its snapshots to the others."""
+    master = environment("MASTER_ADDR")
+    if is_loopback(master):
+        return "Peer copies use the loopback interface."
+    if (named := named_interface()) is not None:
+        return f"Peer copies use {named.name} ({named.address}), as {named.variable} says."
+    interface = interface_towards(master)
+    route = f"the route to {master or 'node 0'}" if interface in (None, "lo") else f"{interface}, the route to {master}"
+    if requested := " and ".join(f"{name}={value}" for name, value in requested_interfaces().items()):
+        return f"Peer copies use {route}, because no running interface with a routable address matches {requested}."
+    return f"Peer copies use {route}, until probes find a faster link. NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME selects an interface."
+
+
 def _summary(context: RunContext, memory: MemoryPlan) -> str:
     """Return the settings and costs in one line, for a script that has its own loop and its own output."""
     text = f"Writing {context.config.interval}. This adds {size(memory.host_bytes)} of host memory on this node"
     if device_bytes := memory.device_bytes + context.exchange.device_bytes:
-        text += f", {size(device_bytes)} per device"
+        text += f", up to {size(device_bytes)} per device"
+    if context.exchange.device_bytes:
+        text += f" ({size(context.exchange.device_bytes)} of it for a communicator)"
     if context.room is not None:
         text += f" and up to {size(_needs(context.config, memory.state_bytes).disk_bytes)} on disk"
     if context.source.grade == "equal-world-size":

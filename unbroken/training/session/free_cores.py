@@ -28,7 +28,9 @@ class FreeCores:
         self._cpus = os.sched_getaffinity(0)
         quota = cgroups.limits().processors or math.inf
         self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
-        self._within_quota = quota - busy_threads if quota < len(self._cpus) else math.inf  # idle cores are of no use beyond it
+        self._quota = quota if quota < len(self._cpus) else math.inf  # idle cores are of no use beyond it
+        self._busy_threads = busy_threads
+        self._used_s = cgroups.cpu_seconds()
         self._looked_s, self._idle_s = clock.monotonic(), self._read_idle_s()
         self._exist = False
 
@@ -37,9 +39,20 @@ class FreeCores:
         now_s = self._clock.monotonic()
         if now_s - self._looked_s >= PERIOD_S:
             idle_s = self._read_idle_s()
-            self._exist = min((idle_s - self._idle_s) / (now_s - self._looked_s), self._within_quota) >= MIN_IDLE_CORES
+            period_s = now_s - self._looked_s
+            self._exist = min((idle_s - self._idle_s) / period_s, self._unused_quota(period_s)) >= MIN_IDLE_CORES
             self._looked_s, self._idle_s = now_s, idle_s
         return self._exist
+
+    def _unused_quota(self, period_s: float) -> float:
+        """Return the cores that the cgroup has left unused. Its usage includes threads that spin, and excludes those that sleep."""
+        if self._quota == math.inf:
+            return math.inf
+        before_s = self._used_s
+        self._used_s = cgroups.cpu_seconds()
+        if before_s is None or self._used_s is None:
+            return self._quota - self._busy_threads
+        return self._quota - (self._used_s - before_s) / period_s
 
     def _read_idle_s(self) -> float:
         """The time of low-priority threads, such as our own, counts as idle, unless training has a low priority too."""

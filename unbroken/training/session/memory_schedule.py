@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 from unbroken.core.ports import Clock
+from unbroken.training.session.slowdown import Slowdown
 
 BUDGET = 0.01
 """The share of the training time that automatic snapshots may cost, together with the work at every step."""
@@ -30,6 +31,9 @@ FIRST_TRAILING_S = 0.01
 
 GAP_PER_NODE_S = 0.01
 """The coordinator hears of each snapshot from every node. The time between two grows with the nodes, which bounds its load."""
+
+COST_LIFETIME_S = 60.0
+"""After a gap of this length, only the last cost of a trailing snapshot is kept, so that a single cheap one ends the pause."""
 
 _NUM_COSTS = 5
 
@@ -56,10 +60,18 @@ class MemorySchedule:
         num_nodes: The size of the job.
         cores: The number of cores that share the background work.
         has_replicas: Other ranks hold this rank's state.
+        on_accelerator: Trailing snapshots also take time on a device; see `Slowdown`.
     """
 
     def __init__(
-        self, every: int | Literal["off"] | None, clock: Clock, *, num_nodes: int = 1, cores: float = 1.0, has_replicas: bool = True
+        self,
+        every: int | Literal["off"] | None,
+        clock: Clock,
+        *,
+        num_nodes: int = 1,
+        cores: float = 1.0,
+        has_replicas: bool = True,
+        on_accelerator: bool = False,
     ) -> None:
         self._every, self._clock = every, clock
         self._num_nodes, self._cores = num_nodes, cores
@@ -68,6 +80,10 @@ class MemorySchedule:
         self._ended_s = clock.monotonic()
         self._has_failed = False
         self._early_due_s = self._ended_s
+        self._trailed_s = self._boundary_s = self._ended_s
+        self._slowdown = Slowdown()
+        self._on_accelerator = on_accelerator
+        self._step_kind: Literal["plain", "trailed", "other"] = "other"
         self._spent_s = 0.0
         self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
 
@@ -79,8 +95,27 @@ class MemorySchedule:
         """Return True if this rank is ready for an automatic snapshot at the coming boundary, which `trails` the next step or not."""
         if self._every is not None or self._has_failed:
             return False
-        costs_s = self._costs_s[trails] or ([FIRST_TRAILING_S] if trails else [])
-        return is_affordable(costs_s, self._clock.monotonic() - self._ended_s, self._num_nodes, self._spent_s)
+        if self._step_kind == "trailed" and self._slowdown.needs_plain_step:
+            return False
+        now_s = self._clock.monotonic()
+        costs_s = self._expected_costs_s(trails)
+        trained_s = now_s - self._ended_s
+        # Each checkpoint restarts that time. A cost that no interval pays for would otherwise never be measured again.
+        if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
+            trained_s = now_s - self._trailed_s
+        return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s)
+
+    def describe_cost(self, *, trails: bool) -> str:
+        """Say why `can_afford` is False."""
+        cost_s = statistics.median_low(self._expected_costs_s(trails) or [0.0])
+        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / BUDGET:
+            return f"{self._num_nodes} nodes take at most one every {GAP_PER_NODE_S * (self._num_nodes - 1):.2g} s"
+        return f"one costs {cost_s:.2f} s, and they may take {BUDGET:.0%} of the training time unless snapshot_every is set"
+
+    def _expected_costs_s(self, trails: bool) -> Sequence[float]:
+        if not trails:
+            return self._costs_s[False]
+        return [max(cost_s, self._slowdown.seconds) for cost_s in self._costs_s[True] or [FIRST_TRAILING_S]]
 
     def can_afford_early(self) -> bool:
         """Return True if this rank is ready for a snapshot before the evaluation or save of the coming step."""
@@ -94,6 +129,11 @@ class MemorySchedule:
 
     def is_due(self, step: int, *, is_deferred: bool) -> bool:
         """Return True to take a snapshot at the boundary of `step`. `is_deferred` tells whether any rank could not afford one."""
+        now_s = self._clock.monotonic()
+        if self._on_accelerator and self._step_kind != "other":
+            self._slowdown.add(now_s - self._boundary_s, was_trailed=self._step_kind == "trailed")
+        self._boundary_s = now_s
+        self._step_kind = "plain"
         if self._every is None:
             return not is_deferred
         return self._every != "off" and step % self._every == 0
@@ -102,9 +142,14 @@ class MemorySchedule:
         """Record a snapshot whose stall has just ended."""
         self._ended_s, self._has_failed, self._spent_s = self._clock.monotonic(), False, 0.0
         self._has_trailed = trails
+        self._step_kind = "trailed" if trails else "other"
         # The first trailing snapshot also lays out the state, so its cost alone must not delay the second.
         if trails and not self._costs_s[trails]:
             self._costs_s[trails].append(0.0)
+        elif trails and self._ended_s - self._trailed_s >= COST_LIFETIME_S:
+            self._costs_s[trails] = deque([self._costs_s[trails][-1]], _NUM_COSTS)
+        if trails:
+            self._trailed_s = self._ended_s
         if step > 0:  # the initial state has no optimizer state, so it tells little about later ones
             self._costs_s[trails].append(stall_s)
 

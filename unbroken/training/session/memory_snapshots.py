@@ -9,6 +9,7 @@ import torch
 
 from unbroken.agent.client import AgentLost
 from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.lag import LagCause
 from unbroken.core.limits import TRAILING_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.records import Piece
@@ -19,12 +20,16 @@ from unbroken.training.outline import Outline
 from unbroken.training.recovery.snapshots import Snapshots, Taken
 from unbroken.training.recovery.trailing import NeedsSlots, Recorded, TrailingSnapshot
 from unbroken.training.session.free_cores import FreeCores
+from unbroken.training.session.lag_reporter import LagReporter
 from unbroken.training.session.memory_schedule import MemorySchedule
 from unbroken.training.step.facts import Flags
 
 MAX_DISCARDS = 2
 PAUSE_S = 60.0
 """After so many trailing snapshots in a row were discarded, snapshots are taken at the boundary for this long."""
+
+ACCELERATOR_THREADS = 2
+"""The busy threads of a rank on an accelerator: training and the backend's proxy. Its pool for CPU kernels is mostly idle."""
 
 GIL_SHARE = 0.1
 """The share of a background thread's Python time that counts as a delay. The training thread spends most of a long step outside Python."""
@@ -44,6 +49,7 @@ class MemorySnapshots:
     Attributes:
         outline: That of the newest step record. While it is current, a snapshot needs no traversal.
         recorded: The step record of the boundary in progress, if a snapshot may trail it.
+        refusal: Why that boundary has no step record although records are on, or "".
     """
 
     def __init__(
@@ -58,16 +64,21 @@ class MemorySnapshots:
     ) -> None:
         self.outline: Outline | None = None
         self.recorded: Recorded | None = None
+        self.refusal = ""
         self._snapshots, self._counters, self._clock = snapshots, counters, context.clock
         self._walk, self._journal, self._digest = walk, journal, digest
         self._is_automatic = context.config.snapshot_every is None
-        self._cores = FreeCores(context.clock, busy_threads=max(map(len, context.nodes.groups)) * torch.get_num_threads())
+        self._is_off = context.config.snapshot_every == "off"
+        on_accelerator = context.device.type != "cpu"
+        threads_per_rank = ACCELERATOR_THREADS if on_accelerator else torch.get_num_threads()
+        self._cores = FreeCores(context.clock, busy_threads=max(map(len, context.nodes.groups)) * threads_per_rank)
         self.schedule = MemorySchedule(
             context.config.snapshot_every,
             context.clock,
             num_nodes=len(context.nodes.groups),
             cores=self._cores.unclaimed,
             has_replicas=context.exchange.world_size > 1 and not context.state.is_sharded,
+            on_accelerator=on_accelerator,
         )
         self._trailing: TrailingSnapshot | None = None
         self._start_s = 0.0  # what starting it cost the training thread
@@ -77,6 +88,10 @@ class MemorySnapshots:
         self._is_missing = self._needs_slots = False
         self._num_discards = 0
         self._paused_until_s = 0.0
+        self._lag = LagReporter(context, counters.step)
+        self._obstacle: tuple[LagCause, str] | None = None
+        self._failure = ""  # of the last attempt
+        self._has_warned = False
 
     @property
     def is_missing(self) -> bool:
@@ -85,7 +100,28 @@ class MemorySnapshots:
 
     def is_ready(self) -> bool:
         """Return True if this rank can afford a snapshot at the coming boundary, and has a slot for it."""
-        return self.schedule.can_afford(trails=self._was_recorded and self._may_trail()) and self._snapshots.has_spare_slot()
+        if self._is_off:
+            return False
+        self._obstacle = self._find_obstacle()
+        return self._is_automatic and self._obstacle is None
+
+    def _find_obstacle(self) -> tuple[LagCause, str] | None:
+        trails = self._was_recorded and self._may_trail()
+        if self._is_automatic and not self.schedule.can_afford(trails=trails):
+            reason = self.schedule.describe_cost(trails=trails)
+            return "cost", reason if trails else f"{reason}. Training waits for each copy, because {self._why_not_trailing()}"
+        if not self._snapshots.has_spare_slot():
+            return "no_slot", "the earlier snapshots are still being copied to a peer or written to storage"
+        if self._snapshots.is_pinning():
+            return "pinning", "their memory is still being pinned"
+        return None
+
+    def _why_not_trailing(self) -> str:
+        if not self._was_recorded:
+            return self.refusal or "the steps have no usable record"
+        if self._clock.monotonic() < self._paused_until_s:
+            return "copies in the background have failed"
+        return "no CPU core is idle"
 
     def is_ready_early(self) -> bool:
         """Like `is_ready`, for a snapshot before the step's evaluation or save."""
@@ -97,6 +133,13 @@ class MemorySnapshots:
             self._was_recorded = self.recorded is not None
         if any(rank.memory_missing for rank in rank_flags):
             self._snapshots.incomplete_step = self._due.step
+        self._lag.review(
+            self._counters.step,
+            self._snapshots.generation,
+            snapshot_step=self._snapshots.fingerprints[0],
+            obstacle=("failed", self._failure) if self._failure else self._obstacle,
+            refusal=self.refusal,
+        )
         return self.schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
 
     def take(self, began_s: float, *, early: bool = False) -> None:
@@ -131,11 +174,11 @@ class MemorySnapshots:
         error = trailing.work.result.exception()
         if error is None:
             self._num_discards = 0
+            self._failure = ""
             self._journal(Taken(trailing.step, trailing.capture_s, stall_s, trailing.size_bytes))
             return
 
-        # A write during the step is the script's right, so this is no warning.
-        logger.debug(f"the memory snapshot of step {trailing.step} was discarded: {describe(error)}")
+        self._note_failure(trailing.step, error)
         self._is_missing, self._needs_slots = True, isinstance(error, NeedsSlots)
         self._num_discards += 1
         if self._num_discards >= MAX_DISCARDS:
@@ -149,6 +192,15 @@ class MemorySnapshots:
         concurrent.futures.wait([trailing.work.result], TRAILING_WAIT_S)
         return trailing.work.cancel(TRAILING_WAIT_S / 2)
 
+    def _note_failure(self, step: int, error: BaseException) -> None:
+        """A script may write, resize or free a tensor during the step, so only other errors get a warning."""
+        self._failure = f"the memory snapshot of step {step} was discarded: {describe(error)}"
+        if self._has_warned or isinstance(error, UnbrokenError | OSError | ValueError):
+            logger.debug(self._failure)
+        else:
+            self._has_warned = True
+            logger.warning(f"{self._failure}. If this recurs, training waits for each copy, and snapshots are less frequent.")
+
     def _may_trail(self) -> bool:
         """On busy cores, a copy in the background would cost more than one at the boundary."""
         return self._clock.monotonic() >= self._paused_until_s and (self._cores.exist() or not self._is_automatic)
@@ -158,7 +210,8 @@ class MemorySnapshots:
             self._trailing = self._snapshots.trail(recorded, self._digest, is_polite=self._cores.exist(), early=self._due.early)
         except AgentLost:  # the next step reports it
             return
-        except (UnbrokenError, torch.OutOfMemoryError):
+        except (UnbrokenError, torch.OutOfMemoryError) as error:
+            self._note_failure(recorded.step, error)
             self._paused_until_s = self._clock.monotonic() + PAUSE_S
             return
         if self._trailing is not None:
@@ -168,11 +221,13 @@ class MemorySnapshots:
     def _take_now(self, step: int, began_s: float) -> None:
         try:
             pieces = self._outlined_pieces() or self._walk()
-        except TypeError:  # the next checkpoint reports what cannot be stored
+        except TypeError as error:  # the next checkpoint reports what cannot be stored
+            self._failure = str(error)
             self.schedule.failed()
             return
         early = self._due.early  # an evaluation may swap the weights, and a failed overlap would end all overlapping
         taken = self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=not early, memory_only=True, early=early)
+        self._failure = self._snapshots.error
         if taken is not None:
             self._is_missing = self._needs_slots = False
             stall_s = self._clock.monotonic() - began_s

@@ -141,21 +141,33 @@ class MonitoredConnection(Connection):
             self.drop("another rank has left the process group")
 
 
-def new_group(device: torch.device, store: Any, rank: int, world_size: int, timeout_s: float) -> Any:
-    """Create a process group outside torch.distributed's world, with the backend that is registered for the device."""
+def new_group(device: torch.device, store: Any, rank: int, world_size: int, timeout_s: float, *, is_small: bool = False) -> Any:
+    """Create a process group outside torch.distributed's world, with the backend that is registered for the device.
+
+    With `is_small`, NCCL allocates buffers for one channel instead of dozens. That limits the bandwidth, but not the latency.
+    """
     timeout = datetime.timedelta(seconds=timeout_s)
     name = dist.get_default_backend_for_device(device).upper()
     if name == "GLOO":
         return dist.ProcessGroupGloo(store, rank, world_size, timeout)
     with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):  # read by the constructor
         if name not in dist.Backend._plugins:  # torch's own, before 2.14: NCCL, XCCL
-            return getattr(c10d, f"ProcessGroup{name}")(store, rank, world_size, _options(name, timeout))
+            return getattr(c10d, f"ProcessGroup{name}")(store, rank, world_size, _options(name, timeout, is_small))
         make, is_extended = dist.Backend._plugins[name]
         if not is_extended:
             return make(store, rank, world_size, timeout)
         given = c10d._DistributedBackendOptions()  # type: ignore[attr-defined]
         given.store, given.group_rank, given.group_size, given.timeout = store, rank, world_size, timeout
-        return make(given, _options(name, timeout) if name == "NCCL" else None)
+        return make(given, _options(name, timeout, is_small) if name == "NCCL" else None)
+
+
+def new_host_group(interface: str, store: Any, rank: int, world_size: int, timeout_s: float) -> Any:
+    """Create a Gloo group on a network interface."""
+    gloo: Any = dist.ProcessGroupGloo
+    options = gloo._Options()
+    options._devices = [gloo.create_device(interface=interface)]
+    options._timeout = datetime.timedelta(seconds=timeout_s)
+    return gloo(store, rank, world_size, options)
 
 
 def binding_groups_to(device: torch.device) -> AbstractContextManager[None]:
@@ -193,11 +205,13 @@ def release_cache(device: torch.device) -> None:
         module.empty_cache()
 
 
-def _options(name: str, timeout: datetime.timedelta) -> Any:
+def _options(name: str, timeout: datetime.timedelta, is_small: bool) -> Any:
     options = getattr(c10d, f"ProcessGroup{name}").Options()
     options._timeout = timeout
     if name == "NCCL":
         options.config.blocking = 0  # or an abort may wait forever for a peer that died while connecting
+        if is_small:
+            options.config.min_ctas = options.config.max_ctas = 1
     return options
 
 

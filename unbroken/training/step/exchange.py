@@ -2,6 +2,9 @@
 
 A failed attempt drops the groups, so peers fail promptly instead of timing out. All ranks can then create new groups under a new name in
 the same store.
+
+NCCL's buffers take device memory that a full job does not have: hundreds of MB for a communicator, and gigabytes once it has run an
+all-to-all. Bulk data in host memory therefore travels over Gloo, and a loop that reduces its own gradients gets one small communicator.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from torch.distributed import distributed_c10d as c10d
 from torch.distributed.rendezvous import rendezvous
 
 from unbroken.core.codec.digest import digest
-from unbroken.core.hosts import node_timeout_s
+from unbroken.core.hosts import interface_between_hosts, node_timeout_s, own_ipv4
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.order.schedule import Stage
 from unbroken.core.ports import environment, failpoint, temporary_environment
@@ -36,6 +39,7 @@ from unbroken.training.step.connection import (
     free_bytes,
     lazy_options,
     new_group,
+    new_host_group,
     release_cache,
 )
 from unbroken.training.step.rounds import launch_round
@@ -46,8 +50,13 @@ DIRECT_RANKS = 16
 
 SLOWEST_BYTES_PER_S = 1e6
 
-STAGING_BYTES = 64 << 20
-"""The most of a host buffer that passes through an accelerator's memory at a time."""
+STAGING_BYTES = 4 << 20
+"""The most of a gathered message that passes through an accelerator's memory at a time."""
+
+_MIN_STAGED_WORDS = 16
+
+BROADCAST_BYTES = 64 << 20
+_HOST = torch.device("cpu")
 
 _times_named: Counter[str] = Counter()
 """Connections per group name in this process, so that a script's second run does not read the first one's addresses."""
@@ -77,19 +86,26 @@ class Exchange:
     On an accelerator, `scatter` and `gather` are only queued on the current stream: call `confirm` before their results change any state.
     The other collectives wait for the device and check their results.
 
+    Args:
+        device: Where the collectives' tensors are.
+        timeout_s: The limit for one collective.
+        is_light: It carries only small messages, from one thread. On an accelerator it then has one communicator with one channel,
+            and its parts are on the hosts.
+
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with each connection.
-        device_bytes: The device memory that the backend took for the current connection, as far as the driver reports it.
     """
 
-    def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
+    def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S, *, is_light: bool = False) -> None:
         self.timeout_s = timeout_s
         self.rank = dist.get_rank() if dist.is_initialized() else 0
         self.world_size = dist.get_world_size() if dist.is_initialized() else 1
         self.device = device
         self._connection = Connection([])
         self.store: Any = None
-        self.device_bytes = 0
+        self._is_light = is_light
+        self._device_bytes = 0
+        self._interface: str | None = None  # for Gloo, beside an accelerator's backend
         self._uses_all_to_all = False
         self._name = ""
         self._root_store: Any = None
@@ -104,6 +120,11 @@ class Exchange:
         made._uses_all_to_all = True  # it is connected in the middle of training, when its members may be in different places
         return made
 
+    @property
+    def device_bytes(self) -> int:
+        """The device memory that the backend took for the current connection and its parts, as far as the driver reports it."""
+        return self._device_bytes + sum(part.device_bytes for part in self._parts.values())
+
     def as_connected(self) -> Exchange:
         """Return a copy bound to the current group, so that work in flight cannot continue on a later group."""
         return copy.copy(self)
@@ -112,26 +133,39 @@ class Exchange:
         """Return an exchange among `members`, which must include this rank. It connects and is abandoned together with this one."""
         if len(members) == self.world_size:
             return self
-        which = f"of {digest(msgspec.msgpack.encode(members))[:16]}"  # it goes into store keys, whose length is limited
+        return self._lasting_part(members, _HOST if self._is_light else self.device)
+
+    def host_part(self, members: list[int]) -> Exchange:
+        """Like `part`, for tensors in host memory. It takes no device memory."""
+        if self.device.type == "cpu":
+            return self.part(members)
+        return self._lasting_part(members, _HOST)
+
+    def _lasting_part(self, members: list[int], device: torch.device) -> Exchange:
+        which = f"{device.type} of {digest(msgspec.msgpack.encode(members))[:16]}"  # it goes into store keys, whose length is limited
         if which not in self._parts:
-            made = Exchange.among(self.device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
-            made._uses_all_to_all = self._uses_all_to_all
-            self._parts[which] = made
+            made = self._parts[which] = self._new_part(members, device)
             if self._name:
                 made.connect(f"{self._name}/{which}")
         return self._parts[which]
 
+    def _new_part(self, members: list[int], device: torch.device) -> Exchange:
+        made = Exchange.among(device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
+        made._uses_all_to_all = self._uses_all_to_all
+        made._is_light = self._is_light
+        made._interface = self._interface
+        return made
+
     @contextmanager
     def temporary_part(self, members: list[int]) -> Iterator[Exchange]:
-        """Like `part`, but for the block only, and not prepared for all-to-alls. No member may leave while another still uses it."""
-        if len(members) == self.world_size:
+        """Like `host_part`, but for the block only. No member may leave while another still uses it."""
+        if len(members) == self.world_size and self.device.type == "cpu":
             yield self
             return
         who = digest(msgspec.msgpack.encode(members))[:16]
         self._temporary_parts[self._name, who] += 1
         which = f"time {self._temporary_parts[self._name, who]} of {who}"
-        made = self._parts[which] = Exchange.among(self.device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
-        made._uses_all_to_all = False
+        made = self._parts[which] = self._new_part(members, _HOST)
         try:
             made.connect(f"{self._name}/{which}")
             yield made
@@ -156,6 +190,7 @@ class Exchange:
         self._name = name
         self._connect(name)
         for which, part in self._parts.items():
+            part._interface = self._interface
             part.connect(f"{name}/{which}")
 
     def _connect(self, name: str) -> None:
@@ -167,11 +202,11 @@ class Exchange:
             store = c10d.PrefixStore(f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store())
             _times_named[name] += 1
         # Collectives are matched by order, so those that may overtake others need a second group. Direct sends have tags for that.
-        stores = [store] if self._is_direct else [store, c10d.PrefixStore("aside", store)]
+        stores = [store] if self._is_direct or self._is_light else [store, c10d.PrefixStore("aside", store)]
         release_cache(self.device)
         free_before = free_bytes(self.device)
         try:
-            groups = [new_group(self.device, own, self.rank, self.world_size, self.timeout_s) for own in stores]
+            groups = list(map(self._new_group, stores))
         except RuntimeError as error:
             raise ExchangeFailed(f"could not connect {self.world_size} ranks: {error}") from error
         self.store = c10d.PrefixStore("board", store)
@@ -180,7 +215,12 @@ class Exchange:
         else:
             self._connection = MonitoredConnection(groups, store, self.world_size)
             self._run_each_collective()
-            self.device_bytes = max(free_before - free_bytes(self.device), 0)
+            self._device_bytes = max(free_before - free_bytes(self.device), 0)
+
+    def _new_group(self, store: Any) -> Any:
+        if fails_by_itself(self.device) and self._interface is not None:
+            return new_host_group(self._interface, store, self.rank, self.world_size, self.timeout_s)
+        return new_group(self.device, store, self.rank, self.world_size, self.timeout_s, is_small=self._is_light)
 
     def prepare_all_to_all(self) -> None:
         """Connect every pair of ranks, now and with each later connection. Call on all ranks, before training fills the device."""
@@ -190,18 +230,24 @@ class Exchange:
         release_cache(self.device)
         free_before = free_bytes(self.device)
         self._run_each_collective()
-        self.device_bytes += max(free_before - free_bytes(self.device), 0)
+        self._device_bytes += max(free_before - free_bytes(self.device), 0)
 
     def _run_each_collective(self) -> None:
-        """NCCL allocates its buffers at the first collective of each kind. By the first backward pass, torch may have all the memory."""
-        one, many = (torch.zeros(size, dtype=torch.int64, device=self.device) for size in (1, self.world_size))
+        """NCCL allocates its buffers at the first collective of each kind. By the first backward pass, torch may have all the memory.
+
+        The gather carries the hosts' addresses. A job on accelerators may never have used Gloo, whose default interface is often wrong.
+        """
+        master = environment("MASTER_ADDR")
+        one = torch.tensor([own_ipv4(master)], dtype=torch.int64, device=self.device)
+        many = one.new_zeros(self.world_size)
         for aside in (False, True):
             self._wait("exchange.connect", lambda group: [group._allgather_base(many, one)], aside=aside)
         self._wait("exchange.connect", lambda group: [group.allreduce([one], dist.AllreduceOptions())])
         if self._uses_all_to_all:
             self._wait("exchange.connect", lambda group: [all_to_all_once(group, self.world_size, self.device)])
-        torch.accelerator.current_stream(self.device).synchronize()
+        addresses = many.tolist()  # waits for all of them
         self.require_connected()
+        self._interface = interface_between_hosts(master, max(addresses))
 
     def abandon(self) -> None:
         """Drop the groups. The collectives in which peers wait for this rank fail."""
@@ -283,12 +329,16 @@ class Exchange:
             return row[None]
         words = np.frombuffer(bytearray(row.tobytes() + bytes(-row.nbytes % 8 + 8)), np.int64)
         words[-1] = ~words.sum()
-        out = torch.zeros(self.world_size * len(words), dtype=torch.int64, device=self.device)
-        table = self.gather(torch.from_numpy(words).to(self.device), out, aside=aside).cpu().numpy().reshape(self.world_size, -1)
+        width = len(words) if self.device.type == "cpu" else max(_MIN_STAGED_WORDS, STAGING_BYTES // (8 * self.world_size))
+        table = np.hstack([self._gather_words(words[start : start + width], aside) for start in range(0, len(words), width)])
         self.require_connected()
         if (table.sum(axis=1) != -1).any():
             raise ExchangeFailed("a collective returned corrupt data")
         return np.frombuffer(table.view(np.uint8)[:, : row.nbytes].tobytes(), row.dtype).reshape(self.world_size, *row.shape)
+
+    def _gather_words(self, words: NDArray[np.int64], aside: bool) -> NDArray[np.int64]:
+        out = torch.zeros(self.world_size * len(words), dtype=torch.int64, device=self.device)
+        return self.gather(torch.from_numpy(words).to(self.device), out, aside=aside).cpu().numpy().reshape(self.world_size, -1)
 
     def all_reduce(self, tensor: torch.Tensor, op: Any) -> None:
         """Reduce an integer tensor in place with the `ReduceOp` `op`."""
@@ -329,13 +379,10 @@ class Exchange:
         return tensor
 
     def broadcast_bytes(self, data: memoryview, source: int) -> None:
-        """Overwrite a host buffer with that of the rank `source`, whose own may be read-only."""
+        """Overwrite a host buffer with that of the rank `source`, whose own may be read-only. For an exchange on the hosts."""
         host = torch.from_numpy(np.frombuffer(bytearray(data) if data.readonly else data, np.uint8))
-        for part in torch.split(host, STAGING_BYTES):
-            if self.device.type == "cpu" or self.rank == source:
-                self.broadcast(part.to(self.device), source)
-            else:
-                part.copy_(self.broadcast(torch.empty_like(part, device=self.device), source))
+        for part in torch.split(host, BROADCAST_BYTES):
+            self.broadcast(part, source)
 
     @property
     def _is_direct(self) -> bool:
@@ -368,7 +415,7 @@ class Exchange:
         if not (groups := self._connection.groups):
             raise RuntimeError("the ranks are not connected")
         failpoint(name)
-        for work in start(groups[aside]):
+        for work in start(groups[-1] if aside else groups[0]):
             work.wait()
 
 

@@ -32,6 +32,7 @@ from unbroken.core.ownership import (
 )
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
+from unbroken.snapshot.capture.device_copy import host_range
 from unbroken.state.tensors import Placed, host_bytes
 from unbroken.store.pipeline import on_own_cores
 from unbroken.training.step.exchange import Exchange
@@ -168,5 +169,4 @@ def _slice(data: Data, start: int, end: int | None) -> memoryview:
         data = data.obj.tensor
     if not isinstance(data, torch.Tensor):
         return memoryview(data)[start:end]
-    flat = data.detach().resolve_conj().resolve_neg().contiguous().as_strided((data.numel(),), (1,))
-    return host_bytes(flat.view(torch.uint8)[start:end])
+    return host_bytes(host_range(data, start, data.nbytes if end is None else end))

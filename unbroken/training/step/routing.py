@@ -1,7 +1,7 @@
 """Send messages between any ranks without connecting all pairs.
 
-NCCL connects two ranks at their first all-to-all, even for zero bytes, which takes minutes among a few hundred GPUs. So a message travels
-through small groups instead. Each stage corrects one digit of the rank number, and a rank meets only the members of its groups.
+A message travels through small groups of Gloo, because NCCL's first all-to-all takes gigabytes of device memory. Each stage corrects one
+digit of the rank number, and a rank meets only the members of its groups.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ def route(exchange: Exchange, values: Mapping[int, Any], as_type: Any) -> dict[i
         outgoing: list[list[_Letter]] = [[] for _ in range(stage.size)]
         for letter in letters:
             outgoing[stage.position(letter[1])].append(letter)
-        letters = [letter for arrived in _all_to_all(exchange.stage(stage), outgoing) for letter in arrived]
+        group = exchange.host_part(list(stage.members(exchange.rank)))
+        letters = [letter for arrived in _all_to_all(group, outgoing) for letter in arrived]
     return {sender: msgspec.msgpack.decode(data, type=as_type) for sender, _, data in letters}
 
 
@@ -35,7 +36,5 @@ def _all_to_all(group: Exchange, outgoing: Sequence[list[_Letter]]) -> list[list
     sent, words = [len(frame) for frame in frames], [8] * group.world_size
     sizes = torch.tensor(sent, dtype=torch.int64, device=group.device).view(torch.uint8)
     received = group.scatter(sizes, words, words).view(torch.int64).tolist()
-    group.confirm()
-    data = group.scatter(torch.frombuffer(bytearray().join(frames), dtype=torch.uint8).to(group.device), sent, received).cpu()
-    group.confirm()
+    data = group.scatter(torch.frombuffer(bytearray().join(frames), dtype=torch.uint8), sent, received)
     return [msgspec.msgpack.decode(part.numpy().data, type=list[_Letter]) for part in torch.split(data, received)]

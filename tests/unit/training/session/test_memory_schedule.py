@@ -1,5 +1,7 @@
 """The pace of automatic memory snapshots, on a virtual clock."""
 
+import random
+
 import pytest
 
 from tests.rigs.agent_end import HandClock
@@ -118,3 +120,41 @@ def test_the_option(given, taken):
 def test_a_time_is_refused_with_the_choices():
     with pytest.raises(ValueError, match=r'snapshot_every.*"5 steps", "auto" or "off"'):
         configure(None, None, {"snapshot_every": "10s"})
+
+
+def trail_for_an_hour(*, waits_s=(), device_s=0.0, noise_s=0.0, **job):
+    """Return the number of trailing snapshots in 1,800 steps of 2 s, with a checkpoint every 30. `device_s` shows in no timer."""
+    clock, dice, waits_s = HandClock(), random.Random(0), iter(waits_s)
+    schedule, count = MemorySchedule(None, clock, **job), 0
+    for step in range(1, 1801):
+        clock.sleep(2 + dice.uniform(-noise_s, noise_s))
+        is_due = schedule.is_due(step, is_deferred=not schedule.can_afford(trails=True))
+        if step % 30 == 0:
+            schedule.took(step, 0.1)
+        elif is_due:
+            schedule.took(step, 0.002, trails=True)
+            schedule.add_hidden(next(waits_s, 0.0), 0.0)
+            clock.sleep(device_s)
+            count += 1
+    return count
+
+
+@pytest.mark.parametrize("num_slow", [2, 5])
+def test_trailing_returns_after_snapshots_that_no_checkpoint_interval_pays_for(num_slow):
+    assert trail_for_an_hour(waits_s=[0.7] * num_slow) >= 1740 - 36 * (num_slow - 1)
+
+
+def test_snapshots_that_stay_slow_are_tried_within_the_budget():
+    assert 0.9 * BUDGET < trail_for_an_hour(waits_s=[0.7] * 1800) * 0.7 / 3600 < 1.05 * BUDGET
+
+
+@pytest.mark.parametrize("device_s", [0.065, 0.4])
+def test_the_time_that_a_snapshot_takes_on_the_device_is_charged(device_s):
+    until_measured = 45
+    count = trail_for_an_hour(device_s=device_s, noise_s=0.01, on_accelerator=True)
+    assert 0.5 * BUDGET < (count - until_measured) * device_s / 3600 < 1.1 * BUDGET
+
+
+@pytest.mark.parametrize("noise_s", [0.0, 0.5])
+def test_steps_of_uneven_length_are_not_taken_for_a_cost(noise_s):
+    assert trail_for_an_hour(noise_s=noise_s, on_accelerator=True) > 0.97 * 1740

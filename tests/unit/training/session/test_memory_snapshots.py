@@ -10,7 +10,7 @@ import torch
 from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.ports import arm
-from unbroken.snapshot.capture import huge_pages
+from unbroken.snapshot.capture import copying, huge_pages, trailing
 from unbroken.training.session import memory_schedule, slot_planning
 from unbroken.training.session.free_cores import FreeCores
 
@@ -164,3 +164,29 @@ def test_automatic_snapshots_trail_only_while_cores_are_free(directory, monkeypa
     arm("trail.copied", lambda: trailed.append(1))
     train(directory, snapshot_every="auto")
     assert len(captured(directory)) > 3 and bool(trailed) == are_free
+
+
+def test_an_unexpected_failure_behind_the_step_gets_one_warning(directory, capsys):
+    arm("trail.copied", lambda: len(0))
+    assert train(directory) == (0, plain())
+    assert capsys.readouterr().err.count("was discarded: TypeError") == 1
+
+
+def test_a_frozen_weight_that_a_replica_stores_is_read_once_per_snapshot(directory, request):
+    read, original, monkeypatch = [], trailing.Reading.read, pytest.MonkeyPatch()
+    request.addfinalizer(monkeypatch.undo)
+
+    def after(job, step):
+        snapshots = job.run._loop._session.checkpointer._snapshots
+        if step == 4:
+            snapshots._layouts.clear()
+            snapshots._frozen.close()
+            monkeypatch.setattr(copying, "left_to_others", lambda items, *_: {item.piece for item in filter(copying.is_frozen, items)})
+            monkeypatch.setattr(trailing.Reading, "read", lambda self: read.extend(self._items) or original(self))
+        if step == 5:
+            monkeypatch.undo()
+            snapshots._layouts.clear()
+
+    train(directory, after=after)
+    pointers = [item.piece.pointer for item in read]
+    assert [pointers.count(f"/model/parameters/{layer}.weight") for layer in (0, 4)] == [2, 1]

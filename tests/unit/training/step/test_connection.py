@@ -35,3 +35,5 @@ def test_a_group_is_non_blocking_and_on_the_runs_gpu(plugins, monkeypatch):
     group = new_group(torch.device("cuda", 2), dist.HashStore(), 0, 2, 60)
     assert (group.gpu, group.options.config.blocking) == (2, 0)
     assert os.environ["LOCAL_RANK"] == "0"
+    assert not hasattr(group.options.config, "max_ctas")
+    assert new_group(torch.device("cuda", 2), dist.HashStore(), 0, 2, 60, is_small=True).options.config.max_ctas == 1

@@ -38,10 +38,18 @@ def sketch_weights(items: Iterable[Item]) -> Sketch:
     chosen = np.searchsorted(ends, (np.arange(NUM_TENSORS) + 0.5) * ends[-1] / NUM_TENSORS, side="right")
     sketch = {}
     for piece, tensor in (weights[number] for number in sorted(set(chosen))):
-        flat = tensor.detach().reshape(-1)
-        sample = flat[:: flat.numel() // NUM_SAMPLES | 1][:NUM_SAMPLES].cpu()
+        sample = _sample(tensor.detach()).cpu()
         sketch[f"{piece.pointer} {piece.shape}"] = (sample.real if sample.is_complex() else sample).float().contiguous().numpy().tobytes()
     return sketch
+
+
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
+    stride = tensor.numel() // NUM_SAMPLES | 1
+    if tensor.is_contiguous():
+        return tensor.reshape(-1)[::stride][:NUM_SAMPLES]
+    # Flattening would copy the whole tensor, on a device that may be full.
+    indices = range(0, tensor.numel(), stride)[:NUM_SAMPLES]
+    return torch.stack([tensor[tuple(map(int, np.unravel_index(index, tensor.shape)))] for index in indices])
 
 
 def judge_weights(created: Sketch, now: Sketch, trained: Sketch, *, has_other_source: bool) -> Verdict:
