@@ -261,6 +261,7 @@ PRINTED_RECORDS = {
     "doctor": "unbroken.health.doctor.examine.Report",
     "health evaluate": "unbroken.health.learning.scoring.Score",
     "materialize": "unbroken.training.run_loop.materialize.Materialized",
+    "selftest": "unbroken.cli.selftest.main.SelfTestResult",
     "preflight": "unbroken.health.job.preflight.Preflight",
 }
 """The commands that need processes or data sets, and the records that they print."""

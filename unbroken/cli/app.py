@@ -39,6 +39,7 @@ from unbroken.cli import (
 )
 from unbroken.cli.demo import command as demo
 from unbroken.cli.output import fail
+from unbroken.cli.selftest import command as selftest
 
 COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
     "Train": {
@@ -62,6 +63,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
     "Check": {
         "doctor": doctor.command,
         "preflight": preflight.command,
+        "selftest": selftest.command,
         "check": check.command,
         "verify": verify.command,
         "certify": certify.command,

@@ -46,6 +46,8 @@ class Job(ExitStack):
         step: The step that rank 0 has printed last.
     """
 
+    owner = "the demo"
+
     def __init__(self, directory: Path, script_args: Sequence[str], tell: Tell) -> None:
         super().__init__()
         self.directory = directory
@@ -63,17 +65,25 @@ class Job(ExitStack):
         self, node: str, flags: Sequence[str], faults: Sequence[Fault] = (), settings: Mapping[str, str] | None = None, devices: str = ""
     ) -> None:
         """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings. `devices` names its simulated GPUs."""
+        given = {"faults": msgspec.json.encode(faults).decode(), "fault_log": self.fault_log, **(settings or {})}
+        variables = {f"UNBROKEN_{name.upper()}": str(value) for name, value in given.items()}
+        self.spawn(node, ["-m", "unbroken", "run", *flags, *self._script], variables | {"CUDA_VISIBLE_DEVICES": devices})
+
+    def spawn(self, node: str, arguments: Sequence[str], variables: Mapping[str, str], cwd: Path | None = None) -> None:
+        """Start Python as a node's launcher, with these variables in place of the user's settings."""
         (self._scratch / node).mkdir(mode=0o700, exist_ok=True)
-        given = {"faults": msgspec.json.encode(faults).decode(), "fault_log": self.fault_log, "config": self._scratch / "unbroken.toml"}
         environment = {name: value for name, value in whole_environment().items() if not name.startswith(_USER_SETTINGS)}
-        environment |= {f"UNBROKEN_{name.upper()}": str(value) for name, value in {**given, **(settings or {})}.items()}
+        environment |= {"UNBROKEN_CONFIG": str(self._scratch / "unbroken.toml"), **variables}
         environment |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR"), str(self._scratch / node)) | {"OMP_NUM_THREADS": "1"}
-        environment["CUDA_VISIBLE_DEVICES"] = devices
-        command = [sys.executable, "-c", _DIE_WITH_DEMO, sys.executable, "-m", "unbroken", "run", *flags, *self._script]
+        command = [sys.executable, "-c", _DIE_WITH_DEMO, sys.executable, *arguments]
         with open(self.output, "ab") as output:
             self.nodes[node] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment, start_new_session=True
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment, cwd=cwd, start_new_session=True
             )
+
+    def processes(self, node: str) -> Iterable[tuple[int, int]]:
+        """Return the pid of each process of a node, with a pidfd that the caller must close."""
+        return processes_with(f"XDG_RUNTIME_DIR={self._scratch / node}")
 
     def kill(self, nodes: Iterable[str]) -> int:
         """Kill all processes of these nodes as a power failure does: none sees another one die. Returns their number."""
@@ -82,7 +92,7 @@ class Job(ExitStack):
         while count < len(frozen):  # a process may fork before it is frozen
             count = len(frozen)
             for name in names:
-                for pid, fd in processes_with(f"XDG_RUNTIME_DIR={self._scratch / name}"):
+                for pid, fd in self.processes(name):
                     signal_process(pid, fd, signal.SIGSTOP)
                     if frozen.setdefault(pid, fd) != fd:
                         os.close(fd)
@@ -112,7 +122,7 @@ class Job(ExitStack):
             if any(codes) or None not in codes or self._clock.monotonic() > deadline_s:
                 why = f"ended with exit code {next(filter(None, codes), 0)}" if any(codes) or None not in codes else "timed out"
                 tail = self.output.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
-                raise GaveUp(f"The job in {self.directory} {why} while the demo waited for {what}. The end of {self.output}:\n{tail}")
+                raise GaveUp(f"The job in {self.directory} {why} while {self.owner} waited for {what}. The end of {self.output}:\n{tail}")
             self._clock.sleep(POLL_S)
 
     def finish(self) -> None:
@@ -134,13 +144,17 @@ class Job(ExitStack):
         """Return the faults so far."""
         return read_strikes(str(self.fault_log))
 
-    def read_progress(self) -> None:
-        """Update `step` from the output, and report it."""
+    def new_output(self) -> bytes:
+        """Return the output from the first line that was not complete at the last call."""
         with open(self.output, "rb") as file:
             file.seek(self._read_bytes)
             fresh = file.read()
         self._read_bytes += fresh.rfind(b"\n") + 1
-        for step, loss in _STEP_LINE.findall(fresh)[-1:]:
+        return fresh
+
+    def read_progress(self) -> None:
+        """Update `step` from the output, and report it."""
+        for step, loss in _STEP_LINE.findall(self.new_output())[-1:]:
             self.step = int(step)
             self._tell(Told("progress", f"step {self.step}, loss {loss.decode()}"))
 

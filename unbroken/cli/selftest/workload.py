@@ -1,0 +1,79 @@
+"""What the self-test's scripts share: their settings, their device, and the lines from which they are measured."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+import time
+from typing import Any
+
+import msgspec
+import torch
+from msgspec import Struct
+
+MARK = b"selftest: "
+
+
+class Workload(Struct, frozen=True, kw_only=True):
+    """A script's only argument, as JSON. `pretrained` is a folder that all launches share."""
+
+    job: str
+    device: str
+    pretrained: str
+    steps: int
+    width: int
+    depth: int
+    context: int
+    batch: int
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """A rank's line after a step. Its last line has the digest of its `weights` instead.
+
+    Attributes:
+        device_bytes: All memory in use on its device, as the driver counts it. That includes NCCL's buffers and torch's cache.
+    """
+
+    rank: int
+    pid: int
+    time_s: float
+    step: int = 0
+    device_bytes: int | None = None
+    weights: str = ""
+
+
+def set_up() -> tuple[Workload, torch.device]:
+    """Read the settings, select this rank's device, and make its kernels deterministic where torch can."""
+    workload = msgspec.json.decode(sys.argv[1], type=Workload)
+    torch.use_deterministic_algorithms(True)
+    torch.manual_seed(0)
+    if workload.device == "cpu":
+        return workload, torch.device("cpu")
+    index = int(os.environ["LOCAL_RANK"])
+    torch.accelerator.set_device_index(index)
+    return workload, torch.device(workload.device, index)
+
+
+def report_step(step: int, device: torch.device) -> None:
+    """Print that a step has ended."""
+    module = torch.get_device_module(device)
+    if not hasattr(module, "mem_get_info"):
+        _print(step=step)
+        return
+    free_bytes, total_bytes = module.mem_get_info(device)
+    _print(step=step, device_bytes=total_bytes - free_bytes)
+
+
+def report_weights(model: torch.nn.Module) -> None:
+    """Print a digest of this rank's weights or shards. It uses none of the code under test."""
+    digest = hashlib.sha256()
+    for parameter in model.parameters():
+        shard = parameter.to_local() if hasattr(parameter, "to_local") else getattr(parameter, "ds_tensor", parameter)
+        digest.update(shard.data.cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
+    _print(weights=digest.hexdigest())
+
+
+def _print(**fields: Any) -> None:
+    report = Report(rank=int(os.environ["RANK"]), pid=os.getpid(), time_s=time.monotonic(), **fields)
+    os.write(1, MARK + msgspec.json.encode(report) + b"\n")  # one write, so that the ranks' lines do not mix
