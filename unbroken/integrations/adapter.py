@@ -34,10 +34,11 @@ from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from typing_extensions import Self
 
+from unbroken.core.patches import Patch
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import do_nothing, replaced
+from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.resume_order import ResumeOrder
 from unbroken.integrations.versions import check_version, require_attributes
@@ -258,7 +259,7 @@ class Adapter:
         require_attributes(owner, replacements, self.package, self.lowest, self.untested)
         for name in replacements:
             self.original[name] = getattr(owner, name)
-        self.exit_stack.enter_context(replaced(owner, **replacements))
+        self.exit_stack.enter_context(Patch(owner, **replacements))
 
     def open(self) -> bool:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.

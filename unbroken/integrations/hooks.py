@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from typing_extensions import Unpack
@@ -41,31 +40,6 @@ def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:
     """Return whether user code implements any of the named methods. If not, a restart needs no copy of the state to undo them."""
     hooks = (getattr(owner, name) for owner in owners for name in names)
     return any(not str(getattr(hook, "__module__", "")).startswith(_FRAMEWORKS) for hook in hooks)
-
-
-@contextmanager
-def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Give an object these attributes for a while. Afterwards its `__dict__` is as before, which a scheduler's state depends on."""
-    own = vars(owner)
-    before = {name: own[name] for name in attributes if name in own}
-    own.update(attributes)
-    try:
-        yield
-    finally:
-        for name in attributes:
-            own.pop(name, None)
-        own.update(before)
-
-
-@contextmanager
-def with_method(kind: type, name: str, method: Callable[..., Any]) -> Iterator[None]:
-    """Replace a method of a class for a while."""
-    original = getattr(kind, name)
-    setattr(kind, name, method)
-    try:
-        yield
-    finally:
-        setattr(kind, name, original)
 
 
 def length_of(dataset: Any) -> int:

@@ -16,6 +16,7 @@ from typing import Any
 
 from unbroken.compat.transformers import is_split, split_epochs
 from unbroken.core.errors import Refused
+from unbroken.core.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface_legacy import LegacyLoop
@@ -147,7 +148,7 @@ def _wrap_train(kind: Any) -> None:
         return theirs(self, *args, **given)
 
     vars(train)["asks_unbroken"] = True
-    kind.train = train
+    Patch(kind, train=train)
 
 
 def _trainer_of(callback: TrainerCallback) -> Any:

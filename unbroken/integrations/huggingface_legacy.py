@@ -15,9 +15,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
-from unbroken.integrations.hooks import replaced
+from unbroken.core.patches import Patch
 from unbroken.integrations.huggingface_loop import TrainerLoop, numbers_in
-from unbroken.integrations.huggingface_state import WRAPPED, copied, filled
+from unbroken.integrations.huggingface_state import WRAPPED
+from unbroken.integrations.plain_values import copied, filled
 
 
 class _Group(list[Any]):
@@ -61,7 +62,7 @@ class LegacyLoop(TrainerLoop):
     def _take_over_methods(self) -> None:
         super()._take_over_methods()
         self.original["_run_epoch"] = self._rest_of_epoch
-        self.exit_stack.enter_context(replaced(self.trainer, **{HOOK: self._run_epoch}))
+        self.exit_stack.enter_context(Patch(self.trainer, may_add=True, **{HOOK: self._run_epoch}))
 
     def stepped(self) -> None:
         if self._engine is None or self.skips_step:

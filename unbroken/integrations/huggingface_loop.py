@@ -14,11 +14,12 @@ from torch.utils.data import DataLoader
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
+from unbroken.core.patches import Patch
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
 from unbroken.integrations.best_model import restore_for_trainer
-from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of, replaced
+from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of
 from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.stop_flags import watch_stop_flag
@@ -388,10 +389,10 @@ class TrainerLoop(Adapter):
         trainer = self.trainer
         zero = torch.zeros((), device=trainer.args.device)
         loss = zero + _recent_loss(trainer) / num_batches
-        self._skipping.enter_context(replaced(trainer, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
-        self._skipping.enter_context(replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
-        self._skipping.enter_context(replaced(trainer.optimizer, step=do_nothing))
-        self._skipping.enter_context(replaced(trainer.lr_scheduler, step=do_nothing))
+        self._skipping.enter_context(Patch(trainer, may_add=True, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
+        self._skipping.enter_context(Patch(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
+        self._skipping.enter_context(Patch(trainer.optimizer, step=do_nothing))
+        self._skipping.enter_context(Patch(trainer.lr_scheduler, may_add=True, step=do_nothing))
         return [{} for _ in batches], None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:

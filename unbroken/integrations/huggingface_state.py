@@ -8,7 +8,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-import torch
+from unbroken.integrations.plain_values import copied, filled, plain
 
 COUNTED = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
 """Of a TrainerState: what training moves, the same on every rank. What the script's arguments say is not taken from a checkpoint."""
@@ -178,33 +178,6 @@ def _is_flat(entry: Any) -> bool:
 
 def _shifted(factor: Callable[[int], float], offset: int, step: int) -> float:
     return factor(step - offset)
-
-
-def copied(value: Any) -> Any:
-    """Containers are copied, and are plain ones; a tensor in them is never changed in place."""
-    if isinstance(value, Mapping):
-        return {key: copied(inner) for key, inner in value.items()}
-    return [copied(inner) for inner in value] if isinstance(value, list) else value
-
-
-def filled(live: Any, saved: Any, device: torch.device) -> Any:
-    """Move the tensors in `saved` to the device. Live dicts are filled in place, because some are defaultdicts."""
-    if torch.is_tensor(saved):
-        return saved.to(device)
-    if isinstance(saved, list):
-        return [filled(None, inner, device) for inner in saved]
-    if not isinstance(saved, dict):
-        return saved
-    live = live if isinstance(live, dict) else {}
-    entries = {key: filled(live.get(key), value, device) for key, value in saved.items()}
-    live.clear()
-    live.update(entries)
-    return live
-
-
-def plain(value: Any) -> Any:
-    """A number of NumPy or torch as one of Python."""
-    return value.item() if torch.is_tensor(value) or type(value).__module__ == "numpy" else value
 
 
 def _number(value: Any) -> Any:

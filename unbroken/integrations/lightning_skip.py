@@ -6,7 +6,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.integrations.hooks import do_nothing, replaced
+from unbroken.core.patches import Patch
+from unbroken.integrations.hooks import do_nothing
 
 
 class SkippedStep:
@@ -35,7 +36,7 @@ class SkippedStep:
             (loop, {"update_lr_schedulers": update_epoch_schedulers}),
             (loop._warning_cache, {"warn": do_nothing}),
         ):
-            self._hidden.enter_context(replaced(owner, **attributes))
+            self._hidden.enter_context(Patch(owner, may_add=True, **attributes))
 
     def _take(self, batch: Any, **_: Any) -> None:
         self._batches.append(batch)

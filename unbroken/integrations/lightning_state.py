@@ -13,10 +13,11 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
+from unbroken.core.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations import lightning_callbacks as builtin
-from unbroken.integrations.hooks import do_nothing, replaced
-from unbroken.integrations.huggingface_state import plain
+from unbroken.integrations.hooks import do_nothing
+from unbroken.integrations.plain_values import plain
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
 
@@ -227,10 +228,10 @@ class RankPart:
         trainer = self._trainer
         connector = self._trainer._checkpoint_connector
         with ExitStack() as stack:
-            stack.enter_context(replaced(connector, _get_lightning_module_state_dict=self._local_weights))
-            stack.enter_context(replaced(trainer.strategy, optimizer_state=_local_optimizer_state))
+            stack.enter_context(Patch(connector, _get_lightning_module_state_dict=self._local_weights))
+            stack.enter_context(Patch(trainer.strategy, optimizer_state=_local_optimizer_state))
             for owner in (self._module, *trainer.callbacks):
-                stack.enter_context(replaced(owner, on_save_checkpoint=do_nothing))
+                stack.enter_context(Patch(owner, on_save_checkpoint=do_nothing))
             return dict(connector.dump_checkpoint(False))
 
     def _local_weights(self) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.integrations.hooks import replaced
+from unbroken.core.patches import Patch
 
 _WITHOUT_BATCH = {"Callback", "ModelHooks", "ModelCheckpoint", "TQDMProgressBar", "RichProgressBar"}
 """Lightning's classes whose `on_train_batch_end` reads neither the batch nor the outputs, which no snapshot holds."""
@@ -37,7 +37,7 @@ def repeat_step_end(trainer: Any, fetcher: Any, *, validates: bool | None = None
         if validates is None:
             _end_batch(trainer, loop)
         else:  # the interval may be a time
-            stack.enter_context(replaced(loop, _should_check_val_fx=lambda *_: validates))
+            stack.enter_context(Patch(loop, _should_check_val_fx=lambda *_: validates))
         loop.on_advance_end(fetcher)
 
 

@@ -15,13 +15,13 @@ import torch.distributed as dist
 
 from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
+from unbroken.core.patches import Patch
 from unbroken.integrations import megatron_state as job
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
-from unbroken.integrations.hooks import replaced
-from unbroken.integrations.huggingface_state import filled
 from unbroken.integrations.megatron_state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
+from unbroken.integrations.plain_values import filled
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.training.config import Options, configure
@@ -251,7 +251,7 @@ class MegatronLoop(Adapter):
             return (lambda **_: [{}]) if value is given["forward_backward_func"] else value
 
         # Keywords stay keywords, because another library's wrapper may look for them.
-        with replaced(given["optimizer"], step=lambda: (False, None, None)):
+        with Patch(given["optimizer"], step=lambda: (False, None, None)):
             return train_step(*map(without_passes, args), **{name: without_passes(value) for name, value in kwargs.items()})
 
     def _training_log(self, *args: Any, **kwargs: Any) -> Any:

@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 
 from unbroken.core.log import logger
+from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
-from unbroken.integrations.hooks import replaced, with_method
 from unbroken.integrations.versions import untested_for_shortcuts
 from unbroken.integrations.zero3_unread import read_all_but
 from unbroken.store.repository import Repository
@@ -76,7 +76,7 @@ def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable
             return prepare(*objects, **options)
 
     with contextlib.ExitStack() as patch:
-        patch.enter_context(replaced(trainer.accelerator, prepare=prepare_for_restore))
+        patch.enter_context(Patch(trainer.accelerator, prepare=prepare_for_restore))
         yield
 
 
@@ -159,7 +159,7 @@ def _without_ddp_sync() -> Iterator[None]:
             given["params_and_buffers_to_ignore"] = {*given["params_and_buffers_to_ignore"], *names}
         return sync(*args, **given)
 
-    with replaced(ddp, _sync_module_states=sync_buffers):
+    with Patch(ddp, _sync_module_states=sync_buffers):
         yield
 
 
@@ -172,9 +172,9 @@ def _without_deepspeed_sync() -> Iterator[None]:
             with contextlib.suppress(ImportError, AttributeError):
                 kind = getattr(importlib.import_module(module), class_name)
                 method = getattr(kind, name)
-                patches.enter_context(with_method(kind, name, without_collective(method, collective)))
+                patches.enter_context(Patch(kind, **{name: without_collective(method, collective)}))
         # ZeRO 3 formats the values of all parameters, for a message that it does not log.
-        patches.enter_context(with_method(torch.nn.Parameter, "__repr__", lambda one: f"Parameter of shape {list(one.shape)}"))
+        patches.enter_context(Patch(torch.nn.Parameter, __repr__=lambda one: f"Parameter of shape {list(one.shape)}"))
         yield
 
 
@@ -189,7 +189,7 @@ def without_collective(method: Callable[..., Any], name: str) -> Callable[..., A
 
     @functools.wraps(method)
     def local_method(*args: Any, **given: Any) -> Any:
-        with replaced(comm, **{name: skip}):
+        with Patch(comm, **{name: skip}):
             return method(*args, **given)
 
     return local_method

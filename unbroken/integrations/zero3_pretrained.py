@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.integrations.hooks import replaced, with_method
+from unbroken.core.patches import Patch
 from unbroken.integrations.weight_sync import all_agree, is_from, without_collective
 from unbroken.integrations.zero3_unread import leaving_unread
 from unbroken.training.recovery.attempts import attempt
@@ -80,9 +80,9 @@ class _EmptyWeights:
                 self._empty.pop(id(parameter), None)
             return partition(zero, param_list, *args, **given)
 
-        self._patches.enter_context(with_method(nn.Embedding, "reset_parameters", reset_parameters))
+        self._patches.enter_context(Patch(nn.Embedding, reset_parameters=reset_parameters))
         for method in (_post_init_method, _zero_init_param, _partition):
-            self._patches.enter_context(with_method(self._zero_init, method.__name__, method))
+            self._patches.enter_context(Patch(self._zero_init, **{method.__name__: method}))
 
     def _is_restart(self) -> bool:
         device = importlib.import_module("deepspeed.accelerator").get_accelerator().current_device_name()
@@ -105,10 +105,10 @@ class _EmptyWeights:
             if self._is_restart():
                 with leaving_unread(self._empty):
                     return load(*args, **given)
-            with with_method(self._zero_init, "_all_gather", _all_gather):
+            with Patch(self._zero_init, _all_gather=_all_gather):
                 return load(*args, **given)
 
-        self._patches.enter_context(replaced(modeling_utils, _load_state_dict_into_zero3_model=load_files))
+        self._patches.enter_context(Patch(modeling_utils, _load_state_dict_into_zero3_model=load_files))
 
 
 def _is_unpatched(kind: type) -> bool:

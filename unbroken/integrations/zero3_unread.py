@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.integrations.hooks import replaced, with_method
+from unbroken.core.patches import Patch
 from unbroken.state import zero3
 
 _unread: dict[int, nn.Parameter] = {}
@@ -46,7 +46,7 @@ def leaving_unread(weights: Container[int]) -> Iterator[None]:
             values = {name: value for name, value in values.items() if name != key}
         load(layer, values, prefix, *args)
 
-    with replaced(zero, GatheredParameters=gather_others), with_method(nn.Module, "_load_from_state_dict", load_others):
+    with Patch(zero, GatheredParameters=gather_others), Patch(nn.Module, _load_from_state_dict=load_others):
         yield
 
 
@@ -90,5 +90,5 @@ def _install_triggers() -> None:
         _read(given["model"].parameters() if "model" in given else list(_unread.values()))
         create(engine, *args, **given)
 
-    _triggers.enter_context(with_method(deepspeed.zero.Init, "_all_gather", read_and_gather))
-    _triggers.enter_context(with_method(deepspeed.DeepSpeedEngine, "__init__", read_and_create))
+    _triggers.enter_context(Patch(deepspeed.zero.Init, _all_gather=read_and_gather))
+    _triggers.enter_context(Patch(deepspeed.DeepSpeedEngine, __init__=read_and_create))

@@ -113,6 +113,7 @@ def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
     def before(job, step):
         if step != 5:
             return
+        attributes = set(vars(job))
         do(job)
         arm("trail.copied", undo and (lambda: undo(job)))
         trailing = job.run._loop._session.checkpointer.memory._trailing
@@ -122,6 +123,8 @@ def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
         arm("trail.copied", None)
         if undo:
             undo(job)
+        for name in vars(job).keys() - attributes:  # a backup would join the state, which then needs larger slots
+            delattr(job, name)
 
     train(directory, before=before)
     assert captured(directory)[-4:] == [3, 5, 6, 7]
