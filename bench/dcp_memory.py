@@ -19,7 +19,7 @@ from contextlib import contextmanager
 import torch
 import torch.distributed.checkpoint as dcp
 
-from unbroken.integrations import dcp_memory
+from unbroken.integrations.dcp import memory as dcp_memory
 
 WIDTH, WARM_UP = 1024, 2
 

@@ -14,7 +14,8 @@ from megatron.core.dist_checkpointing.optimizer import get_param_id_to_sharded_p
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 from torch import nn
 
-from unbroken.integrations import dcp, dcp_memory
+from unbroken.integrations import dcp
+from unbroken.integrations.dcp import memory as dcp_memory
 from unbroken.integrations.megatron import load, save
 
 STEPS = 12

@@ -39,6 +39,8 @@ from unbroken.web.watcher import Options, Watcher
 ROOT = Path(__file__).parents[2]
 DOCUMENTED = re.findall(r"^::: (\S+)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
 DOCUMENTED_BEFORE = [
+    *(f"unbroken.integrations.dcp_memory.{name}" for name in ("save", "load", "load_with", "latest", "wait")),
+    "unbroken.training.own_loops.follow.FollowedRun",
     "unbroken.training.follow.FollowedRun",
     "unbroken.training.controls.Controls",
     "unbroken.training.manual_update.OwnUpdate",

@@ -169,7 +169,7 @@ def reshard(folder: str) -> dict[str, Any]:
 def same_state(folder: str) -> dict[str, Any]:
     """Save one state asynchronously on every mesh. The committer may not read any rank's manifest."""
     whole = torch.arange(700 * 1001, dtype=torch.float32).reshape(700, 1001)
-    with patch("unbroken.checkpoint.committer.load_written", None), patch("unbroken.integrations.dcp_peers._MIN_WAIT_S", 60):
+    with patch("unbroken.checkpoint.committer.load_written", None), patch("unbroken.integrations.dcp.peers._MIN_WAIT_S", 60):
         for step, (name, (mesh, group)) in enumerate(groups().items()):
             if mesh is not None:
                 state = {"w": distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None), "model": meshed(name, 1, mesh)["model"]}

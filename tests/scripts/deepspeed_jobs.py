@@ -24,7 +24,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import ROOT, serve
 from unbroken.core.errors import Refused
-from unbroken.integrations import deepspeed as integration
+from unbroken.integrations.deepspeed import checkpoints as integration
 from unbroken.integrations.deepspeed import load_checkpoint, save_checkpoint
 
 adapt_deepspeed()

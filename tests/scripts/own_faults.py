@@ -34,7 +34,7 @@ OPENING = [
 """These are struck from the start, in an attached job."""
 OWN = {
     "trainer": [
-        "integrations.huggingface_loop:TrainerLoop.stepped",
+        "integrations.huggingface.loop:TrainerLoop.stepped",
         "integrations.adapter:digest_later",
         "training.own_loop:OwnLoop.unit",
     ],

@@ -42,8 +42,8 @@ def patch_transformers(module: ModuleType) -> None:
             return train(trainer, **given) if own else train_with_callback(trainer, directory, given)
 
     def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
+        from unbroken.integrations.fast_start.weight_sync import skipping_weight_sync
         from unbroken.integrations.huggingface import UnbrokenCallback
-        from unbroken.integrations.weight_sync import skipping_weight_sync
 
         def require_restore() -> None:
             callback._must_resume = True
@@ -71,7 +71,7 @@ def patch_pretrained(module: ModuleType) -> None:
     def from_pretrained(*args: Any, **kwargs: Any) -> Any:
         if attachment_in_force() is None or not uses_zero3() or untested_for_shortcuts(*SHORTCUTS_BELOW):
             return load(*args, **kwargs)
-        from unbroken.integrations.zero3_pretrained import skipping_empty_transfers
+        from unbroken.integrations.fast_start.zero3_pretrained import skipping_empty_transfers
 
         with skipping_empty_transfers(module):
             return load(*args, **kwargs)
@@ -120,7 +120,7 @@ def patch_torchtitan(module: ModuleType) -> None:
         with training(trainer_name(trainer), process_rank(), own_directory=own) as directory:
             if own:
                 return train(trainer)
-            from unbroken.integrations.torchtitan_loop import TitanLoop
+            from unbroken.integrations.torchtitan.loop import TitanLoop
 
             with TitanLoop(trainer, directory):
                 return train(trainer)
@@ -139,7 +139,7 @@ def patch_megatron(module: ModuleType) -> None:
         if kwargs.get("inprocess_call_wrapper") is not None:
             skip_training("Megatron-LM with --inprocess-restart, which restarts the job itself", process_rank())
             return pretrain(*args, **kwargs)
-        from unbroken.integrations.megatron_loop import MegatronLoop
+        from unbroken.integrations.megatron.loop import MegatronLoop
 
         with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory):
             return pretrain(*args, **kwargs)

@@ -22,7 +22,7 @@ from tests.rigs.paths import ROOT
 from tests.rigs.struck import kills, launch
 from tests.scripts.trainer_run import BATCH, NUM, Breaks, make, stacked, train, weights
 from unbroken.integrations import huggingface, versions
-from unbroken.integrations.huggingface_state import NEEDED
+from unbroken.integrations.huggingface.state import NEEDED
 
 RANKS = 2
 PRELOAD = "transformers.trainer"

@@ -57,7 +57,7 @@ class Death(transformers.TrainerCallback):
         has_died = Path(f"{args.output_dir}.died")
         if state.global_step == STEPS - 1 and RANK == 1 and "DIES" in os.environ and not has_died.exists():
             from tests.rigs.waiting import wait_until
-            from unbroken.integrations.weight_sync import will_restore
+            from unbroken.integrations.fast_start.weight_sync import will_restore
             from unbroken.worker.attach.trainings import nearest_training
 
             wait_until(lambda: will_restore(nearest_training().directory), "a checkpoint")

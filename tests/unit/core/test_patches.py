@@ -45,7 +45,7 @@ def test_the_list_has_the_real_targets_of_installed_libraries_and_the_patches_th
 
 
 def test_a_patch_that_only_saves_time_is_off_on_an_untested_version(monkeypatch):
-    from unbroken.integrations import zero3_pretrained
+    from unbroken.integrations.fast_start import zero3_pretrained
 
     class Model:
         from_pretrained = classmethod(lambda kind: "loaded")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from unbroken.integrations.dcp import StorageReader, StorageWriter
-from unbroken.integrations.dcp_location import place_of
+from unbroken.integrations.dcp.location import place_of
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from unbroken.checkpoint.dcp_state import DcpState, decode_index
 from unbroken.core.errors import Damaged
 from unbroken.core.records import ShardRef, StateIndex, TensorEntry, ValueEntry
 from unbroken.integrations.dcp import StorageReader, StorageWriter
-from unbroken.integrations.dcp_metadata import index_of, metadata_of
+from unbroken.integrations.dcp.metadata import index_of, metadata_of
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -134,7 +134,7 @@ MISPLACED = [
 def committed(index: StateIndex, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint of w = [0, 1, 2, 3] with an index that was not compared with it."""
     monkeypatch.setattr(dcp_folder, "check_entries", lambda *arguments: None)
-    monkeypatch.setattr("unbroken.integrations.dcp_metadata.index_of", lambda step, metadata: index)
+    monkeypatch.setattr("unbroken.integrations.dcp.metadata.index_of", lambda step, metadata: index)
     dcp.save({"w": torch.arange(4.0), "v": 1}, storage_writer=StorageWriter(folder, step=7))
 
 
@@ -165,7 +165,7 @@ def test_I3_an_index_that_nests_values_where_they_cannot_be_is_damage(
 
 def test_the_leader_refuses_shares_that_belie_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lying = changed(shape=(8,), shards=(ShardRef((0,), (8,), 0),))
-    monkeypatch.setattr("unbroken.integrations.dcp_metadata.index_of", lambda step, metadata: lying)
+    monkeypatch.setattr("unbroken.integrations.dcp.metadata.index_of", lambda step, metadata: lying)
     with pytest.raises(CheckpointException, match="with another dtype or shape than planned"):
         dcp.save({"w": torch.arange(4.0)}, storage_writer=StorageWriter(tmp_path, step=7))
     assert unbroken.open(tmp_path).steps() == []

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from unbroken.integrations.huggingface_state import LogText, RankPart
+from unbroken.integrations.huggingface.state import LogText, RankPart
 
 
 def trainer(device: str = "cpu", **own: Any) -> Any:

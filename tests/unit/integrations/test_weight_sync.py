@@ -7,7 +7,7 @@ import torch
 import transformers
 
 from tests.rigs.tiny_run import end_agent, train
-from unbroken.integrations import weight_sync
+from unbroken.integrations.fast_start import weight_sync
 from unbroken.integrations.huggingface import UnbrokenCallback
 from unbroken.store.repository import Repository
 

@@ -30,8 +30,8 @@ from unbroken.core.messages import Bad, Begin, Journal, Opened, Plan, Release, R
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, Keep
 from unbroken.core.settings import find_file, gather, read_file
-from unbroken.integrations.dcp_location import Url
-from unbroken.integrations.dcp_snapshot import DcpSnapshot
+from unbroken.integrations.dcp.location import Url
+from unbroken.integrations.dcp.snapshot import DcpSnapshot
 from unbroken.state.tree import Item
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage

@@ -33,13 +33,13 @@ from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.ports import failpoint
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.values import as_int
-from unbroken.integrations.dcp_items import parts_of, planned_holdings
-from unbroken.integrations.dcp_load import fill
-from unbroken.integrations.dcp_location import Place, Url, checked_step, place_of
-from unbroken.integrations.dcp_metadata import index_part, metadata_of
-from unbroken.integrations.dcp_optimizers import match_by_name
-from unbroken.integrations.dcp_peers import Peers
-from unbroken.integrations.dcp_select import Choice, Chooser, agreed
+from unbroken.integrations.dcp.items import parts_of, planned_holdings
+from unbroken.integrations.dcp.load import fill
+from unbroken.integrations.dcp.location import Place, Url, checked_step, place_of
+from unbroken.integrations.dcp.metadata import index_part, metadata_of
+from unbroken.integrations.dcp.optimizers import match_by_name
+from unbroken.integrations.dcp.peers import Peers
+from unbroken.integrations.dcp.select import Choice, Chooser, agreed
 from unbroken.store.commits.quantise import told
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage

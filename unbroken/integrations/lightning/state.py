@@ -15,8 +15,8 @@ from torch import nn
 from unbroken.core.errors import LayoutMismatch, SaveWarning
 from unbroken.core.patches import Patch
 from unbroken.data.split import SplitChange
-from unbroken.integrations import lightning_callbacks as builtin
 from unbroken.integrations.hooks import do_nothing
+from unbroken.integrations.lightning import callbacks as builtin
 from unbroken.integrations.plain_values import plain
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles

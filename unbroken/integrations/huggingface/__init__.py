@@ -19,9 +19,9 @@ from unbroken.core.errors import Refused
 from unbroken.core.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
-from unbroken.integrations.huggingface_legacy import LegacyLoop
-from unbroken.integrations.huggingface_loop import TrainerLoop
-from unbroken.integrations.huggingface_state import NEEDED
+from unbroken.integrations.huggingface.legacy import LegacyLoop
+from unbroken.integrations.huggingface.loop import TrainerLoop
+from unbroken.integrations.huggingface.state import NEEDED
 from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
 

@@ -26,8 +26,8 @@ from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSe
 from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
-from unbroken.integrations.lightning_skip import SkippedStep
-from unbroken.integrations.lightning_step_end import ends_epoch, repeat_step_end, saves_after_batch
+from unbroken.integrations.lightning.skip import SkippedStep
+from unbroken.integrations.lightning.step_end import ends_epoch, repeat_step_end, saves_after_batch
 from unbroken.integrations.named_checkpoints import of_lightning
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.integrations.versions import require, require_hooks
@@ -58,8 +58,8 @@ else:
     from lightning.fabric.utilities.data import _set_sampler_epoch
     from lightning.pytorch import Callback
 
-from unbroken.integrations import lightning_callbacks as builtin  # noqa: E402
-from unbroken.integrations.lightning_state import OwnModels, Progress, RankPart, create_validation_loaders  # noqa: E402
+from unbroken.integrations.lightning import callbacks as builtin  # noqa: E402
+from unbroken.integrations.lightning.state import OwnModels, Progress, RankPart, create_validation_loaders  # noqa: E402
 
 __all__ = ["UnbrokenCallback"]
 

@@ -18,9 +18,9 @@ from torch.distributed.checkpoint.state_dict_saver import save as torch_save
 
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter
-from unbroken.integrations.dcp_location import Url, checked_step
+from unbroken.integrations.dcp import memory as dcp_memory
+from unbroken.integrations.dcp.location import Url, checked_step
 from unbroken.integrations.versions import require
 
 UNTESTED = (0, 17)

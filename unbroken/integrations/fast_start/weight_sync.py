@@ -20,8 +20,8 @@ import torch.distributed as dist
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
+from unbroken.integrations.fast_start.zero3_unread import read_all_but
 from unbroken.integrations.versions import untested_for_shortcuts
-from unbroken.integrations.zero3_unread import read_all_but
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure
@@ -159,7 +159,7 @@ def _without_ddp_sync() -> Iterator[None]:
             given["params_and_buffers_to_ignore"] = {*given["params_and_buffers_to_ignore"], *names}
         return sync(*args, **given)
 
-    with Patch(ddp, _sync_module_states=sync_buffers):
+    with Patch(ddp, may_add=True, _sync_module_states=sync_buffers):
         yield
 
 

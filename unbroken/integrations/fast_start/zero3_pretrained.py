@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 from unbroken.core.patches import Patch
-from unbroken.integrations.weight_sync import all_agree, is_from, without_collective
-from unbroken.integrations.zero3_unread import leaving_unread
+from unbroken.integrations.fast_start.weight_sync import all_agree, is_from, without_collective
+from unbroken.integrations.fast_start.zero3_unread import leaving_unread
 from unbroken.training.recovery.attempts import attempt
 
 

@@ -20,8 +20,8 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
 from unbroken.integrations.best_model import restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of
-from unbroken.integrations.huggingface_state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
-from unbroken.integrations.huggingface_step_end import STEP_END, StepEnd, is_long
+from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
+from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded

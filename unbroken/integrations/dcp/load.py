@@ -13,7 +13,7 @@ from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
 from unbroken.core.ports import Buffer
 from unbroken.core.records import TensorEntry
-from unbroken.integrations.dcp_select import region_of
+from unbroken.integrations.dcp.select import region_of
 from unbroken.state import tensors, wrappers
 from unbroken.state.tree import rebuild
 

@@ -15,9 +15,9 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from unbroken.core.errors import ForeignFolder
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.log import logger
-from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
-from unbroken.integrations.dcp_location import place_of
+from unbroken.integrations.dcp import memory as dcp_memory
+from unbroken.integrations.dcp.location import place_of
 from unbroken.integrations.versions import require
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at

@@ -26,14 +26,14 @@ from unbroken.core.errors import Damaged
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.integrations.dcp import StorageReader, StorageWriter, warn_all
-from unbroken.integrations.dcp_items import items_of
-from unbroken.integrations.dcp_load import fill
-from unbroken.integrations.dcp_location import Url, checked_step
-from unbroken.integrations.dcp_metadata import index_part, metadata_of
-from unbroken.integrations.dcp_optimizers import match_by_name
-from unbroken.integrations.dcp_select import region_of
-from unbroken.integrations.dcp_session import session_of
-from unbroken.integrations.dcp_snapshot import DcpSnapshot
+from unbroken.integrations.dcp.items import items_of
+from unbroken.integrations.dcp.load import fill
+from unbroken.integrations.dcp.location import Url, checked_step
+from unbroken.integrations.dcp.metadata import index_part, metadata_of
+from unbroken.integrations.dcp.optimizers import match_by_name
+from unbroken.integrations.dcp.select import region_of
+from unbroken.integrations.dcp.session import session_of
+from unbroken.integrations.dcp.snapshot import DcpSnapshot
 from unbroken.state.tree import Item
 
 __all__ = ["latest", "load", "load_with", "save", "wait"]

@@ -16,10 +16,10 @@ import torch.distributed as dist
 from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
-from unbroken.integrations import megatron_state as job
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
-from unbroken.integrations.megatron_state import RecordedBatches
+from unbroken.integrations.megatron import state as job
+from unbroken.integrations.megatron.state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.integrations.plain_values import filled
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine

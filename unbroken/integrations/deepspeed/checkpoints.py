@@ -27,10 +27,10 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from unbroken.core.errors import LayoutMismatch, NoCheckpoint, Refused
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
-from unbroken.integrations.dcp_location import Url
-from unbroken.integrations.deepspeed_reshard import Recut
+from unbroken.integrations.dcp import memory as dcp_memory
+from unbroken.integrations.dcp.location import Url
+from unbroken.integrations.deepspeed.reshard import Recut
 from unbroken.integrations.versions import require
 from unbroken.state.deepspeed import cpu_adam
 

@@ -1,0 +1,18 @@
+"""torchtitan: `loop` attaches to its training loop, and `checkpoints` stores its own checkpoints.
+
+The names of `checkpoints` are available here. It is imported on first use, because an attached job does not need it.
+"""
+
+import importlib.util
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from unbroken.integrations.torchtitan.checkpoints import Checkpointer
+
+__all__ = ["Checkpointer"]
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):  # Python asks before it imports a submodule
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.checkpoints"), name)
