@@ -123,6 +123,7 @@ stacks: $(STAMP)
 
 test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan and Megatron-LM, installed from PyPI. Downloads a 270 MB model.
 	$(BIN)/python -m pytest tests/stacks/kills.py tests/stacks/megatron_kills.py $(STACKS_ARGS)
+	$(if $(STACKS_ARGS),,$(BIN)/python -m pytest tests/e2e/trainers/test_adapter_contract.py -k megatron)
 
 bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
 	$(call record,stacks)

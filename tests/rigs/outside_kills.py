@@ -5,7 +5,7 @@ import random
 import signal
 import time
 
-from tests.rigs.attached import Job
+from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.rescues import restarts, results
 from tests.rigs.tiny_run import end_agent
 from tests.stacks import recipes
@@ -15,14 +15,18 @@ FORWARD_S = 0.2
 """Each forward pass waits this long, in place of a device."""
 
 STEPS_PER_KILL = 5
-INTEGRATIONS = ("hugging_face", "lightning", "accelerate", "torchtitan")
+INTEGRATIONS = ("hugging_face", "lightning", "accelerate", "torchtitan", "loops_ddp", "loops_fsdp2")
 TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
 
 
-def start(folder, integration, steps, *, is_plain, keeper="Several", env=None):
+def start(folder, integration, steps, *, is_plain, keeper="Several", env=None, step_s=FORWARD_S):
     """Start the same script, plain or attached. An Accelerate loop opens its run itself."""
-    variables = {"FORWARD_S": "0" if is_plain else str(FORWARD_S), "UNBROKEN_LOSE_AT_MOST": "60s", "OMP_NUM_THREADS": "1"} | (env or {})
+    variables = {"FORWARD_S": "0" if is_plain else str(step_s), "UNBROKEN_LOSE_AT_MOST": "60s", "OMP_NUM_THREADS": "1"} | (env or {})
     attach = None if is_plain else []
+    if integration.startswith("loops"):
+        command = [*TORCHRUN, UNMODIFIED / "loops" / "gpt_loop.py", "result", integration.removeprefix("loops_")]
+        variables |= {"SABOTAGE_WORKERS": "1", "MAX_ITERS": str(steps)}
+        return Job(folder, command, attach=None if is_plain else ["--loops"], env=variables)
     if integration != "torchtitan":
         run = ["run"] if integration == "accelerate" and not is_plain else []
         return Job(folder, [*TORCHRUN, "-m", "tests.scripts.held_state", integration, keeper, steps, *run], attach=attach, env=variables)

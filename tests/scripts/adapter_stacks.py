@@ -5,6 +5,7 @@ With arguments, `adapter_stacks.py FOLDER` trains once, as a command that knows 
 The model uses only element-wise operations and sums of two numbers, so its bits are the same on every CPU.
 """
 
+import contextlib
 import hashlib
 import importlib
 import json
@@ -148,6 +149,73 @@ def accelerate(folder, saves, loads):
     return net
 
 
+def plain_parts(folder, saves, loads):
+    """Return the objects of a loop without a stack. It has no checkpoints of its own to resume."""
+    net = Net().to(DEVICE)
+    if saves:
+        torch.save(net.state_dict(), folder / "weights.pt")
+    if loads:
+        os.environ["UNBROKEN_START_FROM"] = str(folder / "weights.pt")
+    optimizer = sgd(net)
+    loader = DataLoader(Rows(), 2, sampler=torch.utils.data.DistributedSampler(Rows()))
+    return nn.parallel.DistributedDataParallel(net), optimizer, halving(optimizer), loader
+
+
+def loops(folder, saves, loads):
+    model, *others = plain_parts(folder, saves, loads)
+    importlib.import_module("tests.scripts.unmodified.loops.accumulating").fit(model, *others, STEPS // STEPS_PER_EPOCH)
+    return model.module
+
+
+def follow(folder, saves, loads):
+    """The port of the loop above."""
+    if "UNBROKEN_ATTACHMENT" not in os.environ:
+        return loops(folder, saves, loads)
+    import unbroken
+
+    model, optimizer, scheduler, loader = plain_parts(folder, saves, loads)
+    run = unbroken.follow(folder / "run", model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    for _ in run.epochs(STEPS // STEPS_PER_EPOCH):
+        model.module.begin_epoch()
+        for batch in run.batches():
+            loss = model(batch["x"].to(DEVICE))["loss"]
+            loss.backward()
+            if run.batch_index % 2:
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            if run.step(loss):
+                run.log(learning_rate=0.125)
+    return model.module
+
+
+def megatron(folder, saves, loads):
+    """As for torchtitan, ZERO_WEIGHTS makes the bits the same on every CPU."""
+    import megatron.training
+    from megatron.core.models.gpt import GPTModel
+
+    from tests.stacks.recipes import MEGATRON_FLAGS
+
+    flags = MEGATRON_FLAGS if saves or loads else MEGATRON_FLAGS.replace("--save out --load out", "")
+    flags += f" --hidden-size 16 --global-batch-size {2 * dist.get_world_size()} --train-iters {STEPS} --eval-iters 0"
+    flags += f" --exit-interval {OWN_CHECKPOINT}" if saves else ""
+    flags += " --init-method-std 0" if os.environ.get("ZERO_WEIGHTS") else ""
+    sys.argv[1:] = flags.split()
+    os.chdir(folder)
+    nets, build = [], GPTModel.__init__
+
+    def build_and_watch(net, *args, **kwargs):
+        build(net, *args, **kwargs)
+        net.register_forward_pre_hook(before_forward)
+        nets.append(net)
+
+    GPTModel.__init__ = build_and_watch
+    megatron.training.pretrain = megatron.training.training.pretrain  # it was imported before the hooks
+    with contextlib.suppress(*[SystemExit] * saves):
+        runpy.run_path(str(UNMODIFIED / "pretrain_tokens.py"), run_name="__main__")
+    return nn.ParameterList(nets[0].parameters())
+
+
 def mmengine(folder, saves, loads, by_epoch=True):
     from mmengine.hooks import Hook
     from mmengine.model import BaseModel, MMDistributedDataParallel
@@ -228,7 +296,7 @@ def attach_to(directory):
     from unbroken.core.attachment import ATTACHMENT, Attachment
     from unbroken.worker.attach import import_hooks, plugins
 
-    os.environ[ATTACHMENT] = Attachment(directory=str(directory), is_rank=True).encoded()
+    os.environ[ATTACHMENT] = Attachment(directory=str(directory), is_rank=True, loops=os.environ["ADAPTER_STACK"] == "loops").encoded()
     plugins.export_plugins()
     import_hooks.install()
 
@@ -280,6 +348,10 @@ def train(folder, *, attached=False, saves=False, loads=False, victim=None, firs
 
 
 def preload(stack):
+    if stack == "megatron":
+        os.environ |= {"TORCH_COMPILE_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+        if DEVICE == "cpu":
+            importlib.import_module("tests.scripts.unmodified.cuda_on_cpu").install(torch)
     if stack == "torchtitan":
         if DEVICE == "cpu":
             runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))  # it gives torchtitan a device
@@ -290,6 +362,7 @@ def preload(stack):
     if stack == "torchtitan":
         importlib.import_module("titan_on_cpu").tiny()
     modules = {"hugging_face": "transformers.trainer", "mmengine": "mmengine.runner", "mmengine_iterations": "mmengine.runner"}
+    modules |= {"megatron": "megatron.training", "loops": "unbroken.integrations.loops.run", "follow": "unbroken"}
     importlib.import_module(modules.get(stack, stack))
     importlib.import_module("unbroken.integrations.adapter")
     if stack.startswith("mmengine"):

@@ -6,11 +6,11 @@ import importlib
 import inspect
 import subprocess
 import sys
-import warnings
 
 import pytest
 
 import unbroken
+from unbroken.core import errors
 
 NAMES = {"Run", "follow", "Batches", "Sampler", "keyed", "Stripes", "Store", "open", "import_checkpoint", "Anomalies", "Spike"}
 ERRORS = {
@@ -86,11 +86,10 @@ def test_error_classes_keep_their_exit_codes() -> None:
 
 
 def test_warnings_can_be_filtered_by_their_public_names() -> None:
-    for kind in (getattr(unbroken, name) for name in WARNINGS):
-        with warnings.catch_warnings(), pytest.raises(kind):
-            warnings.simplefilter("error", kind)
-            warnings.warn("x", kind, stacklevel=1)
-        assert issubclass(kind, UserWarning)
+    """A filter works only if the public name is the very class that the package warns with."""
+    raised = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, Warning)}
+    assert raised == {name: getattr(unbroken, name) for name in WARNINGS}
+    assert all(issubclass(kind, UserWarning) for kind in raised.values())
     assert issubclass(unbroken.StepLost, RuntimeError)
     assert not issubclass(unbroken.StepLost, unbroken.UnbrokenError)
 

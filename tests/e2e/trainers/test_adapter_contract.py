@@ -20,6 +20,7 @@ from tests.rigs.journals import journal
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.waiting import wait_until
 from tests.scripts.adapter_stacks import OWN_CHECKPOINT, STEPS
+from tests.stacks.recipes import ENVIRONMENTS
 from unbroken.store.logs.ending import last_events, planned_steps
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -35,23 +36,36 @@ with_pinned_root = pytest.mark.skipif(DEVICE != "cpu", reason="the pinned roots 
 
 
 class Stack(NamedTuple):
-    """A stack's package, a metric that it logs, a hook that its adapter needs, and the name of its own checkpoint."""
+    """A stack's package, a metric that it logs, a hook that its adapter needs, and the name of its own checkpoint.
+
+    A script's own loop needs no hook, does not tell its length, and starts from weights alone.
+    """
 
     package: str
     metric: str
-    hook: tuple[str, str]
+    hook: tuple[str, str] | None
     checkpoint: str
-    knows_length: bool = True
+    is_trainer: bool = True
 
 
 STACKS = {
     "hugging_face": Stack("transformers", "learning_rate", ("transformers:Trainer", "get_batch_samples"), "checkpoint-4"),
     "lightning": Stack("lightning", "learning_rate", ("lightning.pytorch.loops:_TrainingEpochLoop", "_on_after_fetch"), "own.ckpt"),
-    "accelerate": Stack("accelerate", "learning_rate", ("accelerate:Accelerator", "sync_gradients"), "weights.pt", knows_length=False),
+    "accelerate": Stack("accelerate", "learning_rate", ("accelerate:Accelerator", "sync_gradients"), "weights.pt", is_trainer=False),
     "torchtitan": Stack("torchtitan", "grad_norm", ("torchtitan.trainer:Trainer", "forward_backward_step"), "step-4"),
+    "megatron": Stack("megatron-core", "learning-rate", ("megatron.training.training", "training_log"), "iter_0000004"),
+    "follow": Stack("torch", "learning_rate", None, "weights.pt", is_trainer=False),
+    "loops": Stack("torch", "learning_rate", None, "weights.pt", is_trainer=False),
     "mmengine": Stack("mmengine", "part_loss", ("mmengine.runner:EpochBasedTrainLoop", "run_iter"), "epoch_1.pth"),
     "mmengine_iterations": Stack("mmengine", "part_loss", ("mmengine.runner:IterBasedTrainLoop", "run_iter"), "iter_8.pth"),
 }
+
+
+def megatron_path():
+    """The engines' Megatron-Core has no training loop."""
+    for path in ENVIRONMENTS.glob("megatron/lib/*/site-packages"):
+        return str(path)
+    pytest.skip("Megatron-LM is not installed: `make test-stacks` does it")
 
 
 class Trainings:
@@ -59,7 +73,10 @@ class Trainings:
 
     def __init__(self, name):
         self.name, self.stack = name, STACKS[name]
-        self.jobs = Jobs("adapter_stacks", self.stack.package, ADAPTER_STACK=name, HF_HUB_OFFLINE="1", DS_ACCELERATOR=DEEPSPEED_DEVICE)
+        env = {"ADAPTER_STACK": name, "HF_HUB_OFFLINE": "1", "DS_ACCELERATOR": DEEPSPEED_DEVICE}
+        if name == "megatron":
+            env["PYTHONPATH"] = megatron_path()
+        self.jobs = Jobs("adapter_stacks", self.stack.package.removesuffix("-core"), **env)
 
     def run(self, folder, ranks=1, kill=None, **options):
         result = self.jobs.run(folder, ranks, kill, **options)
@@ -109,6 +126,7 @@ def stored(run):
 
 
 @with_pinned_root
+@pytest.mark.real("hugging_face", "lightning", "follow", "loops")
 def test_the_state_root_and_the_stored_keys_are_the_pinned_ones(trainings, finished, request):
     """`--pin` writes the files that are missing."""
     path, found = PINNED / f"{trainings.name}.json", stored(finished[0] / "run")
@@ -123,7 +141,7 @@ def test_the_run_has_the_stacks_metrics_and_its_total_number_of_steps(trainings,
     assert [row["step"] for row in rows if trainings.stack.metric in row] == list(range(1, STEPS + 1))
     repository = Repository.open(DiskTier(str(run)))
     events = last_events(repository.tier, "main", repository.log.state.generations)
-    assert planned_steps(events) == (STEPS if trainings.stack.knows_length else None)
+    assert planned_steps(events) == (STEPS if trainings.stack.is_trainer else None)
 
 
 def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
@@ -138,6 +156,7 @@ def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
     assert unbroken.open(folder / "run").certify().grade == "sequence"
 
 
+@pytest.mark.real("loops")
 def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_root(trainings, finished, tmp_path):
     options = {"attached": True, "env": {"ZERO_WEIGHTS": "1"}}
     for passes in (1, 9):
@@ -158,10 +177,12 @@ def test_a_run_names_the_stacks_checkpoint_that_it_started_from(trainings, tmp_p
     end_agent(folder / "run")
     archive = unbroken.open(folder / "run")
     assert Path(archive.facts.options["started_from"]["source"]).name == trainings.stack.checkpoint
-    assert newest(folder / "run")[0] == (STEPS if trainings.name == "accelerate" else STEPS - OWN_CHECKPOINT)
+    assert newest(folder / "run")[0] == (STEPS - OWN_CHECKPOINT if trainings.stack.is_trainer else STEPS)
 
 
 def test_a_newer_version_gets_one_warning_and_an_older_one_is_refused(trainings, tmp_path):
+    if trainings.stack.hook is None:
+        pytest.skip("it has no stack")
     package = trainings.stack.package
     warnings = trainings.run(tmp_path / "newer", attached=True, version=(package, "99.0"))["warnings"]
     end_agent(tmp_path / "newer/run")
@@ -170,7 +191,7 @@ def test_a_newer_version_gets_one_warning_and_an_older_one_is_refused(trainings,
 
 
 def test_a_missing_hook_is_named_before_a_run_is_created(trainings, tmp_path):
-    hook = trainings.stack.hook
+    hook = trainings.stack.hook or pytest.skip("it has no stack")
     refusal = trainings.run(tmp_path / "job", attached=True, without=hook)["refusal"]
     assert f"has no {hook[1]}" in refusal and f"{trainings.stack.package}>=" in refusal
     assert not (tmp_path / "job/run/run.json").exists()

@@ -7,13 +7,16 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 
 import pytest
 
 import unbroken
-from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.attached import ROOT, UNMODIFIED, Job
 from tests.rigs.forked_ranks import ENGINES
+from tests.rigs.nodes import Cluster
 from tests.rigs.ports import reserve_port
+from tests.rigs.rescues import restarts
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
@@ -60,6 +63,26 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
     assert job.errors.count("Resumed from step") - job.errors.count("Resumed from step 0 ") >= 2
     certificate = unbroken.open(job.run).certify()
     assert (certificate.grade, certificate.steps) == ("sequence", 24), certificate.differences
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_spare_replaces_the_first_node(tmp_path, kind):
+    torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 3]
+    plain = Job(tmp_path / "plain", [*torchrun, GPT, "out", kind]).finish()
+    env = {"FORWARD_S": "1", "SABOTAGE_DIR": str(tmp_path), "PYTHONPATH": f"{UNMODIFIED / 'saboteur'}{os.pathsep}{ROOT}"}
+    if kind == "fsdp2":  # shards survive only in a peer copy, and the default pace of those depends on the machine's load
+        env["UNBROKEN_SNAPSHOT_EVERY"] = "1 steps"
+    events = tmp_path / "events"
+    with Cluster(tmp_path, ["--attach", tmp_path / "run", "--loops", GPT, tmp_path / "out", kind], workers=1, env=env) as cluster:
+        first, *others = (cluster.start(index, nodes="3:3") for index in range(4))
+        cluster.until(lambda: events.exists() and "step 9 " in events.read_text(), "step 9")
+        time.sleep(0.5)
+        first.kill()
+        assert [node.wait() for node in others] == [0, 0, 0]
+    assert {path.name: path.read_text() for path in tmp_path.glob("out-*")} == results(plain)
+    (restart,) = restarts(tmp_path / "run")
+    assert restart.resumed >= (9 if kind == "ddp" else 8)
+    assert unbroken.open(tmp_path / "run").certify().grade == "sequence"
 
 
 def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_path):

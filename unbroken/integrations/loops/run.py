@@ -100,6 +100,7 @@ class LoopRun(Adapter):
         self._has_begun = self._is_finished = False
         self._num_updates = self._saved_updates = 0
         self._stepped: set[int] = set()
+        self._learning_rate: float | None = None
         self._referenced: set[str] | None = None
         self._problem = ""
         self._carried: list[str] = []
@@ -322,6 +323,9 @@ class LoopRun(Adapter):
 
     def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
         if self._found.is_update(optimizer):
+            if not self._stepped:
+                rate = optimizer.param_groups[0].get("lr")
+                self._learning_rate = rate if isinstance(rate, float) else None  # a tensor would need a wait for the device
             self._num_updates += 1
             self._stepped.add(id(optimizer))
 
@@ -376,6 +380,8 @@ class LoopRun(Adapter):
         self.begin_batch(self.own_loop.safeguard.call(lambda: self._inspect(batches)), samples)
         self.end_batch(None if self.skips_step else _loss_of(self._levels[-1]))
         self.end_step()
+        if self._learning_rate is not None:
+            self.log({"learning_rate": self._learning_rate})
 
     def _inspect(self, batches: str) -> PartedDigest:
         """Look at the variables after a step, and return its digest in the order of `DIGEST_PARTS`."""

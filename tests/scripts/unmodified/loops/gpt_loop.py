@@ -10,7 +10,7 @@ import torch.distributed as dist
 from common import finish, reach, small_model
 
 out, is_sharded = sys.argv[1], "fsdp2" in sys.argv
-max_iters, accumulation = 24, 2
+max_iters, accumulation = int(os.environ.get("MAX_ITERS", "24")), 2
 is_ddp = int(os.environ.get("WORLD_SIZE", "1")) > 1
 rank = int(os.environ.get("RANK", "0"))
 if is_ddp:
@@ -54,6 +54,7 @@ while True:
     for micro_step in range(accumulation):
         model.require_backward_grad_sync = micro_step == accumulation - 1
         loss = (model(x) - y).square().mean() / accumulation
+        time.sleep(float(os.environ.get("FORWARD_S", "0")) / accumulation)
         x, y = get_batch()
         loss.backward()
     optimizer.step()
