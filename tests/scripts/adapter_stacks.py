@@ -20,6 +20,7 @@ from importlib import metadata
 from pathlib import Path
 from unittest.mock import MagicMock
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -151,6 +152,7 @@ def accelerate(folder, saves, loads):
 
 def plain_parts(folder, saves, loads):
     """Return the objects of a loop without a stack. It has no checkpoints of its own to resume."""
+    np.random.seed(0)  # a step's digest under `--loops` includes this generator
     net = Net().to(DEVICE)
     if saves:
         torch.save(net.state_dict(), folder / "weights.pt")

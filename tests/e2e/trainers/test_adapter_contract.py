@@ -159,7 +159,8 @@ def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
 @pytest.mark.real("loops")
 def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_root(trainings, finished, tmp_path):
     options = {"attached": True, "env": {"ZERO_WEIGHTS": "1"}}
-    for passes in (1, 9):
+    per_step = 3 if trainings.name == "megatron" else 2  # its adapter also marks the start of the whole step
+    for passes in (1, 4 * per_step + 1):
         assert trainings.run(tmp_path / "job", kill=(0, passes, "step.forward"), **options) is None
     for _ in range(2):
         assert trainings.run(tmp_path / "job", **options)["weights"] == finished[1]["weights"]

@@ -1,10 +1,16 @@
 """`unbroken run --attach DIR --loops`: protect a training loop that has no trainer, without an edit. See docs/loops.md.
 
-    importer    compiles the script and the project's modules through `rewrite`
-    sites       finds the loops that train                 liveness    finds the variables that are read later
-    hooks       what a rewritten loop calls                run         takes snapshots between iterations, and resumes there
-    known       the objects that exist before the loop     variables   saves and restores what has changed since
-    parts       finds the models and optimizers            cursors     puts iterators and loaders in position
+Before the loop, without torch:
 
-The first five files import no torch.
+    project     chooses the modules                    importer    compiles them through `rewrite`
+    sites       finds the loops that train             liveness    finds the variables that are read later
+    pauses      tells a pause from the end             hooks       what a rewritten loop calls
+
+In the loop:
+
+    run         the adapter                            parts       finds the models and optimizers
+    known       the objects from before the loop       saving      describes what has changed since, for `restoring`
+    position    the stored form, and its resume        resplit     converts it to another number of ranks
+    cursors     puts iterators in position             passes      does so for the loaders below them
+    skipping    leaves out a bad step                  digests     what a repeated step is compared by
 """
