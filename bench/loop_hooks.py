@@ -45,6 +45,7 @@ print(json.dumps(gaps[2:]))
 def gaps_ms(launcher: list[str], arguments: list[str], snapshots: str) -> dict[str, float]:
     """Return the median of the wall time between two iterations, and the mean of the training thread's CPU time."""
     environment = os.environ | {"OMP_NUM_THREADS": "1", "UNBROKEN_SNAPSHOT_EVERY": snapshots}
+    environment["UNBROKEN_RESCUE"] = "off" if snapshots == "off" else "on"
     done = subprocess.run([sys.executable, *launcher, *arguments], env=environment, capture_output=True, text=True, check=True)
     walls, cpus = zip(*json.loads(done.stdout.splitlines()[-1]), strict=True)
     return {"wall": 1000 * statistics.median(walls), "cpu": 1000 * statistics.mean(cpus)}

@@ -122,10 +122,12 @@ each_job = pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
 @each_job
 @pytest.mark.parametrize("symptom", [BUG, KERNEL, HANG, ECC], ids=["bug", "kernel", "hang", "misread"])
 def test_a_failure_that_follows_its_rank_stops_the_job_and_leaves_no_part_out(job, symptom):
-    fleet = Fleet(on_rank(1, symptom), **job)
+    fleet = Fleet(on_rank(1, symptom), **job).run()
     may_shrink_past_it = symptom is ECC and job.get("min_workers")  # rank 1 is gone then
-    if not may_shrink_past_it:
-        assert (fleet.run().job.exit_code, fleet.left_out) == (5, {})
+    if may_shrink_past_it:
+        assert (fleet.job.exit_code, fleet.left_out) == (0, {"ax": "evict"})
+    else:
+        assert (fleet.job.exit_code, fleet.left_out) == (5, {})
         assert len(fleet.failures) <= (3 if symptom is BUG else 5)
 
 
@@ -282,7 +284,8 @@ def test_lasting_faults_and_outages_together_cost_no_data_and_no_healthy_part(se
     fleet = Fleet(fault, nodes="abcdef", size=(3, 3), steps=60).run()
     assert (fleet.job.exit_code, fleet.skipped) == (0, [])
     evicted = [part for part, kind in fleet.left_out.items() if kind == "evict"]
-    assert all(any(part[0] == broken[0] for broken in parts) for part in evicted)
+    # A node goes with its broken device, and a device with its broken node. A healthy device beside a broken one must stay.
+    assert all(any(part.startswith(broken) or broken.startswith(part) for broken in parts) for part in evicted)
 
 
 def test_I20_a_full_run_folder_is_held_against_no_node():

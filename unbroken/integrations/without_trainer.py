@@ -12,7 +12,7 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
-from unbroken.worker.attach.own_checkpoints import stepped_unprotected
+from unbroken.worker.attach.own_checkpoints import is_turned_off, stepped_unprotected
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.link import Ask, tell
 
@@ -45,7 +45,6 @@ _PROTECTORS = (
 )
 
 _is_settled = False
-_is_turned_off = False
 _noticing = OptionalPart("the check for a loop without a trainer")
 
 
@@ -96,14 +95,8 @@ def patch_keras(module: ModuleType) -> None:
     patch = Patch(module.BaseOptimizer, apply=apply_first)
 
 
-def train_without_run() -> None:
-    """Note that a bug of unbroken has left the coming training without a run. The user has been told, and only the guard is missing."""
-    global _is_turned_off
-    _is_turned_off = True
-
-
 def _may_open_run() -> bool:
-    if _is_settled or _is_turned_off or has_trained():
+    if _is_settled or is_turned_off() or has_trained():
         return False
     sites = sys.modules.get("unbroken.integrations.loops.sites")
     has_loop = sites is not None and sites.has_training_site()
@@ -116,7 +109,7 @@ def _warn_if_unprotected(warning: str = "") -> None:
     if _is_settled:
         return
     _is_settled = True
-    if _is_turned_off:
+    if is_turned_off():
         stepped_unprotected()
         return
 

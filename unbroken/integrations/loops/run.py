@@ -39,10 +39,10 @@ from unbroken.integrations.loops.resplit import convert_position
 from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
-from unbroken.integrations.without_trainer import train_without_run
 from unbroken.state import packing
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
+from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank
 

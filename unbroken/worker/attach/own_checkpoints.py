@@ -96,6 +96,18 @@ def _modified(path: str) -> float:
 
 
 _files: SavedFiles | None = None
+_is_turned_off = False
+
+
+def train_without_run() -> None:
+    """Note that a bug of unbroken has left the coming training without a run. The user has been told, and only the guard is missing."""
+    global _is_turned_off
+    _is_turned_off = True
+
+
+def is_turned_off() -> bool:
+    """See `train_without_run`."""
+    return _is_turned_off
 
 
 def watch_restart() -> None:
