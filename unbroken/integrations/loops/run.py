@@ -161,7 +161,7 @@ class LoopRun(Adapter):
         position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
         self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
-        state = {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients}
+        state: dict[str, Any] = {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients}
         state |= {"update_interval": self._interval, "has_dropped_no_data": self._has_dropped_no_data}
         state[PartedDigest.NAMES] = DIGEST_PARTS.format(" or ".join(self._carried) or "a tensor variable")
         return state | self._evidence.state(now)
