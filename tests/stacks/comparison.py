@@ -9,8 +9,8 @@ import signal
 import time
 import zipfile
 
-STEP_S = 0.2
-"""Each update of the killed job waits this long, in place of a device."""
+STEP_S = 0.1
+"""Each backward pass of the killed job waits this long, in place of a device."""
 
 DATE = re.compile(r"20\d\d-\d\d-\d\d[T ,_]\d\d[-:]\d\d[-:]\d\d|(?<![\d.])1[6-9]\d{8}(?!\d)|(?<=tfevents\.).*")
 

@@ -231,10 +231,15 @@ def in_optimizers(module):
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 digest.update(parameter.detach().float().numpy().tobytes())
-        with open(os.path.join(os.environ["SABOTAGE_DIR"], f"updates-{os.environ.get('RANK', '0')}"), "a") as file:
-            file.write(f"{os.getpid()} {digest.hexdigest()[:16]}\n")
-        time.sleep(float(os.environ.get("SABOTAGE_STEP_S", "0")))
+        append(f"updates-{os.environ.get('RANK', '0')}", f"{os.getpid()} {digest.hexdigest()[:16]}")
 
+    def backward(*args, **kwargs):
+        time.sleep(float(os.environ.get("SABOTAGE_STEP_S", "0")))
+        return original(*args, **kwargs)
+
+    autograd = sys.modules["torch.autograd"]
+    original = autograd._engine_run_backward
+    autograd._engine_run_backward = backward
     module.register_optimizer_step_post_hook(show_weights)
 
 

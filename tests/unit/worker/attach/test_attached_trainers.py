@@ -51,7 +51,7 @@ def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(atta
     from unbroken.integrations.huggingface import UnbrokenCallback
 
     class Trainer:
-        args = SimpleNamespace(process_index=0, device=torch.device("cpu"), auto_find_batch_size=False)
+        args = SimpleNamespace(process_index=0, device=torch.device("cpu"), auto_find_batch_size=False, output_dir="out")
         add_callback, remove_callback = RealTrainer.add_callback, RealTrainer.remove_callback
 
         def __init__(self, *callbacks):
