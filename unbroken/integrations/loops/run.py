@@ -43,6 +43,7 @@ from unbroken.state import packing
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.own_checkpoints import train_without_run
+from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank
 
@@ -70,6 +71,7 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     with contextlib.ExitStack() as exits:
         directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
         exits.callback(LOADERS.remove)
+        exits.callback(REPEATING.clear)
         run = LoopRun(root, known, parts, directory)
         if not run.start():
             return None
@@ -430,6 +432,7 @@ class LoopRun(Adapter):
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
         self._resuming = Resume(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
         self._is_finished = self._resuming.position.is_finished
+        REPEATING.set()
         if self.own_loop.completed:
             for optimizer in self._found.optimizers.values():
                 vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
@@ -449,6 +452,7 @@ class LoopRun(Adapter):
     def _begin_training(self, live: Names) -> None:
         """Undo what the repeated code has changed, and restore the variables. A new run takes its first snapshot."""
         self._live = live
+        REPEATING.clear()
         self.start_epoch()
         self._has_begun, self._saved_updates = True, self._updates()
         for level in self._levels:

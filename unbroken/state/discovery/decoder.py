@@ -82,6 +82,8 @@ class Decoder:
                 return self.tensors[index].numpy().copy()
             case ["packed", data]:
                 return packing.decode(data)
+            case ["exhausted"]:
+                return iter(())
             case ["bytearray", data]:
                 return bytearray(data)
             case ["generator", name, state]:

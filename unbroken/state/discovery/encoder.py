@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import operator
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from pathlib import PurePath
@@ -90,6 +91,8 @@ class Encoder:
                 return self._array(path, value)
             case Kind.BUFFER if cls is bytearray:
                 return ["bytearray", bytes(value)]
+            case Kind.ITERATOR if _is_exhausted(value):
+                return ["exhausted"]
             case Kind.GENERATOR:
                 return ["generator", KINDS[cls].name, state_of(value)]
             case Kind.SEQUENCE | Kind.TUPLE if cls in SEQUENCES.values():
@@ -197,6 +200,11 @@ def are_plain(items: list[Any]) -> bool:
 def is_dense(tensor: torch.Tensor) -> bool:
     """Return True if the values can be read. FSDP frees the memory of live tensors."""
     return tensors.refusal(tensor) is None and not tensor.is_nested and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
+
+
+def _is_exhausted(iterator: Any) -> bool:
+    """Return True for an iterator of a sequence or array with no items left, such as the actions that Gymnasium's environments keep."""
+    return type(iterator).__module__ == "builtins" and operator.length_hint(iterator, 1) == 0
 
 
 def _immutable(value: Any) -> list[Any] | None:

@@ -18,6 +18,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
+from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.record.current import show_output
 
 _logs = OptionalPart("the continuation of log files")
@@ -84,6 +85,8 @@ def patch_tensorboard(module: ModuleType) -> None:
 
     @functools.wraps(add_summary)
     def add_new_summary(writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any) -> None:
+        if REPEATING.is_set():
+            return
         if not _logs.call(lambda: _is_logged(writer, module.event_pb2.Event, summary, global_step)):
             add_summary(writer, summary, global_step, *args, **kwargs)
 

@@ -12,6 +12,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.remembered import Choice, choice, own_rank
+from unbroken.worker.attach.repeated_code import REPEATING
 
 _wandb = OptionalPart("the continuation of W&B runs")
 _mlflow = OptionalPart("the continuation of MLflow runs")
@@ -59,7 +60,7 @@ def _leave_out_logged_rows(run: Any) -> None:
         return step < last_step or all(isinstance(value, int | float) and summary.get(name) == value for name, value in row.items())
 
     def log_new(data: Any, **others: Any) -> None:
-        if not _wandb.call(lambda: is_logged(data)):
+        if not REPEATING.is_set() and not _wandb.call(lambda: is_logged(data)):
             log(data=data, **others)
 
     run._log = log_new
@@ -142,6 +143,8 @@ def _without_repeats(log: Callable[..., Any], is_left: Callable[[_ContinuedRun, 
     def log_new(*args: Any, **kwargs: Any) -> Any:
         if not _continued:
             return log(*args, **kwargs)
+        if REPEATING.is_set():
+            return None
         given = signature.bind(*args, **kwargs)
         run = _continued.get(given.arguments["run_id"])
         if run is not None and _mlflow.call(lambda: is_left(run, given.arguments)) is False:
