@@ -13,6 +13,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
@@ -26,7 +27,7 @@ from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.frames import is_constructor_of
-from unbroken.state.discovery.origins import library_attributes
+from unbroken.state.discovery.origins import LIBRARIES, library_attributes
 from unbroken.state.generators import KINDS
 from unbroken.state.rng import Streams
 from unbroken.worker.attach.wrapping import process_rank
@@ -99,7 +100,7 @@ class Loaders:
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
         for kind in kinds - self._patches.keys():
             _own_iters[kind] = kind.__iter__
-            self._patches[kind] = Patch(kind, __iter__=tracked_iter)
+            self._patches[kind] = Patch(kind, __iter__=tracked_iter, _get_iterator=_TrackedGetIterator(kind._get_iterator))
         self._owner = os.getpid()
 
     def remove(self) -> None:
@@ -174,6 +175,30 @@ class Loaders:
 
 
 LOADERS = Loaders()
+
+
+class _TrackedGetIterator:
+    """Tracks a pass that a subclass begins with `self._get_iterator()`, as Ultralytics' loader does.
+
+    It is a data descriptor, so that it comes before the method that a tracker puts on the loader itself.
+    """
+
+    def __init__(self, original: Any) -> None:
+        self._original = original
+
+    def __get__(self, loader: Any, kind: Any = None) -> Any:
+        if loader is None:
+            return self._original
+        caller = sys._getframe(1)
+        if caller.f_code.co_name == "_get_iterator":  # through `super()`
+            return partial(self._original, loader)
+        package = str(caller.f_globals.get("__name__")).partition(".")[0]
+        if package in LIBRARIES or LOADERS.version == 1 or loader.persistent_workers:
+            return vars(loader).get("_get_iterator") or partial(self._original, loader)
+        return partial(LOADERS.iterate, loader, is_constructing=is_constructor_of(loader, caller))
+
+    def __set__(self, loader: Any, method: Any) -> None:
+        vars(loader)["_get_iterator"] = method
 
 
 def _plain_iter(loader: Any) -> Any:

@@ -21,7 +21,53 @@ SHAPES = {
             for epoch in range(4):
                 update(torch.randn(4, 8) + envs.total)
     """,
+    "an array is a reversed view": """
+        colours = np.zeros((2, 3))[:, ::-1]
+        for step in range(12):
+            colours[0, 0] += 1
+            update(torch.randn(4, 8) + colours[0, 0])
+    """,
 }
+
+ENDLESS_LOADER = """
+    class Repeat:
+        def __init__(self, sampler):
+            self.sampler = sampler
+        def __iter__(self):
+            while True:
+                yield from self.sampler
+    class Loader(DataLoader):
+        def __init__(self, data, **options):
+            super().__init__(data, **options)
+            vars(self)["batch_sampler"] = Repeat(self.batch_sampler)
+            self.iterator = None
+        def __len__(self):
+            return len(self.batch_sampler.sampler)
+        def __iter__(self):
+            if self.iterator is None:
+                self.iterator = self._get_iterator()
+            for _ in range(len(self)):
+                yield next(self.iterator)
+    loader = Loader(Noisy(8), batch_size=2, shuffle=True, generator=torch.Generator())
+    validation = Loader(Noisy(4), batch_size=2, generator=torch.Generator())
+    result = []
+    for epoch in range(5):
+        if epoch == 3:
+            loader.iterator = None
+        for number, batch in enumerate(loader):
+            update(batch)
+        result.append(sum(batch.sum() for batch in validation))
+"""
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize(("fail_after", "workers"), [(7, 0), (13, 0), (15, 0), (7, 1), (15, 1)])
+def test_a_loader_begins_an_endless_pass_at_its_first_use_and_later_a_new_one(fail_after, workers, tmp_path, runtime):
+    script = Script(tmp_path, ENDLESS_LOADER.replace("shuffle=True", f"shuffle=True, num_workers={workers}"))
+    expected = script.plain()
+    assert script.attached(fail_after, every=1) is None
+    assert script.attached() == expected
+    assert script.certificate().grade != "inexact"
 
 
 @pytest.mark.parametrize("shape", SHAPES)

@@ -12,6 +12,7 @@ from itertools import chain
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -118,7 +119,8 @@ class HeldGraph(ObjectGraph):
         """Return the plain tensors that hold this rank's values of one of `tensors`, or none if they cannot be read now."""
         value = self.tensors[path]
         if kind_of(value) is Kind.ARRAY:
-            tensor = tensor_of(value)
+            reversed_axes = [axis for axis, stride in enumerate(value.strides) if stride < 0]  # torch has no negative strides
+            tensor = tensor_of(np.flip(value, reversed_axes) if reversed_axes else value)
             return [] if tensor is None else [tensor]
         found = list(wrappers.leaves(sharded.local(zero3.shard_of(value))).values())
         return found if all(map(is_dense, found)) else []
