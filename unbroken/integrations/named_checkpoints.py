@@ -52,6 +52,12 @@ def of_lightning(checkpoint: Any, trainer: Any) -> NamedCheckpoint | None:
     return _compare(path, _matching("*.ckpt", path.parent, *folders), _read_lightning)
 
 
+def lightning_step(path: str) -> int | None:
+    """Return the step of one of Lightning's checkpoints, or None if it is incomplete."""
+    saved = _if_complete(_read_lightning, Path(path))
+    return None if saved is None else saved.step
+
+
 def of_torchtitan(manager: Any, step: int) -> NamedCheckpoint | None:
     """Describe torchtitan's `--checkpoint.load_step`."""
     if step == -1 or not manager.enable:
@@ -84,18 +90,19 @@ def _matching(pattern: str, *folders: str | Path | None) -> list[Path]:
 
 
 def _compare(path: Path, others: Iterable[Path], read: Callable[[Path], _Saved]) -> NamedCheckpoint | None:
-    def if_complete(checkpoint: Path) -> _Saved | None:
-        try:
-            return read(checkpoint)
-        except (OSError, ValueError, LookupError, UnbrokenError):
-            return None
-
-    named = if_complete(path)
+    named = _if_complete(read, path)
     if named is None:
         return None
-    complete = filter(None, map(if_complete, others))
+    complete = filter(None, (_if_complete(read, other) for other in others))
     is_older = any(other.step > named.step and other.written_ns >= named.written_ns for other in complete)
     return NamedCheckpoint(str(path), named.step, is_older)
+
+
+def _if_complete(read: Callable[[Path], _Saved], checkpoint: Path) -> _Saved | None:
+    try:
+        return read(checkpoint)
+    except (OSError, ValueError, LookupError, UnbrokenError):
+        return None
 
 
 def _read_trainer(folder: Path) -> _Saved:

@@ -1,5 +1,7 @@
 """A run takes precedence over the framework's own checkpoints, and Lightning's hooks see a whole checkpoint."""
 
+from types import SimpleNamespace
+
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -58,6 +60,21 @@ def test_a_run_that_began_from_lightnings_checkpoint_resumes_its_first_snapshot_
     options = {"resume_from": tmp_path / f"step={step}.ckpt", "val_check_interval": 1.0}
     whole = scripts.lightning(tmp_path / "whole", loading, **options)
     assert after_failures(scripts.lightning, directory, loading, [step, step + 1], **options) == whole
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_own", [True, False])
+def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_another_jobs(is_own, directory, tmp_path, monkeypatch):
+    outputs = SimpleNamespace(is_own=lambda path: is_own, is_inherited=lambda path: False)
+    monkeypatch.setattr("unbroken.integrations.lightning.repeated_saves.launch_record", lambda: SimpleNamespace(outputs=outputs))
+    options = {"callbacks": [ModelCheckpoint(tmp_path / "out", "{step}", save_last=True)], "val_check_interval": 1.0}
+    with pytest.raises(Failure):
+        scripts.lightning(directory, Loading(), 2, **options)
+    with pytest.raises(Failure):  # the files of steps that no snapshot holds
+        scripts.lightning(None, Loading(), 12, **options)
+    scripts.lightning(directory, Loading(), **options)
+    kept = set() if is_own else {"last-v1", "step=10"}
+    assert {path.stem for path in tmp_path.glob("out/*")} == {"last", "step=15"} | kept
 
 
 class Data(pl.LightningDataModule):

@@ -26,6 +26,7 @@ from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSe
 from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
+from unbroken.integrations.lightning.repeated_saves import replacing_lost_saves
 from unbroken.integrations.lightning.skip import SkippedStep
 from unbroken.integrations.lightning.step_end import ends_epoch, repeat_step_end, saves_after_batch
 from unbroken.integrations.named_checkpoints import of_lightning
@@ -289,6 +290,7 @@ class FittedLoop(Adapter):
 
     def _continue_run(self) -> None:
         self._is_resuming = True
+        self.exit_stack.enter_context(replacing_lost_saves(self.trainer))
         self._was_paused = self.trainer.should_stop and self.continues_pause()
         if self._was_paused:
             self._progress.clear_stop()

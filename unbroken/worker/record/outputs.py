@@ -103,6 +103,11 @@ class Outputs:
         folders = (self._own.get(parent) or self.earlier.get(parent) for parent in _parents(path))
         return any(folder is not None and is_training(folder.phase) for folder in folders)
 
+    def is_inherited(self, path: str) -> bool:
+        """Return True if a launch with another command has written this file, or its folder."""
+        is_inherited_folder = path not in self.earlier and not self._inherited.isdisjoint(_parents(path))
+        return is_inherited_folder or path in self._inherited
+
     def is_new_to_process(self, path: str) -> bool:
         """Return True if only earlier starts have written this path."""
         return path in self.earlier and path not in self._own
