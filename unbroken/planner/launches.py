@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from unbroken.core.board import Board
 from unbroken.core.errors import Damaged
 from unbroken.core.events import CLOSED, GAVE_UP, RECOVERY, START, STOPPED
+from unbroken.core.mounts import mounts
 from unbroken.core.os import current_pid, process_age_s
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import EventRecord, Generation
@@ -111,6 +112,7 @@ class LaunchRecorder:
             return
         temporary = Path(self._log_dir, FOLDER, f"{self.launch.launched_s:.0f}-{current_pid()}.tmp")
         with contextlib.suppress(OSError):  # accounting must not affect training (I17)
+            mounts.require(mounts.point_of(self._log_dir))
             temporary.parent.mkdir(parents=True, exist_ok=True)
             temporary.write_bytes(msgspec.json.encode(self.launch))
             temporary.replace(temporary.with_suffix(".json"))

@@ -56,7 +56,8 @@ def create_slot(
 
 def slot_directory(directory: str, size_bytes: int) -> str:
     """Return `directory`, unless it is remote or short of space, and a local temporary directory has room for this much."""
-    if not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS) and size_bytes <= LOCAL_DISK_SHARE * _disk_space(directory):
+    is_short = os.path.isdir(directory) and size_bytes > LOCAL_DISK_SHARE * shutil.disk_usage(directory).free
+    if not is_short and not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS):
         return directory
     for local in (tempfile.gettempdir(), "/var/tmp"):
         is_usable = os.access(local, os.W_OK) and not _file_system(local).startswith(NETWORK_FILE_SYSTEMS)

@@ -84,7 +84,8 @@ class IdleWorkers:
     def _staged(self, pids: Sequence[int]) -> Staged:
         """Return the stage of a worker, which may be a wrapper around the processes that train."""
         links = self._pool.links
-        known = [links.stages[pid] for pid in pids if pid in links.stages]
+        reported = {pid: links.stages[pid] for pid in pids if pid in links.stages}
+        known = [one for pid, one in reported.items() if one.stage != "exit" or pid == pids[0]]  # a forked child's exit is its own
         return min(known, key=lambda one: _order(one.stage), default=Staged("finish" if links.has_looped else "start"))
 
     def _examine(self, samples: dict[int, Evidence], now_s: float) -> Idleness | None:

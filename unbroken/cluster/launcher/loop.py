@@ -353,6 +353,7 @@ class Launcher:
                 self._say_once(f"waiting for other nodes at {self.meeting.endpoint}: {job.absent}")
             return True
         self._leader.note_failure(job)
+        self._shortages.give_back(job.failure)
         _, notice = self._rounds.enter(job)
         try:
             if notice is None or not self._replacer.start(notice):

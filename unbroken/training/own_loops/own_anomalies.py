@@ -88,8 +88,12 @@ class OwnAnomalies:
                 tell(Skippable(first))  # if it follows the data, the launcher lets the engine drop these updates
             self._try_elsewhere(first, reason, is_suspect=is_suspect)
 
-    def poisoned(self, step: int, why: str) -> NoReturn:
-        """Handle the agent's report that the state after `step` was not finite."""
+    def poisoned(self) -> NoReturn:
+        """Handle the agent's report that an earlier state was not finite. A step's flags only say that some rank has heard it."""
+        link = self._context.link
+        with as_step_lost("the run could not go back"):
+            heard = self._context.exchange.share((link.poisoned_step, link.poison), tuple[int, str])
+        step, why = min(report for report in heard if report[0])
         if self._rules.nan != "skip":
             self._give_up(why + self._saved_since(step), self._bad_steps.refusal(step))
         with as_step_lost(f"the run could not go back from step {step}"):

@@ -491,7 +491,7 @@ class OwnLoop:
     def _require_sound(self) -> None:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
-            self._anomalies.poisoned(self._flags.poisoned, self._session.context.link.poison or "an earlier state was not finite")
+            self._anomalies.poisoned()
 
     def _all_go_on(self, *, goes_on: bool) -> bool:
         with _as_lost(f"after step {self.completed},"):
