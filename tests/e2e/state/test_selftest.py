@@ -44,9 +44,9 @@ def selftest(folder, path, *flags):
     return done.returncode, json.loads(done.stdout)["jobs"][0]
 
 
-@pytest.mark.parametrize(("job", "package"), [("ddp", ""), ("fsdp2", ""), ("zero3", "deepspeed"), ("qlora", "bitsandbytes")])
-def test_I13_I19_a_killed_job_has_the_plain_bits(job, package, tmp_path):
-    code, result = selftest(tmp_path, package and engine(package), "--job", job)
+@pytest.mark.parametrize(("job", "packages"), [("ddp", ""), ("fsdp2", ""), ("zero3", "deepspeed"), ("qlora", "peft bitsandbytes")])
+def test_I13_I19_a_killed_job_has_the_plain_bits(job, packages, tmp_path):
+    code, result = selftest(tmp_path, os.pathsep.join(map(engine, packages.split())), "--job", job)
     assert (code, result["verdict"]) == (0, "exact"), result["detail"]
     assert result["restart_s"] > 0 and not list(tmp_path.iterdir())
 

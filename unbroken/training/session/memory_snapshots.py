@@ -133,10 +133,11 @@ class MemorySnapshots:
             self._was_recorded = self.recorded is not None
         if any(rank.memory_missing for rank in rank_flags):
             self._snapshots.incomplete_step = self._due.step
+        is_as_requested = not self._is_automatic and not self._is_missing  # however long the gaps are
         self._lag.review(
             self._counters.step,
             self._snapshots.generation,
-            snapshot_step=self._snapshots.fingerprints[0],
+            snapshot_step=self._counters.step if is_as_requested else self._snapshots.fingerprints[0],
             obstacle=("failed", self._failure) if self._failure else self._obstacle,
             refusal=self.refusal,
         )

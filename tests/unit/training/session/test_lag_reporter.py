@@ -49,6 +49,14 @@ def test_paused_step_records_are_reported_while_snapshots_go_on():
     assert shown(range(100), unrecorded=range(10, 50)) == ([(24, "step_records"), (50, None)], 2)
 
 
+@pytest.mark.defaults
+def test_the_gaps_that_the_user_has_asked_for_are_no_lag(directory, monkeypatch, capsys):
+    monkeypatch.setattr(lag_reporter, "LAG_S", 0)
+    monkeypatch.setattr("unbroken.training.recovery.snapshots.Snapshots.is_pinning", lambda self: True)
+    train(directory, snapshot_every="100 steps")
+    assert "are behind" not in capsys.readouterr().err
+
+
 def causes_with_work_at_risk(directory):
     view = Watcher(str(directory), Options(), SystemClock()).update()
     (family,) = (one for one in RunCollector(view, view.read_s).collect() if one.name == "unbroken_lag_seconds")
