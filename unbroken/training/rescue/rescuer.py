@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import torch
@@ -32,12 +32,10 @@ from unbroken.training.context import Counters, RunContext
 from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
+from unbroken.training.rescue.host import RescueHost
 from unbroken.training.rescue.pairing import pair_nodes
 from unbroken.training.rescue.recorder import Budget, Recorder
 from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
-
-if TYPE_CHECKING:  # the session imports this package
-    from unbroken.training.session.checkpointer import Checkpointer
 
 MAX_REASON_CHARS = 500
 
@@ -49,7 +47,7 @@ class Rescuer:
         self._context = context
         self._budget = Budget(context.clock)
         self._gate = threading.Condition()
-        self._duty: _Duty | None = None
+        self._client: _RescueClient | None = None
 
     def enlist(self, plan: Plan) -> None:
         """Serve the rescues of the planned generation. Call on all ranks."""
@@ -59,27 +57,27 @@ class Rescuer:
         address = None
         if config.rescue and config.replay is None and config.trial is None:
             try:
-                self._duty = _Duty(context, plan, Recorder(context, self._budget), self._gate)
-                address = self._duty.address
+                self._client = _RescueClient(context, plan, Recorder(context, self._budget), self._gate)
+                address = self._client.address
             except (UnbrokenError, OSError) as error:
                 logger.warning(f"rank {context.exchange.rank} cannot take part in a rescue: {error}")
         pair, unique_ranks = pair_nodes(context, address)
-        if self._duty is None:
+        if self._client is None:
             return
-        self._duty.unique_ranks = unique_ranks
+        self._client.unique_ranks = unique_ranks
         if pair is not None:
             with contextlib.suppress(UnbrokenError):
-                self._duty.link.send(pair)
-                self._duty.has_guardian = True
+                self._client.link.send(pair)
+                self._client.has_guardian = True
 
     @contextlib.contextmanager
-    def at_boundary(self, checkpointer: Checkpointer, *, is_resumable: bool, early: bool = False) -> Iterator[None]:
+    def at_boundary(self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False) -> Iterator[None]:
         """Leave a step record, and keep a rescue away from the slots while the block takes a snapshot."""
         if not self._context.policy.continues:  # such a policy outlives the script's groups
             require_intact_groups(self._context.device)
         with self._gate:
-            if self._duty is not None and checkpointer.counters.step:
-                self._duty.record(checkpointer, is_resumable=is_resumable, early=early)
+            if self._client is not None and checkpointer.counters.step:
+                self._client.record(checkpointer, is_resumable=is_resumable, early=early)
                 checkpointer.memory.schedule.charge(self._budget.take_charge())
             try:
                 yield
@@ -90,31 +88,31 @@ class Rescuer:
     def forget_boundary(self) -> None:
         """Call before a snapshot outside a boundary, whose state may differ from the recorded one."""
         with self._gate:
-            if self._duty is not None:
-                self._duty.recorder.boundary = None
+            if self._client is not None:
+                self._client.recorder.boundary = None
 
     def rescue(self) -> None:
         """This rank is failing, or has lost a peer. Have the last boundary saved, and wait for that."""
-        duty = self._duty
-        if duty is None or duty.pid != os.getpid():
+        client = self._client
+        if client is None or client.pid != os.getpid():
             return
         with self._gate:
-            duty.has_left = True
+            client.has_left = True
             self._gate.notify_all()
         # A rank whose device has failed can give nothing, and must report its error before NCCL's watchdog ends it.
         # Its exit starts the rescue.
-        if duty.reserve is None or not duty.reserve.has_device_failed:
+        if client.reserve is None or not client.reserve.has_device_failed:
             _await_rescue(self._context)
 
     def resign(self, *, has_failed: bool = False) -> None:
         """Leave the generation. The step record stays only after a failure."""
-        duty, self._duty = self._duty, None
-        if duty is not None and duty.pid == os.getpid():
+        client, self._client = self._client, None
+        if client is not None and client.pid == os.getpid():
             with self._gate:
-                duty.close(keeps_record=has_failed)
+                client.close(keeps_record=has_failed)
 
 
-class _Duty:
+class _RescueClient:
     """The connection, the record file and the thread of one generation."""
 
     def __init__(self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition) -> None:
@@ -124,7 +122,7 @@ class _Duty:
         self._has_seen_update = False
         self.unique_ranks: frozenset[int] = frozenset()
         self.reserve: Reserve | None = None
-        self._checkpointer: Checkpointer | None = None
+        self._checkpointer: RescueHost | None = None
         self._counters, self._recorded, self._refusal = Counters(), StepPoint(-1), ""
         self.link = _connect(context)
         try:
@@ -142,7 +140,7 @@ class _Duty:
 
     # The training thread
 
-    def record(self, checkpointer: Checkpointer, *, is_resumable: bool, early: bool = False) -> None:
+    def record(self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False) -> None:
         counters = checkpointer.counters
         self._checkpointer, self._counters = checkpointer, counters
         self._recorded = StepPoint.of(counters.step, early=early)
